@@ -123,7 +123,7 @@ def _lines(rows: Rows, names: Iterable[str]) -> list[dict[str, str]]:
                 "Measurement": line.title,
                 "Peer": " on ".join(filter(None, (line.program, peer and SIDES[peer].title))),
                 "Peer's median": _cell(median_of(rows, peer or line.own, name, divisor)),
-                "Pure ÷ peer": pure,
+                "Plain ÷ peer": pure,
                 "Compiled ÷ peer": compiled,
                 "Goals": f"{'≥≤'[line.less_is_better]} {goals}" if goals and not place else "",
             }

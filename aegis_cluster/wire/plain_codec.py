@@ -11,7 +11,6 @@ A varint is zigzag-encoded, 7 bits a byte, at most 10 bytes; the length -1 stand
 
 from __future__ import annotations
 
-import re
 import time
 from array import array
 from collections import defaultdict
@@ -51,6 +50,8 @@ _MULTIPLIER: Final = 0x5BD1E995
 _MASK32: Final = 2**32 - 1
 _MASK64: Final = 2**64 - 1
 _SIGN64: Final = 2**63
+_ANY_BITS: Final = 70
+"""What the ten bytes of the longest varint hold."""
 _words: Final = Struct("<I").iter_unpack
 _write_json: Final = msgspec.json.Encoder().encode
 
@@ -325,30 +326,31 @@ def _packed_headers(headers: Sequence[Header]) -> bytes:
 # ---- reading
 
 
-class _Numbers(dict[bytes, int]):
-    """Decodes a varint of at most so many bits by a look-up, and keeps the short ones."""
-
-    def __init__(self, bits: int) -> None:
-        self._bits = bits
-
-    def __missing__(self, varint: bytes) -> int:
-        value = 0
-        for byte in reversed(varint):
-            value = value << 7 | byte & 0x7F
-        if value >> self._bits or 7 * (len(varint) - 1) >= self._bits:
-            raise ValueError(f"a number has more than {self._bits} bits")
-        number = (value & _MASK64) >> 1 ^ -(value & 1)
-        if len(varint) <= 2:
-            self[varint] = number
-        return number
+def _varint(data: bytes, start: int, bits: int) -> tuple[int, int]:
+    """Return a number of at most so many bits, and its width in bytes."""
+    value = 0
+    width = 0
+    byte = 0x80
+    while byte >= 0x80:
+        byte = data[start + width]
+        if bits - 7 * width <= 7 and byte >> (bits - 7 * width):
+            raise ValueError(f"a number has more than {bits} bits")
+        value |= (byte & 0x7F) << 7 * width
+        width += 1
+    return (value & _MASK64) >> 1 ^ -(value & 1), width
 
 
-_INTS: Final = _Numbers(32)
-_LONGS: Final = _Numbers(64)
-_ANY_NUMBERS: Final = _Numbers(70)
-_VARINT: Final = rb"([\x80-\xff]{0,9}+[\x00-\x7f])"
-_one_varint: Final[Any] = re.compile(_VARINT).match
-_five_varints: Final[Any] = re.compile(5 * _VARINT).match
+class _ShortVarints(dict[bytes, "tuple[int, int] | None"]):
+    """Does what `_varint` does by a look-up of two bytes. Has None if the number is longer."""
+
+    def __missing__(self, pair: bytes) -> tuple[int, int] | None:
+        found = _varint(pair, 0, _ANY_BITS) if min(pair, default=0x80) < 0x80 else None
+        if len(self) < 16_384:
+            self[pair] = found
+        return found
+
+
+_SHORT: Final = _ShortVarints()
 
 
 class _Parser:
@@ -365,11 +367,10 @@ class _Parser:
         self._header = header
         self._data = bytes(body)
         self._is_strict = is_strict
-        self._ints = _INTS if is_strict else _ANY_NUMBERS
+        self._int_bits = 32 if is_strict else _ANY_BITS
         try:
             left = len(self._data) - self._parse()
-        except (AttributeError, LookupError, OverflowError, ValueError) as error:
-            # A pattern that does not match gives an `AttributeError`.
+        except (IndexError, ValueError) as error:
             why = error if isinstance(error, ValueError) else "it goes beyond the batch"
             raise ValueError(f"Record {self._count} of a batch cannot be read: {why}.") from None
         count = header.count
@@ -390,84 +391,74 @@ class _Parser:
         """Return the position after the last record."""
         data = self._data
         fields = self._fields
-        ints = self._ints
-        longs = _LONGS if self._is_strict else _ANY_NUMBERS
-        no_headers: Headers = []
-        shared: Headers = []
-        shared_bytes = b""
+        bits = self._int_bits
+        long_bits = 64 if self._is_strict else _ANY_BITS
+        known_headers: dict[bytes, Headers] = {b"\0": []}
+        last_offset = self._header.last_offset_delta if self.has_gaps else None
         previous = -1
-        size = len(data)
         at = 0
         for _ in range(self._header.count):
-            if at == size:
+            if not (pair := data[at : at + 2]):
                 break
-            found = _five_varints(data, at)
-            length, attributes, delay, offset, key_size = found.groups()
-            start = at + len(length)
-            if len(attributes) > 1 and self._is_strict:
-                raise ValueError("it has attributes that clients do not know")
-            at = found.end()
-            key_size = ints[key_size]
-            if key_size >= 0:
-                key = data[at : (at := at + key_size)]
-            else:
-                key = self._null(key_size)
-            found = _one_varint(data, at)
-            at = found.end()
-            value_size = ints[found[0]]
-            if value_size >= 0:
-                value = data[at : (at := at + value_size)]
-            else:
-                value = self._null(value_size)
-            if not data[at]:
-                headers = no_headers
-                at += 1
-            else:
-                if not (shared_bytes and data.startswith(shared_bytes, at)):
-                    shared, shared_bytes = self._headers(at)
-                headers = shared
-                at += len(shared_bytes)
-            if at - start != ints[length]:
+            length, width = _SHORT[pair] or _varint(data, at, bits)
+            at += width
+            end = at + length
+            at += 1 if data[at] < 0x80 else self._odd_attributes(at)
+            delay, width = _SHORT[data[at : at + 2]] or _varint(data, at, long_bits)
+            at += width
+            offset, width = _SHORT[data[at : at + 2]] or _varint(data, at, bits)
+            at += width
+            size, width = _SHORT[data[at : at + 2]] or _varint(data, at, bits)
+            at += width
+            key = data[at : (at := at + size)] if size >= 0 else self._null(size)
+            size, width = _SHORT[data[at : at + 2]] or _varint(data, at, bits)
+            at += width
+            value = data[at : (at := at + size)] if size >= 0 else self._null(size)
+            if not at < end <= len(data):
                 raise ValueError("its length is not that of its parts")
-            offset = ints[offset]
-            if self.has_gaps and not previous < offset <= self._header.last_offset_delta:
+            headers = known_headers.get(packed := data[at:end])
+            if headers is None:
+                headers = known_headers[packed] = self._headers(packed)
+            if last_offset is not None and not previous < offset <= last_offset:
                 raise ValueError("its offset is out of order")
             previous = offset
-            fields += (at - start, longs[delay], offset, key, value, headers)
+            fields += (length, delay, offset, key, value, headers)
+            at = end
         return at
+
+    def _odd_attributes(self, at: int) -> int:
+        """Return their width."""
+        if self._is_strict:
+            raise ValueError("it has attributes that clients do not know")
+        return _varint(self._data, at, _ANY_BITS)[1]
 
     def _null(self, size: int) -> Any:
         self.has_odd_nulls |= size < -1
         return None
 
-    def _field(self, at: int) -> tuple[bytes | None, int]:
-        varint = _one_varint(self._data, at).group()
-        size = self._ints[varint]
-        at += len(varint)
-        if size < 0:
-            return self._null(size), at
-        if at + size > len(self._data):
-            raise IndexError
-        return self._data[at : at + size], at + size
+    def _field(self, data: bytes, at: int) -> tuple[bytes | None, int]:
+        size, width = _SHORT[data[at : at + 2]] or _varint(data, at, self._int_bits)
+        at += width
+        return (data[at : at + size], at + size) if size >= 0 else (self._null(size), at)
 
-    def _headers(self, start: int) -> tuple[Headers, bytes]:
-        """Return the headers at a position, and their bytes."""
-        varint = _one_varint(self._data, start).group()
-        count = self._ints[varint]
-        at = start + len(varint)
-        if not 0 <= count <= len(self._data) - at:
+    def _headers(self, packed: bytes) -> Headers:
+        """Decode the rest of a record."""
+        count, at = _varint(packed, 0, self._int_bits)
+        if not 0 <= count <= len(packed):
             raise ValueError(f"it says that it has {count} headers")
         headers: Headers = []
         for _ in range(count):
-            name, at = self._field(at)
+            name, at = self._field(packed, at)
             if name is None:
                 raise ValueError("a header has no name")
-            content, at = self._field(at)
+            content, at = self._field(packed, at)
             text = name.decode(errors="replace")
             if self._is_strict and text.encode() != name:
                 raise ValueError("the name of a header is not UTF-8")
             headers.append((text, content))
-        return headers, self._data[start:at]
+        if at != len(packed):
+            raise ValueError("its length is not that of its parts")
+        return headers
 
 
 def read_columns(header: BatchHeader, body: Bytes) -> RecordColumns:
@@ -575,7 +566,10 @@ def iter_messages(
     decode_payload = decoders.payload
     for offset, time_ms, key, value, headers in islice(rows, start, None):
         message: Any = object.__new__(kind)
-        message._key = decode_key(key, headers)
+        if headers or not key or not key.isascii():
+            message._key = decode_key(key, headers)
+        else:
+            message._key = key.decode()
         message._payload = decode_payload(value, headers) if headers else value
         message._headers = headers
         message._time_ms = time_ms
