@@ -557,6 +557,16 @@ PURGES: Final = Addition(
     "the tasks and shelved messages that a purge has dropped",
     6,
 )
+KEY_IDS: Final = Addition(
+    "commands in `__subscriptions`, its snapshots, and requests",
+    "the digests and IDs of keys that have limits",
+    6,
+)
+SUCCESSIONS: Final = Addition(
+    "commands in `__subscriptions`, its snapshots, and requests",
+    "the handler of a topic's tasks; what a queue has finished before it was renamed",
+    6,
+)
 TASK_DEPARTURES: Final = Addition(
     "rows of tasks in `__subscriptions` and `__later+`; requests; a header of dead letters",
     "where the message of a named task has arrived; the unique names and options of failed tasks",

@@ -25,9 +25,10 @@ from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from chaos.later import LATE_US, patiently, plan_for
 
 if TYPE_CHECKING:
-    from aegis_cluster import LeasedMessage, StreamingEngine, Task
+    from aegis_cluster import LeasedMessage, StreamingEngine, Task, TaskStatus
 
 TOPIC: Final = "tasks"
+QUEUE: Final = "workers"
 LIMITS: Final[tuple[dict[str, Any], ...]] = (
     {},
     {"limit": 3, "limit_per_key": 2},
@@ -98,9 +99,9 @@ class Tasks(Workload):
     # ---- processes
 
     async def _work(self, engine: StreamingEngine) -> None:
-        await self.until(lambda: self.now_us >= self._work_from_us)  # so that the ledger moves
+        await self.until(lambda: self.now_us >= self._work_from_us)  # so that the task table moves
         options: dict[str, Any] = {"concurrency": 3, "ack_timeout": "2s", "retry_delay": 0.1}
-        await Worker(TOPIC, "workers", self._handle, **options, **self._limits).run(engine)
+        await Worker(TOPIC, QUEUE, self._handle, **options, **self._limits).run(engine)
 
     async def _handle(self, job: LeasedMessage) -> int:
         kind, unique = job.payload
@@ -192,7 +193,7 @@ class Tasks(Workload):
         await self._check_that_none_starves(engine)
         for status in await self._statuses(engine, dict.fromkeys(self._ids)):
             self._stories[status.id].finals[status.state, status.result] = None
-            self._check_story(status.id, self._stories[status.id], status.error or "")
+            self._check_story(status, self._stories[status.id])
             self.counts[status.state] = self.counts.get(status.state, 0) + 1
         self._check_limits()
 
@@ -214,7 +215,9 @@ class Tasks(Workload):
         ]:
             self.broken(f"tasks {late} starve beside free slots")
 
-    def _check_story(self, task_id: str, story: Story, error: str) -> None:
+    def _check_story(self, status: TaskStatus, story: Story) -> None:
+        task_id = status.id
+        error = status.error or ""
         if len(story.finals) > 1:
             self.broken(f"task {task_id} has several final states or results: {[*story.finals]}")
         for state, result in story.finals:
@@ -258,8 +261,116 @@ class Tasks(Workload):
                     self.broken(f"rate_limit{scope} is exceeded: {count + 1} starts in {took_s} s")
 
 
+class OperatedTasks(Tasks):
+    """The same while an operator pauses, purges, cancels by key, retries, dismisses and replays.
+
+    A failed task may then get another final state, but only one.
+    """
+
+    async def prepare(self, engine: StreamingEngine) -> None:
+        await super().prepare(engine)
+        self._has_purged = False
+        self._cancelled_keys: set[str | bytes | None] = set()
+        self._revivals = 0
+        """The retries and replays that have not returned."""
+
+    def begin(self) -> None:
+        super().begin()
+        self.keep("client-operator", self._operate)
+
+    async def _cancel(self, engine: StreamingEngine) -> None:
+        """Leave it to the operator, so that tasks live long enough to fail."""
+        await self.until(lambda: self.is_calm)
+
+    async def _operate(self, engine: StreamingEngine) -> None:
+        commands = [self._pause, self._purge, self._cancel_key, self._cancel_delayed]
+        commands += [self._retry, self._dismiss, self._replay] * 2
+        while not self.is_calm:
+            command = self.rng.choice(commands)
+            with contextlib.suppress(OutcomeUnknown, Refused):
+                await command(engine)
+                name = command.__name__.lstrip("_")
+                self.counts[name] = self.counts.get(name, 0) + 1
+            await asyncio.sleep(self.rng.random() / 2)
+
+    async def _pause(self, engine: StreamingEngine) -> None:
+        queue = engine.persistent_subscription(TOPIC, QUEUE)
+        await queue.pause(timeout=3)
+        await asyncio.sleep(self.rng.random())
+        await queue.resume(timeout=3)
+
+    async def _purge(self, engine: StreamingEngine) -> None:
+        self._has_purged = True
+        await engine.persistent_subscription(TOPIC, QUEUE).purge(timeout=3)
+
+    async def _cancel_key(self, engine: StreamingEngine) -> None:
+        key = self.rng.choice("abc")
+        self._cancelled_keys.add(key)
+        earlier = dict.fromkeys(self._ids)
+        revivals = self._revivals
+        await engine.cancel_tasks(TOPIC, key=key, timeout=10)
+        returned_us = self.now_us
+        for status in await self._statuses(engine, earlier):
+            story = self._stories[status.id]
+            # A revival whose outcome is unknown may still be on its way.
+            if status.key == key and not status.is_final and not revivals:
+                self.broken(f"task {status.id} is {status.state} after its key was cancelled")
+            elif status.key == key and status.state == "cancelled":
+                story.cancelled_us = story.cancelled_us or returned_us
+
+    async def _cancel_delayed(self, engine: StreamingEngine) -> None:
+        for waiting in await engine.list_waiting(TOPIC, 1, timeout=3):
+            self._cancelled_keys.add(waiting.message.key)
+            await engine.cancel(waiting.id, timeout=3)
+
+    async def _a_failed_task(self, engine: StreamingEngine) -> Task | None:
+        failed = await engine.list_tasks(TOPIC, "failed", timeout=3)
+        return engine.task(self.rng.choice(failed).id) if failed else None
+
+    async def _retry(self, engine: StreamingEngine) -> None:
+        if task := await self._a_failed_task(engine):
+            self._revivals += 1
+            await task.retry(timeout=5)
+            self._revivals -= 1
+
+    async def _dismiss(self, engine: StreamingEngine) -> None:
+        if task := await self._a_failed_task(engine):
+            story = self._stories[task.id]
+            story.is_asked_to_cancel = True
+            if await task.dismiss(timeout=5) and not self._revivals:
+                story.cancelled_us = story.cancelled_us or self.now_us
+                story.finals["cancelled", None] = None
+
+    async def _replay(self, engine: StreamingEngine) -> None:
+        queue = engine.persistent_subscription(TOPIC, QUEUE)
+        self._revivals += 1
+        await queue.replay_parked(timeout=3)
+        await queue.replay_dead_letters(timeout=3)
+        self._revivals -= 1
+
+    async def finish(self, engine: StreamingEngine) -> None:
+        await self.until(lambda: "client-operator" not in self.under_way)
+        queue = engine.persistent_subscription(TOPIC, QUEUE)
+        await patiently(queue.resume)
+        await super().finish(engine)
+        listed = await patiently(partial(engine.list_tasks, TOPIC, "failed", 1_000))
+        statuses = await self._statuses(engine, dict.fromkeys(self._ids))
+        failed = {status.id for status in statuses if status.state == "failed"}
+        if missing := failed - {status.id for status in listed}:
+            self.broken(f"the failed tasks {sorted(missing)} are not listed")
+
+    def _check_story(self, status: TaskStatus, story: Story) -> None:
+        story.is_asked_to_cancel |= self._has_purged or status.key in self._cancelled_keys
+        if status.state != "failed":
+            story.finals.pop(("failed", None), None)
+        is_skipped = status.state == "expired" and "was removed" in (status.error or "")
+        # After a repeated shipment, a purge knows of a named task only that it was skipped.
+        if not (is_skipped and self._has_purged and not story.starts_us):
+            super()._check_story(status, story)
+
+
 class TaskSimulation(Simulation):
-    workload_kinds = {"tasks": Tasks}  # noqa: RUF012 - as in the base class
+    workload_kinds = {"tasks": Tasks, "operated tasks": OperatedTasks}  # noqa: RUF012 - as in the base class
 
     def _new_workload(self, name: str) -> Workload:
         workload = super()._new_workload(name)
@@ -268,9 +379,9 @@ class TaskSimulation(Simulation):
         return workload
 
 
-def run_seed(seed: int) -> Report:
+def run_seed(seed: int, workload: str = "tasks") -> Report:
     """Run one seed to its end."""
-    plan = plan_for(seed, "tasks")
+    plan = plan_for(seed, workload)
     plan.safety_us = 9 * SECOND
     plan.fault_every_us = max(plan.fault_every_us, 1_500 * MS)  # so that tasks run in between
     return TaskSimulation(seed, plan).run()

@@ -92,6 +92,7 @@ WORKLOADS: Final[dict[str, Row]] = {
     "retries": Row(20, partial(later.run_seed, workload="retries")),
     "workers": Row(30, workers.run_seed),
     "tasks": Row(30, tasks.run_seed),
+    "operated_tasks": Row(20, partial(tasks.run_seed, workload="operated tasks")),
     "single_tries": Row(10, partial(workers.run_seed, workload="single tries")),
     "schedules": Row(3, reporting(schedules.problems_of)),
     "event_order": Row(15, event_order.run_seed),

@@ -89,7 +89,10 @@ class Worker(Part, Generic[ModelT]):
         return self.handler
 
     def _queue(self, engine: StreamingEngine) -> PersistentSubscription[ModelT]:
-        return engine.persistent_subscription(self.topic, self.name, **self._of_queue)
+        queue: PersistentSubscription[ModelT]
+        queue = engine.persistent_subscription(self.topic, self.name, **self._of_queue)
+        queue.name_handler(self.handler)
+        return queue
 
 
 class _WorkerService(Service):

@@ -57,7 +57,9 @@ class Worker(worker.Worker[ModelT]):
         given: Any = engine
         if not isinstance(given, StreamingEngine):  # as in `aegis worker`
             return super().run(given)
-        with engine.persistent_subscription(self.topic, self.name, **self._of_queue) as jobs:
+        queue = engine.persistent_subscription(self.topic, self.name, **self._of_queue)
+        queue.name_handler(self.handler)
+        with queue as jobs:
             return jobs.run(self.handler, **self._of_run)
 
 

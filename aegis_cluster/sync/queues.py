@@ -130,6 +130,10 @@ class PersistentSubscription(QueueReader[persistent.PersistentSubscription], Gen
         with process_end.stopped_by_sigterm(self.stop):
             portal.run(self._inner._run(handler, config, functools.partial(LeasedMessage, portal)))
 
+    def name_handler(self, handler: object) -> None:
+        """Name the handler before the queue opens. It is for this package."""
+        self._own.name_handler(handler)
+
     def stop(self) -> None:
         """See `aegis_cluster.PersistentSubscription.stop`."""
         self._own.stop()

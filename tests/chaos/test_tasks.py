@@ -113,3 +113,12 @@ def test_without_a_mistake_all_promises_are_kept(seed):
     report = run_seed(seed)
     assert report.verdict is Verdict.OK, report.problems
     assert report.counts["succeeded"] > 0
+
+
+@pytest.mark.simulation
+@pytest.mark.sampled
+@pytest.mark.parametrize("seed", range(8))
+def test_the_promises_are_kept_while_an_operator_intervenes(seed):
+    report = run_seed(seed, "operated tasks")
+    assert report.verdict is Verdict.OK, report.problems
+    assert report.counts["succeeded"] > 0

@@ -176,6 +176,8 @@ CALLS: Final[dict[str, Call]] = {
     "StreamingEngine.list_tasks": lambda e, s: e.list_tasks("t", timeout=s),
     "Channel.enqueue": lambda e, s: e.channel("t").enqueue(1, unique="u", timeout=s),
     "Channel.enqueue_many": lambda e, s: e.channel("t").enqueue_many([1, 2], timeout=s),
+    "StreamingEngine.cancel_tasks": lambda e, s: e.cancel_tasks("t", key="k", timeout=s),
+    "Channel.cancel_tasks": lambda e, s: e.channel("t").cancel_tasks(key="k", timeout=s),
     "Channel.list_tasks": lambda e, s: e.channel("t").list_tasks(timeout=s),
     "StreamingEngine.history": lambda e, s: e.history("t", 1, timeout=s),
     "StreamingEngine.history_after": lambda e, s: _all(

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import random
+from copy import copy
+from functools import partial
 
 import pytest
 
 from aegis_cluster import Misuse, TaskCancelled, TaskExpired, TaskNotFound
+from aegis_cluster.broker.subscriptions.tasks.store import RowStore
 from aegis_cluster.client.tasks import listing, topic_scan
 from aegis_cluster.errors import SubscriptionNotFound
+from aegis_cluster.wire.partitioner import key_hash
 from tests.engine.test_tasks import Gate, run, until_state, working  # noqa: F401
 from tests.places import in_simulated_time
 
@@ -390,3 +395,94 @@ def test_lists_by_state_are_complete_and_read_only_their_tasks(run, topic, monke
                 await engine.list_tasks(topic, before=f"{topic}:none")
 
     run(main, partitions=2)
+
+
+# ---- renaming, and keys with the same hash
+
+
+@in_simulated_time
+@pytest.mark.parametrize("deletes", [False, True])
+def test_a_renamed_queue_goes_on_and_one_with_another_handler_does_not(run, topic, deletes):
+    audited = []
+
+    async def main(engine):
+        gate = Gate()
+        gate.opened.set()
+        async with working(engine, topic, gate, name="old"):
+            done = await engine.enqueue(topic, "done", unique="u")
+            await done.result()
+        await (await engine.enqueue(topic, "cancelled")).cancel()
+        waiting = await engine.enqueue(topic, "waiting", unique="u")
+        async with working(engine, topic, lambda job: audited.append(job.payload), name="audit"):
+            await asyncio.sleep(3)
+        if deletes:
+            await engine.persistent_subscription(topic, "old").delete()
+        async with working(engine, topic, gate, name="new"):
+            assert [await done.result(), await waiting.result()] == ["done", "waiting"]
+            assert await (await engine.enqueue(topic, "again", unique="u")).result() == "again"
+        assert gate.begun == ["done", "waiting", "again"]
+        assert sorted(audited) == ["cancelled", "done", "waiting"]
+
+    run(main, partitions=2)
+
+
+COLLIDING = ("tenant-1f8a26bc", "tenant-2cdd4e16")
+
+
+@in_simulated_time
+@pytest.mark.parametrize("limit", [{"limit_per_key": 1}, {"rate_limit_per_key": "1/h"}], ids=str)
+def test_keys_with_the_same_hash_have_their_own_limits(run, topic, limit, monkeypatch):
+    monkeypatch.setattr("aegis_cluster.broker.subscriptions.key_ids.KEPT_MIN", 0)
+    assert len({key_hash(key.encode()) for key in COLLIDING}) == 1
+
+    async def main(engine):
+        gate = Gate()
+        queue = engine.persistent_subscription(topic, "workers")
+        async with working(engine, topic, gate, concurrency=8, **limit):
+            for number, key in enumerate((*COLLIDING, "other") * 2):
+                await engine.enqueue(topic, key, key=key)
+                await asyncio.sleep(1)
+                await queue.update(max_deliveries=10 + number)  # the dispatcher starts over
+            assert gate.begun == [*COLLIDING, "other"]
+
+    run(main)
+
+
+# ---- between coordinators and storage
+
+
+@in_simulated_time
+def test_late_and_repeated_messages_of_a_coordinator_change_nothing(run, place, topic, monkeypatch):
+    """Each flush, lookup and part of a transfer is sent twice, and answered late."""
+    rng = random.Random(0)
+    call = RowStore.call
+
+    def after_a_while(*work):
+        place.world.scheduler.after(rng.randrange(600_000), *work)
+
+    def twice_and_late(store, log, request, done, parts=()):
+        after_a_while(call, store, log, copy(request), lambda _: None, parts)
+        call(store, log, request, partial(after_a_while, done), parts)
+
+    monkeypatch.setattr(RowStore, "call", twice_and_late)
+    monkeypatch.setattr("aegis_cluster.broker.subscriptions.tasks.store.EVERY_MS", 0)
+
+    async def client(engine):
+        tasks = []
+        for turn in range(4):
+            tasks.append(await engine.enqueue(topic, turn, id=f"turn-{turn}"))
+            await asyncio.sleep(rng.random())
+        return tasks
+
+    async def main(engine):
+        gate = Gate()
+        gate.opened.set()
+        assert await (await engine.enqueue(topic, "cancelled", id="cancelled")).cancel()
+        async with working(engine, topic, gate, concurrency=4):
+            tasks = await asyncio.gather(*(client(engine) for _ in range(3)))
+            for turn, same in enumerate(zip(*tasks, strict=True)):
+                assert [await task.result() for task in same] == [turn] * 3
+                assert sum(task.is_new for task in same) == 1
+        assert sorted(gate.begun) == list(range(4))
+
+    run(main)

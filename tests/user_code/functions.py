@@ -303,6 +303,15 @@ for name in ("on_assigned", "on_revoked"):
     row("function", f"Subscriber.{name}", awaits=True, result="nothing")(partition_callback(name))
 
 
+@row("function", "PersistentSubscription.dismiss_dead_letters", awaits=None, result="condition")
+def dismiss_where(form, shape):
+    jobs = form.engine.persistent_subscription(form.topic(1, 2), "jobs", dead_letter=form.topic())
+    form.call(jobs.nack, form.poll(form.enter(jobs), 2), retry=False)
+    while len(form.call(jobs.dead_letters)) < 2:
+        pass
+    return form.call(jobs.dismiss_dead_letters, shape(lambda it: is_even(it.message.payload)))
+
+
 @row("function", "PersistentSubscription.replay_dead_letters", awaits=None, result="condition")
 def replay_where(form, shape):
     jobs = form.engine.persistent_subscription(form.topic(1, 2), "jobs", dead_letter=form.topic())

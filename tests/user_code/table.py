@@ -52,6 +52,7 @@ EXEMPT = {
         Sum.remove Sum.result CDCConfig.masked CDCConfig.seen DatabaseSink.write EventStore.decode
         EventStore.decode_all OutboxConfig.is_of OutboxConfig.message
         PersistentSubscription.is_cancelled PersistentSubscription.note_progress
+        PersistentSubscription.name_handler
         ProcessorSettings.of Producer.send_row Schedule.enqueue Topology.behind
         TaskQueue.provide
         Topology.carries_rows Topology.fed_by Topology.repartition_topic Topology.view_topic

@@ -340,6 +340,14 @@ class Started(Command, frozen=True, tag="started"):
     forget_ms: int
 
 
+class AssignKeys(Command, frozen=True, tag="assign_keys"):
+    """Give IDs to the keys with these digests, and remove unused IDs; see `key_ids`."""
+
+    key: Key
+    added: tuple[tuple[bytes, int], ...] = ()
+    removed: tuple[int, ...] = ()
+
+
 class Residence(IntEnum):
     """Whether a partition has a task table."""
 
@@ -400,6 +408,21 @@ class TaskChanges(Command, frozen=True, tag="record"):
     omits_empty_end = True
 
 
+class Succession(Command, frozen=True, tag="succession"):
+    """Note what the successor of a queue needs; see `tasks.succession`.
+
+    handler: that of the queue's workers.
+    finished: what the queue has settled, if it has been deleted or succeeded.
+    continues: these runs add to those of the last command.
+    """
+
+    key: Key
+    handler: str
+    queue: str
+    finished: tuple[Run, ...] = ()
+    continues: bool = False
+
+
 class Flushed(Command, frozen=True, tag="filed"):
     """The rows up to this version are in `__later+`."""
 
@@ -425,10 +448,11 @@ Change = (
     | Shelve
     | Return
     | ClearShelves
+    | AssignKeys
     | Started
 )
 """The commands for a subscription that exists."""
-TaskCommand = Ownership | TaskChanges | Flushed
+TaskCommand = Ownership | TaskChanges | Flushed | Succession
 SubscriptionCommand = Create | Drop | Post | Posted | Change | TaskCommand
 
 CODEC: Final = CommandCodec(SubscriptionCommand, versions.SUBSCRIPTION_COMMANDS)

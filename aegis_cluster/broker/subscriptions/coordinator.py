@@ -170,6 +170,8 @@ class SubscriptionCoordinator(LiveSubscriptions):
         if live.consumers:
             self.refuse_at(live.index, exchange, _in_use(live))
             return
+        if live.manager is not None:
+            self.note_finished(live.manager, [])
         keeps_others = request.keeps_others is True
         command = Reset(key, request.token, pairs(request.starts), keeps_others)
         past = periods.at_reset(live.state, command, self.partition.time.now())
@@ -193,6 +195,9 @@ class SubscriptionCoordinator(LiveSubscriptions):
             live.append([Drop(key), *self._if_finalized(periods.at_deletion(live.state))])
             self.live.pop(key)
             self._ending[key] = live.index
+        if live.manager is not None and not self.is_orphan(live.state):
+            with suppress(Refused):  # a full disk must not prevent the deletion
+                self.note_finished(live.manager, live.state.settled_runs())
         for consumer in live.consumers.values():
             if consumer.exchange is not None:
                 self.refuse_at(live.index, consumer.exchange, _not_found(key))

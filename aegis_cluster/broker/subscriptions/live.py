@@ -12,15 +12,15 @@ import msgspec
 from aegis_cluster import versions
 from aegis_cluster.basics.deadlines import Deadlines
 from aegis_cluster.broker.command_log import Coordinator
+from aegis_cluster.broker.subscriptions import key_ids
 from aegis_cluster.broker.subscriptions.commands import (
+    AssignKeys,
     Create,
     Drop,
     Fail,
-    Flushed,
     Handed,
     HandOut,
     Later,
-    Ownership,
     Park,
     Poll,
     Post,
@@ -32,7 +32,8 @@ from aegis_cluster.broker.subscriptions.commands import (
     SettleOnCommit,
     Started,
     Starts,
-    TaskChanges,
+    Succession,
+    TaskCommand,
     key_of,
 )
 from aegis_cluster.broker.subscriptions.consumers import Consumer, Consumers
@@ -41,6 +42,7 @@ from aegis_cluster.broker.subscriptions.readers import Batches, Readers, Report
 from aegis_cluster.broker.subscriptions.settling import add_runs, settle
 from aegis_cluster.broker.subscriptions.table import Subscription, SubscriptionFold
 from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
+from aegis_cluster.broker.subscriptions.tasks import succession
 from aegis_cluster.broker.subscriptions.tasks.deliveries import (
     Answers,
     Deliveries,
@@ -54,7 +56,7 @@ from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, ProducerId
 from aegis_cluster.limits import SUBSCRIPTION_PARKED_MAX
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages import subscriptions as messages
-from aegis_cluster.wire.task_header import NO_KEY, OPTIONS_SHIFT, key_in
+from aegis_cluster.wire.task_header import KEY_DIGEST_BYTES, NO_KEY, OPTIONS_SHIFT, key_in
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
@@ -95,6 +97,9 @@ class LiveSubscription:
     batches: Batches = field(default_factory=Batches)
     manager: TaskManager | None = None
     """That of the topic's tasks, if this queue keeps their states."""
+
+    key_ids_max: int = 0
+    """Above so many key IDs, the unused ones are removed."""
 
     @property
     def tasks(self) -> TaskDispatcher | None:
@@ -138,9 +143,56 @@ class LiveSubscription:
 
     def label_of(self, hashed: int | None, digest: bytes, options: int) -> int | None:
         """Return the label of a message that is delivered again; see `wire.task_header`."""
+        if hashed is not None and digest:
+            (hashed,) = self._with_key_ids([hashed], digest)
         if self.manager is None or not options:
             return hashed if self.dispatcher.keyed else None
         return options << OPTIONS_SHIFT | (NO_KEY if hashed is None else hashed)
+
+    @property
+    def needs_digests(self) -> bool:
+        """Whether keys have IDs; see `key_ids`."""
+        release = self.coordinator.release
+        return self.state.rules.has_key_limits and versions.may_write(versions.KEY_IDS, release())
+
+    def _with_key_ids(self, labels: Sequence[int | None], packed: bytes) -> Sequence[int | None]:
+        """Return the labels with the IDs of their keys instead of hashes. Raises `Refused`."""
+        if not self.needs_digests or len(packed) != KEY_DIGEST_BYTES * len(labels):
+            return labels
+        starts = range(0, len(packed), KEY_DIGEST_BYTES)
+        digests = [packed[start : start + KEY_DIGEST_BYTES] for start in starts]
+        hashes = list(map(key_in, labels))
+        ids = self.state.key_ids
+        pairs = zip(digests, hashes, strict=True)
+        if added := ids.for_new((digest, hashed) for digest, hashed in pairs if hashed is not None):
+            self.append([AssignKeys(self.state.key, added)])
+        return [
+            label if label is None or hashed is None else label - hashed + ids.by_digest[digest]
+            for label, hashed, digest in zip(labels, hashes, digests, strict=True)
+        ]
+
+    def _remove_unused_key_ids(self) -> None:
+        """Keep the number of IDs in proportion to the keys in use. Raises `Refused`."""
+        ids = self.state.key_ids
+        if len(ids) <= max(self.key_ids_max, key_ids.KEPT_MIN) or (tasks := self.tasks) is None:
+            return
+        in_use = tasks.keys_in_use()
+        if self.state.shelved:  # their labels are on disk
+            in_use.update(
+                key_id for key_id in ids.by_digest.values() if key_id >= key_ids.FIRST_SPARE
+            )
+        for command in ids.removal(self.state.key, in_use):
+            self.append([command])
+        self.key_ids_max = 2 * len(ids)
+
+    def _succeed(self, manager: TaskManager) -> None:
+        """Settle what the queue's predecessor has finished. Raises `Refused`."""
+        table = manager.table
+        done = succession.runs_in(table.inherited)
+        cleared = Succession(manager.key, table.handler, self.state.key.name)
+        self.append([Settle(self.state.key, done=tuple(done)), cleared])
+        if done:
+            self.coordinator.restart_dispatch(self)
 
     def attempt_under(self, lock: Lock) -> tuple[str, int]:
         """Return the process that has a lock, and since when by the log's clock; "" and 0 if that
@@ -211,6 +263,8 @@ class LiveSubscription:
         if request.renews:
             self._renew_names(exchange, request, lookup)
             return
+        if self.manager is not None and self.manager.table.finished:
+            self._succeed(self.manager)
         if request.lost and (gone := self.dispatcher.give_up_delayed(log, request.end)):
             done: list[Run] = []
             add_runs(done, log, gone)
@@ -254,6 +308,9 @@ class LiveSubscription:
                 for offset, name in request.names:
                     machine.place((log, offset), name)
                 self.coordinator.carry_out(manager, machine.effects)
+            if keys is not None and request.digests:
+                self._remove_unused_key_ids()
+                keys = self._with_key_ids(keys, request.digests)
             gaps = self.dispatcher.reported(log, request.first, request.end, request.runs, keys)
             self.skip(gaps, are_lost=request.lost)
             self._answer_polls()
@@ -262,7 +319,8 @@ class LiveSubscription:
             self._answer_polls()
         is_reader = self.readers.reader_of(partition) == request.consumer
         scan_from = self.dispatcher.scan_from(log)
-        exchange.reply(messages.Reported(scan_from, is_reader, self.has_room, keyed, bool(manager)))
+        needs = (keyed, bool(manager), self.needs_digests)
+        exchange.reply(messages.Reported(scan_from, is_reader, self.has_room, *needs))
 
     def settle(
         self,
@@ -552,9 +610,7 @@ class LiveSubscription:
             raise
         self.index = placed.index
         for command in commands:
-            if not isinstance(
-                command, Create | Drop | Post | Posted | Ownership | TaskChanges | Flushed
-            ):
+            if not isinstance(command, Create | Drop | Post | Posted | TaskCommand):
                 self.state.apply(command, placed.time_ms)
         if (manager := self.coordinator.managers.get(self.state.key)) is not None:
             if any(isinstance(command, Drop | Reset) for command in commands):
@@ -670,8 +726,7 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
             for unique in effects.claims.names():
                 if (position := table.claims.next_to_run(unique)) is not None:
                     tasks.let_follow(position)
-            for position in effects.dropped:
-                tasks.cancel(*position)
+            tasks.cancel(effects.dropped)
 
     def append_for(self, manager: TaskManager, commands: Sequence[SubscriptionCommand]) -> None:
         """Append commands that change only a task table, and apply them. Raises `Refused`."""
@@ -686,6 +741,14 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
             if is_new and self.queue_of(manager) is live:
                 self.restart_dispatch(live)
                 live.serve()
+
+    def note_finished(self, manager: TaskManager, finished: Sequence[Run]) -> None:
+        """Store what a successor of a table's queue need not run again. Raises `Refused`."""
+        table = manager.table
+        if table.handler and (finished or table.finished):
+            key = manager.key
+            for command in succession.commands_for(key, table.handler, key.name, finished):
+                self.append_for(manager, [command])
 
     def _answer_for(self, manager: TaskManager, exchange: Exchange, reply: Iterable[Any]) -> None:
         live = self.live.get(manager.key)

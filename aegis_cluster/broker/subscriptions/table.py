@@ -25,6 +25,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     CODEC,
     REPLAYED,
     TRACKED,
+    AssignKeys,
     Change,
     ClearShelves,
     Configure,
@@ -54,11 +55,13 @@ from aegis_cluster.broker.subscriptions.commands import (
     Started,
     Starts,
     SubscriptionCommand,
+    Succession,
     TakeBack,
     TaskChanges,
     TaskCommand,
     add_starts,
 )
+from aegis_cluster.broker.subscriptions.key_ids import KeyIds
 from aegis_cluster.broker.subscriptions.parking import Parked, Parking
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
@@ -90,7 +93,8 @@ OUTBOX: Final = "outbox"
 REMEMBERED: Final = "remembered"
 REPLY: Final = "reply"
 STARTS: Final = "starts"
-LEDGER: Final = "ledger"
+TASK_TABLE: Final = "ledger"  # as snapshots have it since release 0.5
+KEY_IDS: Final = "key ids"
 SLICE_ROWS = 1_000
 SLICE_FAILURES: Final = 20
 
@@ -354,6 +358,7 @@ class Subscription:
 
     __slots__ = (
         "key",
+        "key_ids",
         "parked",
         "periods",
         "progress",
@@ -385,6 +390,7 @@ class Subscription:
         self.taken_back: dict[LogId, Ranges] = {}
         """For the logs of dead letters, the offsets that have nothing to replay any more."""
         self.periods: tuple[Period, ...] = ()
+        self.key_ids = KeyIds()
         self.starts: tuple[deque[Starts], deque[Starts]] = (deque(), deque())
         """The recent ones for the rate limit of the queue, and for that of its keys."""
 
@@ -394,6 +400,7 @@ class Subscription:
             made.transactions[producer] = Transaction(transaction.epoch, dict(transaction.letters))
         made.progress = {log: progress.copy() for log, progress in self.progress.items()}
         made.periods = self.periods
+        made.key_ids = self.key_ids.copy()
         made.starts = (self.starts[0].copy(), self.starts[1].copy())
         made.settled = dict(self.settled)
         made.replies = dict(self.replies)
@@ -424,6 +431,16 @@ class Subscription:
         """Whether any message has an earliest time for its next delivery, which may have passed."""
         opened = (progress.open for progress in self.progress.values())
         return any(delivery.at_ms for deliveries in opened for delivery in deliveries.values())
+
+    def settled_runs(self) -> list[Run]:
+        """Return the offsets that are settled, and not open again."""
+        runs = []
+        for log, progress in sorted(self.progress.items()):
+            unsettled = Ranges(progress.ahead.gaps(progress.position, progress.seen_end))
+            for first, end in (*progress.shelved, *((at, at + 1) for at in progress.open)):
+                unsettled.add(first, end)
+            runs += [Run(log, *span) for span in unsettled.gaps(0, progress.seen_end)]
+        return runs
 
     def park(self, log: LogId, offset: int, parked: Parked) -> None:
         """Add a parked message."""
@@ -460,6 +477,10 @@ class Subscription:
                 for rate, recent in zip(rates, self.starts, strict=True):
                     if not rate:
                         recent.clear()
+                if not self.rules.has_key_limits:
+                    self.key_ids = KeyIds()
+            case AssignKeys():
+                self.key_ids.apply(command)
             case Reset():
                 self._reset(command)
             case HandOut():
@@ -623,7 +644,7 @@ class SubscriptionTable:
             case Drop():
                 self.subscriptions.pop(command.key, None)
                 self._forget_claims(command.key)
-            case Ownership() | TaskChanges() | Flushed():
+            case Ownership() | TaskChanges() | Flushed() | Succession():
                 self._change_task_table(command)
             case Post():  # the fold knows the frame
                 self.outbox.append(Parcel(0, 0, command.batch, command.target))
@@ -674,8 +695,8 @@ class SubscriptionTable:
         outbox = [[OUTBOX, *(parcel if parcel.target else parcel[:3])] for parcel in self.outbox]
         task_tables = [task_table.copy() for _, task_table in sorted(self.task_tables.items())]
         commands = (command for it in task_tables for command in chain([it.ownership], it.pages()))
-        of_ledgers = ([LEDGER, CODEC.encode(command)] for command in commands)
-        return chain(outbox, left, _slices(states), of_ledgers)
+        of_tables = ([TASK_TABLE, CODEC.encode(command)] for command in commands)
+        return chain(outbox, left, _slices(states), of_tables)
 
     def add(self, piece: list[Any]) -> None:
         """Add one piece from `slices`."""
@@ -684,8 +705,12 @@ class SubscriptionTable:
             index, batch, *target = values
             self.outbox.append(Parcel(key, index, batch, *map(tuple, target)))
             return
-        if kind == LEDGER:
+        if kind == TASK_TABLE:
             self._change_task_table(CODEC.decode(key))
+            return
+        if kind == KEY_IDS:
+            added = tuple((digest, key_id) for digest, key_id in values[0])
+            self.subscriptions[Key(*key)].key_ids.apply(AssignKeys(Key(*key), added))
             return
         if kind == STARTS:
             self.subscriptions[Key(*key)].starts[values[0]].extend(Starts(*r) for r in values[1])
@@ -797,6 +822,9 @@ def _slices(subscriptions: list[Subscription]) -> Iterator[list[Any]]:
         for number, recent in enumerate(map(list, subscription.starts)):
             for start in range(0, len(recent), SLICE_ROWS):
                 yield [STARTS, subscription.key, number, recent[start : start + SLICE_ROWS]]
+        key_ids = list(subscription.key_ids.by_digest.items())
+        for start in range(0, len(key_ids), SLICE_ROWS):
+            yield [KEY_IDS, subscription.key, key_ids[start : start + SLICE_ROWS]]
         for consumer, reply in subscription.replies.items():
             yield [REPLY, subscription.key, consumer, *reply]
         for log, progress in sorted(subscription.progress.items()):

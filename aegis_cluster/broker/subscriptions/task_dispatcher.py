@@ -219,6 +219,15 @@ class TaskDispatcher(Dispatcher):
     def max_deliveries_of(self, delivery: Delivery) -> int:
         return max_deliveries_in(delivery.key) or self.state.rules.max_deliveries
 
+    def keys_in_use(self) -> set[int | None]:
+        """Return the keys of the messages that wait, are open or parked, or count for a rate."""
+        labels = list(self._behind.values())
+        for progress in self.state.progress.values():
+            labels += [delivery.key for delivery in progress.open.values()]
+            labels += [parked.key for parked in progress.parked.values()]
+        started = (starts.key for starts in self.by_key.recent)
+        return {*self._turns.keys(), *map(key_in, labels), *started}
+
     def blocked(self, count: int) -> list[Position]:
         """Return some of the tasks that wait for another one with their unique name."""
         return list(islice(self._behind, count))
@@ -321,22 +330,23 @@ class TaskDispatcher(Dispatcher):
     def _is_cancelled(self, log: LogId, offset: int) -> bool:
         return self.task_table is not None and self.task_table.is_cancelled(log, offset)
 
-    def cancel(self, log: LogId, offset: int) -> None:
-        """Note that the task_table has cancelled an unfinished task."""
-        progress = self.state.of(log)
-        if self.lock_of(log, offset) is not None:
-            self.stopping[log, offset] = None
-            self.stops += 1
-        elif offset not in progress.open:  # its lane skips it
+    def cancel(self, positions: Sequence[Position]) -> None:
+        """Note that the task table has cancelled these unfinished tasks."""
+        delivered = set()
+        for log, offset in positions:
+            if self.lock_of(log, offset) is not None:
+                self.stopping[log, offset] = None
+                self.stops += 1
+                continue
             self._behind.pop((log, offset), None)
-            self._drop(log, offset)
-        elif any(due[1:] == (log, offset) for due in self._delayed):
-            self._delayed = [due for due in self._delayed if due[1:] != (log, offset)]
+            self._drop(log, offset)  # its lane skips it
+            if offset in self.state.of(log).open:
+                delivered.add((log, offset))
+        if delivered and (delayed := [due for due in self._delayed if due[1:] in delivered]):
+            self._delayed = [due for due in self._delayed if due[1:] not in delivered]
             heapify(self._delayed)
-            self._turns.free(log, offset, progress.open[offset].key)
-            self._drop(log, offset)
-        else:
-            self._drop(log, offset)
+            for _, log, offset in delayed:
+                self._turns.free(log, offset, self.state.of(log).open[offset].key)
 
     def _drop(self, log: LogId, offset: int) -> None:
         self._unanswered.discard((log, offset))

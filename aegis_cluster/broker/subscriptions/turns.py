@@ -85,6 +85,10 @@ class TurnQueue:
         """Whether any key may be able to deliver a message."""
         return any(self._rings)
 
+    def keys(self) -> set[int | None]:
+        """Return the keys of the waiting messages."""
+        return {lane.key for lane in self._lanes.values()}
+
     def add(self, log: LogId, first: int, end: int, keys: Sequence[int | None] | None) -> None:
         labels = [None] * (end - first) if keys is None else keys
         self._waiting += end - first

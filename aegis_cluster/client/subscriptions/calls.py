@@ -40,6 +40,7 @@ from aegis_cluster.wire.messages.subscriptions import (
     SubscriptionRequest,
 )
 from aegis_cluster.wire.partitioner import key_hash
+from aegis_cluster.wire.task_header import KEY_DIGEST_BYTES, key_digest
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
@@ -63,6 +64,8 @@ class SubscriptionCalls:
         self.name = name
         self.key = topic, name
         """The first fields of every request."""
+        self.handler = ""
+        """Names the handler that this consumer runs, if it is a worker."""
 
     @cached_property
     def client(self) -> str:
@@ -221,3 +224,11 @@ def pack_keys(keys: Iterable[bytes | None]) -> bytes:
     """Encode a hash of each key for a report."""
     hashes = [NO_KEY if key is None else key_hash(key) for key in keys]
     return struct.pack(f"<{len(hashes)}I", *hashes)
+
+
+def pack_digests(keys: Sequence[bytes | None]) -> bytes:
+    """Encode a digest of each key for a report."""
+    digests = {
+        key: bytes(KEY_DIGEST_BYTES) if key is None else key_digest(key) for key in set(keys)
+    }
+    return b"".join([digests[key] for key in keys])

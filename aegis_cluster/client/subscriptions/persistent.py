@@ -57,6 +57,7 @@ from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters
 from aegis_cluster.client.subscriptions.runner import RunConfig, Runner
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import ACK, EXTEND, Decision, Result, most_at_once
+from aegis_cluster.client.subscriptions.task_runs import name_of_handler, succeed_if_renamed
 from aegis_cluster.client.tasks.calls import require_tasks
 from aegis_cluster.client.tasks.results import encode_value
 from aegis_cluster.client.topics import TOPIC_KIND, TopicConfig, create_topic
@@ -274,6 +275,7 @@ class PersistentSubscription(Generic[ModelT]):
         self._starting = asyncio.Lock()
         self._closed = False
         self.runner: Runner | None = None
+        self._handler_name = ""
         self._is_stopped_early = False
         self._ended = ""
         """Why the last `run` has ended."""
@@ -450,6 +452,7 @@ class PersistentSubscription(Generic[ModelT]):
         if config.keep_unfinished == IF_NEW:  # this must not finalize a single node
             release = cluster.metadata.release
             rules.keep_unfinished = versions.may_write(versions.QUEUE_CONTROLS, release)
+        await succeed_if_renamed(self.calls, deadline)
         opened = await self.calls.open("have", deadline, rules, tuple(starts))
         if not (others := differing(opened.rules, config, self._named)):
             return opened
@@ -523,6 +526,7 @@ class PersistentSubscription(Generic[ModelT]):
         self._check_concurrency(config)
         if self.runner is not None:
             raise Misuse("The subscription runs a handler already; raise its concurrency instead.")
+        self.name_handler(handler)
         runner = self.runner = Runner(
             self._session, handler, config, for_thread, self.failure.report
         )
@@ -549,6 +553,11 @@ class PersistentSubscription(Generic[ModelT]):
                 self._consumer = None
                 self.runner = None
                 self._is_stopped_early = False
+
+    def name_handler(self, handler: object) -> None:
+        """Name the handler before the queue opens, so that a renamed queue is recognised. It is
+        for this package."""
+        self._handler_name = self._handler_name or name_of_handler(handler)
 
     def _check_concurrency(self, config: RunConfig) -> None:
         most = (self._config or self.default_config).max_in_flight
@@ -689,7 +698,9 @@ class PersistentSubscription(Generic[ModelT]):
     @property
     def calls(self) -> SubscriptionCalls:
         """Sends the requests. It is for this package, and may change with any release."""
-        return SubscriptionCalls(self._session.cluster, self.topic, self.name)
+        calls = SubscriptionCalls(self._session.cluster, self.topic, self.name)
+        calls.handler = self._handler_name
+        return calls
 
     async def create(self, *, timeout: Timeout = None) -> None:
         """Create the subscription unless it exists, without becoming its consumer. With

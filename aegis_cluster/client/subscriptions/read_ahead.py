@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
-from aegis_cluster.client.subscriptions.calls import pack_keys
+from aegis_cluster.client.subscriptions.calls import pack_digests, pack_keys
 from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS
 from aegis_cluster.client.subscriptions.task_runs import Binding, headers_in
 from aegis_cluster.errors import AegisError, OffsetOutOfRange
@@ -69,6 +69,7 @@ class AheadReader:
         self._reader = reader
         self._key = key
         self._keyed = keyed
+        self._needs_digests = False
         self._has_tasks = False
         """Whether the queue keeps the states of the topic's tasks."""
         self._binding = Binding(calls)
@@ -146,6 +147,7 @@ class AheadReader:
             self._reported[partition] = next_offset
         if missing and self._has_tasks:
             await self._report_ends([number for number in missing if number in self._reported])
+            await self._binding.declare_handler()
         return info
 
     async def _report_ends(self, partitions: Sequence[int]) -> None:
@@ -251,9 +253,10 @@ class AheadReader:
             is_last = start + len(part) >= len(offsets)
             stop = end if is_last else part[-1] + 1
             packed = pack_keys(keys[start : start + len(part)]) if self._keyed else None
+            digests = pack_digests(keys[start : start + len(part)]) if self._needs_digests else b""
             of_part = list(zip(part, tasks[start : start + len(part)], strict=False))
             behind, room = await self._report(
-                partition, first, stop, _runs(part), packed, tasks=of_part
+                partition, first, stop, _runs(part), packed, tasks=of_part, digests=digests
             )
             if behind != stop and (room or behind != first):
                 return behind  # another consumer has reported, or the coordinator now needs keys
@@ -281,6 +284,7 @@ class AheadReader:
         lost: bool = False,
         tasks: Sequence[tuple[int, TaskHeader | None]] = (),
         log_end: int | None = None,
+        digests: bytes = b"",
     ) -> tuple[int, bool]:
         """Send one report. Returns the offset at which the next one has to start, and whether the
         coordinator accepts more.
@@ -299,9 +303,11 @@ class AheadReader:
             struct.pack(f"<{len(options)}I", *options),
             tuple([(at, task.terms.name) for at, task in tasks if task and task.terms.name]),
             log_end,
+            digests=digests,
         )
         reply = await self._calls.ask(report, self._deadline())
         self._keyed = reply.keyed
+        self._needs_digests = reply.needs_digests
         self._has_tasks = reply.has_tasks
         return reply.next_offset, reply.room
 

@@ -244,7 +244,14 @@ class DeadLetters:
     async def dismiss(self, where: Callable[[DeadLetter], object] | None) -> int:
         """Note that the letters that `where` accepts need no replay, and return their number."""
         async with aclosing(self._chosen(where)) as pages:
-            return sum([await self._dismiss(page) async for page in pages])
+            dismissed = sum([await self._dismiss(page) async for page in pages])
+        if where is None and len(self._periods) > 1:
+            # Letters whose messages a reset has delivered again would hold back retention.
+            async with aclosing(self._pages()) as pages:
+                async for page in pages:
+                    if outdated := [s for s in page.letters if await self._came_again(s)]:
+                        await self._dismiss(page._replace(letters=outdated), ends_tasks=False)
+        return dismissed
 
     async def resolve_newest(self, where: Callable[[DeadLetter], bool], *, dismisses: bool) -> bool:
         """Replay or dismiss the newest letter that `where` accepts. Returns whether there is one
@@ -419,9 +426,11 @@ class DeadLetters:
 
     # ---- sending back
 
-    async def _dismiss(self, page: _Page) -> int:
+    async def _dismiss(self, page: _Page, *, ends_tasks: bool = True) -> int:
         await self._require_states()
-        letters = tuple(stored.written(stored.task_position) for stored in page.letters)
+        letters = tuple(
+            stored.written(stored.task_position if ends_tasks else None) for stored in page.letters
+        )
         numbered = (self._session, next(self._numbers))
         request = DismissLetters(*self._calls.key, *numbered, page.log, page.start, letters)
         return len((await self._calls.ask(request, self._deadline_of())).offsets)

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
+from types import FunctionType
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
+from aegis_cluster.client.connection.coordinators import exists
 from aegis_cluster.client.tasks.calls import TaskCalls
 from aegis_cluster.client.tasks.ids import id_at, id_named
+from aegis_cluster.errors import AegisError, SubscriptionNotFound
+from aegis_cluster.ids import LATER_TOPIC
 from aegis_cluster.wire.task_header import TaskHeader, header_in
 
 if TYPE_CHECKING:
@@ -19,6 +26,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.records import Record, RecordColumns
 
 ASK_AGAIN_S: Final = 5.0
+DECLARE_S: Final = 1.0
 
 log = logging.getLogger(__name__)
 
@@ -54,6 +62,31 @@ def headers_in(batches: Sequence[RecordColumns]) -> list[TaskHeader | None]:
     return found if any(found) else []
 
 
+def name_of_handler(handler: object) -> str:
+    """Return a name by which a handler is recognised in another version of its program."""
+    while isinstance(handler, partial):
+        handler = handler.func
+    named = handler if hasattr(handler, "__qualname__") else type(handler)
+    name = f"{getattr(named, '__module__', '')}.{getattr(named, '__qualname__', '')}"
+    if isinstance(named, FunctionType) and named.__name__ == "<lambda>":
+        name += repr((named.__code__.co_names, named.__code__.co_freevars))
+    return hashlib.blake2b(name.encode(errors="replace"), digest_size=16).hexdigest()
+
+
+async def succeed_if_renamed(calls: SubscriptionCalls, deadline: float) -> None:
+    """Take over the tasks of a stopped queue with the same handler, if this queue is new."""
+    cluster = calls.cluster
+    if not (calls.handler and versions.may_write(versions.SUCCESSIONS, cluster.metadata.release)):
+        return
+    if not await exists(cluster, deadline, LATER_TOPIC):
+        return
+    try:
+        await calls.open("look", deadline)
+    except SubscriptionNotFound:
+        tasks = TaskCalls(cluster, await cluster.topic(calls.topic, deadline))
+        await tasks.bind(calls.name, deadline, creates=False, handler=calls.handler, is_new=True)
+
+
 class Binding:
     """Asks for the task table of a topic, for a queue that does not have it."""
 
@@ -61,6 +94,20 @@ class Binding:
         self._calls = calls
         self._again_at = {False: -math.inf, True: -math.inf}
         self._holder = ""
+        self._is_declared = not calls.handler
+
+    async def declare_handler(self) -> None:
+        """Name the handler to the coordinator of a queue that has the task table."""
+        cluster = self._calls.cluster
+        if not self._is_declared and versions.may_write(
+            versions.SUCCESSIONS, cluster.metadata.release
+        ):
+            with suppress(AegisError):  # it is tried again when the coordinator changes
+                deadline = cluster.now() + DECLARE_S
+                tasks = TaskCalls(cluster, await cluster.topic(self._calls.topic, deadline))
+                tasks.holder = self._calls.name
+                await tasks.bind(tasks.holder, deadline, creates=False, handler=self._calls.handler)
+                self._is_declared = True
 
     async def bind(self, deadline: float, *, has_seen_tasks: bool) -> None:
         """Ask the coordinator to let this queue keep the states of its topic's tasks.
@@ -76,7 +123,8 @@ class Binding:
             await cluster.refresh([], deadline)
         if versions.may_write(versions.TASKS, cluster.metadata.release):
             tasks = TaskCalls(cluster, await cluster.topic(topic, deadline))
-            holder = await tasks.bind(name, deadline, creates=has_seen_tasks)
+            handler = self._calls.handler
+            holder = await tasks.bind(name, deadline, creates=has_seen_tasks, handler=handler)
             if has_seen_tasks and holder not in (name, self._holder):
                 self._holder = holder
                 log.warning(

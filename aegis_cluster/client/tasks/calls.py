@@ -119,11 +119,13 @@ class TaskCalls:
         if not self.is_used:
             await self._uses.call(None, 0, deadline)
 
-    async def bind(self, queue: str, deadline: float, *, creates: bool) -> str:
+    async def bind(
+        self, queue: str, deadline: float, *, creates: bool, handler: str = "", is_new: bool = False
+    ) -> str:
         """Give the task table to a queue, unless another has it. Returns its holder."""
         if creates:
             await coordinators.internal_topic(self.cluster, deadline, LATER_TOPIC)
-        return (await self.ask(BindTasks, queue, creates, deadline=deadline)).name
+        return (await self.ask(BindTasks, queue, creates, handler, is_new, deadline=deadline)).name
 
     async def view(self, key: str, deadline: float) -> TaskView:
         """Describe a task, with all its rows."""

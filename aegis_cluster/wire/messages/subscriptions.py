@@ -344,6 +344,7 @@ class Reported(Message):
     room: whether the coordinator accepts more.
     keyed: whether it needs the keys of messages.
     has_tasks: see `Polled`.
+    needs_digests: whether it needs the digests of keys, too.
     """
 
     next_offset: Number
@@ -351,6 +352,7 @@ class Reported(Message):
     room: bool
     keyed: bool
     has_tasks: bool = False
+    needs_digests: bool = False
 
 
 class ReportMessages(ConsumerRequest[Reported]):
@@ -363,6 +365,7 @@ class ReportMessages(ConsumerRequest[Reported]):
     names: the offsets of the tasks that have one.
     log_end: where the log ends, in a report without messages.
     renews: the report only has the names of delivered tasks, which have to stay known.
+    digests: one for each message's key, if the coordinator needs them; see `task_header`.
     """
 
     api = Api.SUBSCRIPTION_REPORT
@@ -380,6 +383,7 @@ class ReportMessages(ConsumerRequest[Reported]):
     ] = ()
     log_end: Number | None = None
     renews: bool = False
+    digests: bytes = b""
 
 
 NO_RESULT: Final = (

@@ -200,11 +200,15 @@ class BindTasks(TaskRequest[Holder]):
     """Move the task table to this queue, unless another one has it.
 
     creates: also if there is none.
+    handler: names that of the queue's worker.
+    is_new: the queue is about to be created, and gets the table only as a successor.
     """
 
     api = Api.TASK_BIND
     queue: Annotated[Name, Meta(min_length=1)]
     creates: bool
+    handler: Name = ""
+    is_new: bool = False
 
 
 class NamedTask(Message):

@@ -10,7 +10,7 @@ Without I/O:
 - `table`: a topic's recent rows, its `claims` on unique names and its cancellations, on every
   replica. `lookup`: the rows of some tasks, from the table and from disk.
 - `deliveries`: the queue as the machine sees it. `listing`: where tasks in a state can be.
-- `values`: what programs store under their own IDs.
+- `succession`: lets a renamed queue go on. `values`: what programs store under their own IDs.
 
 With I/O:
 

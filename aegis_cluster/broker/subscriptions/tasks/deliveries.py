@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from aegis_cluster.broker.subscriptions.commands import Fail
 from aegis_cluster.broker.subscriptions.commands import Failure as LetterFailure
-from aegis_cluster.broker.subscriptions.tasks.machine import NOT_DELIVERED, Status
+from aegis_cluster.broker.subscriptions.tasks.machine import NOT_DELIVERED, SETTLED, Status
 from aegis_cluster.wire.messages.subscriptions import NO_RESULT, TOO_LATE
 from aegis_cluster.wire.messages.tasks import State, key_at
 from aegis_cluster.wire.task_header import is_task
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.subscriptions import Mark
     from aegis_cluster.wire.messages.tasks import Position
 
-SETTLED: Final = Status(State.EXPIRED)
 OLD_WORKER: Final = (
     "It was replayed after its expiry, and a worker of release 0.5 has refused to run it. Upgrade"
     " the workers, and replay it again."

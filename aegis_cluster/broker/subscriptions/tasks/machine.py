@@ -82,6 +82,7 @@ class Status(NamedTuple):
 
 
 NOT_DELIVERED: Final = Status(State.WAITING)
+SETTLED: Final = Status(State.EXPIRED)
 
 
 class QueueView(Protocol):
@@ -193,6 +194,8 @@ class TaskMachine:
         return Status(State.CANCELLED, implied=implied)
 
     def _in_queue(self, position: Position) -> Status:
+        if self._table.finished and position[1] in self._table.inherited.get(position[0], ()):
+            return SETTLED
         return NOT_DELIVERED if self._queue is None else self._queue.status_of(position)
 
     def _is_removed(self, position: Position) -> bool:

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.broker.subscriptions.commands import Flushed, Ownership, Residence, TaskChanges
+from aegis_cluster.broker.subscriptions.commands import Residence, TaskChanges, TaskCommand
 from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
 from aegis_cluster.broker.subscriptions.tasks.machine import TaskMachine
 from aegis_cluster.broker.subscriptions.tasks.watchers import Watchers
@@ -115,7 +115,7 @@ class TaskManager:
         """Apply the table's commands of a new frame, and notify the watchers."""
         self.index = index
         for command in commands:
-            if isinstance(command, Ownership | TaskChanges | Flushed):
+            if isinstance(command, TaskCommand):
                 self.table.apply(command)
             if isinstance(command, TaskChanges) and (watched := self.watchers.by_key):
                 for row in command.rows:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -12,7 +13,7 @@ from msgspec.structs import replace
 from aegis_cluster import versions
 from aegis_cluster.broker.delayed import checks
 from aegis_cluster.broker.records.produce import check_takes_messages
-from aegis_cluster.broker.subscriptions.commands import Residence, key_of
+from aegis_cluster.broker.subscriptions.commands import Residence, Succession, key_of
 from aegis_cluster.broker.subscriptions.tasks import listing, transfer, values
 from aegis_cluster.broker.subscriptions.tasks.machine import keys_for_enqueue
 from aegis_cluster.broker.subscriptions.tasks.manager import confirmation_of, view_of
@@ -52,6 +53,8 @@ REPLY_BYTES: Final = 12 * MIB
 OPEN_LISTED: Final = 16_000
 OUTBOX_PARCELS_MAX: Final = 256
 OUTBOX_BYTES_MAX: Final = 16 * MIB
+
+logger = logging.getLogger(__name__)
 
 
 class TaskRequests:
@@ -124,13 +127,34 @@ class TaskRequests:
 
     def _bind(self, exchange: Exchange, request: messages.BindTasks) -> None:
         coordinator, manager = self._manager(request)
+        table = manager.table
+        queue = coordinator.queue_of(manager)
+        is_known = versions.may_write(versions.SUCCESSIONS, coordinator.release())
+        handler = request.handler if is_known else ""
+        is_stopped = queue is None or not queue.consumers
+        succeeds = request.is_new and is_stopped and handler == table.handler != ""
         if not (manager.is_written or request.creates):
             manager.answer(exchange, [""])
-        elif request.name == request.queue or coordinator.queue_of(manager) is not None:
+        elif request.name == request.queue:
+            if handler not in ("", table.handler):
+                coordinator.append_for(
+                    manager, [Succession(manager.key, handler, table.finished_by, continues=True)]
+                )
+            elif not manager.is_written:
+                coordinator.append_for(manager, [])
+            manager.answer(exchange, [request.name])
+        elif not succeeds and (queue is not None or request.is_new):
             if not manager.is_written:
                 coordinator.append_for(manager, [])
             manager.answer(exchange, [request.name])
         else:
+            if succeeds and queue is not None:
+                coordinator.note_finished(manager, queue.state.settled_runs())
+            elif not succeeds:
+                coordinator.note_finished(manager, [])
+            if succeeds:
+                text = "The queue %s has the handler of %s, and goes on where that has stopped."
+                logger.warning(text, request.queue, manager.key)
             transfer.leave(coordinator, manager, request.queue)
             send = partial(transfer.send, self._env, self._rows, coordinator, manager)
             coordinator.partition.on_commit(manager.index, send, lambda _: None)

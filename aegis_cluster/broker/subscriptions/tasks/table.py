@@ -14,10 +14,11 @@ from aegis_cluster.broker.subscriptions.commands import (
     Flushed,
     Ownership,
     Residence,
-    Run,
+    Succession,
     TaskChanges,
 )
 from aegis_cluster.broker.subscriptions.ranges import Ranges
+from aegis_cluster.broker.subscriptions.tasks import succession
 from aegis_cluster.broker.subscriptions.tasks.claims import Claims
 from aegis_cluster.limits import KIB, MIB, TASK_CANCELLED_RUNS_MAX, TASK_PURGES_KEPT
 
@@ -76,6 +77,11 @@ class TaskTable:
         self.cancelled: dict[LogId, Ranges] = {}
         """The tasks that may never begin, even after a reset."""
         self.purges: tuple[Purge, ...] = ()
+        self.handler = ""
+        """That of the queue's workers, if it is known."""
+        self.finished: dict[LogId, Ranges] = {}
+        self.finished_by = ""
+        """The queue that has settled `finished`; see `succession`."""
 
     def copy(self) -> TaskTable:
         copied = TaskTable(self.ownership.key, self.ownership.log)
@@ -86,6 +92,9 @@ class TaskTable:
         copied.claims = self.claims.copy()
         copied.cancelled = {log: offsets.copy() for log, offsets in self.cancelled.items()}
         copied.purges = self.purges
+        copied.handler = self.handler
+        copied.finished = {log: offsets.copy() for log, offsets in self.finished.items()}
+        copied.finished_by = self.finished_by
         return copied
 
     @property
@@ -97,6 +106,11 @@ class TaskTable:
 
     def is_cancelled(self, log: LogId, offset: int) -> bool:
         return log in self.cancelled and offset in self.cancelled[log]
+
+    @property
+    def inherited(self) -> dict[LogId, Ranges]:
+        """The offsets that the queue has yet to settle as the successor of another."""
+        return {} if self.finished_by == self.ownership.key.name else self.finished
 
     def purge_of(self, log: LogId, offset: int) -> Purge | None:
         """Return the last purge whose spans include a cancelled task."""
@@ -150,6 +164,12 @@ class TaskTable:
                     offsets.keep_last(TASK_CANCELLED_RUNS_MAX)
                 if command.purge is not None:
                     self.purges = (*self.purges, command.purge)[-TASK_PURGES_KEPT:]
+            case Succession():
+                self.handler = command.handler
+                self.finished_by = command.queue
+                self.finished = self.finished if command.continues else {}
+                for log, first, end in command.finished:
+                    self.finished.setdefault(log, Ranges()).add(first, end)
             case Flushed():
                 self.flushed = command.through
                 left = [row for row in self.all_rows() if row.version > command.through]
@@ -176,7 +196,7 @@ class TaskTable:
         self.size -= sum(size_of(old) for old in known if old.slot == row.slot)
         self.rows[row.key] = (*(old for old in known if old.slot != row.slot), row)
 
-    def pages(self) -> Iterator[TaskChanges]:
+    def pages(self) -> Iterator[TaskChanges | Succession]:
         """Yield commands that fill an empty table like this one, which must not change."""
         key = self.ownership.key
         for rows in in_pages(sorted(self.all_rows(), key=lambda row: row.version), PAGE_BYTES):
@@ -184,8 +204,11 @@ class TaskTable:
         claims = list(self.claims.entries.items())
         for start in range(0, len(claims), PAGE_ROWS):
             yield TaskChanges(key, claims=tuple(claims[start : start + PAGE_ROWS]))
-        runs = [Run(log, *span) for log, spans in sorted(self.cancelled.items()) for span in spans]
+        runs = succession.runs_in(self.cancelled)
         for start in range(0, len(runs), PAGE_ROWS):
             yield TaskChanges(key, cancelled=tuple(runs[start : start + PAGE_ROWS]))
         for purge in self.purges:
             yield TaskChanges(key, purge=purge)
+        if self.handler:
+            finished = succession.runs_in(self.finished)
+            yield from succession.commands_for(key, self.handler, self.finished_by, finished)

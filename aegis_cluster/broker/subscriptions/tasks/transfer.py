@@ -11,7 +11,6 @@ parts may arrive more than once, and the generation tells those of an earlier mo
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -21,6 +20,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     CODEC,
     Ownership,
     Residence,
+    Succession,
     TaskChanges,
 )
 from aegis_cluster.errors import AegisError, NotReady, PeerViolation, Refused
@@ -65,7 +65,7 @@ def send(
     )
     placed = env.table.topics[SUBSCRIPTIONS_TOPIC].partitions
     log = placed[request.partition_of(len(placed))].log_id
-    pages: Iterator[TaskChanges] = manager.table.pages()
+    pages = manager.table.pages()
 
     def send_next() -> None:
         page = next(pages, None)
@@ -96,8 +96,8 @@ def receive(
     """Take a part, unless its move is over. Raises `Refused`."""
     page = CODEC.decode(part)
     ownership = manager.table.ownership
-    if not isinstance(page, TaskChanges):
-        raise PeerViolation("A table is passed in records.")
+    if not isinstance(page, TaskChanges | Succession):
+        raise PeerViolation("A task table is transferred in other commands.")
     is_same = request.generation == ownership.generation
     if request.generation < ownership.generation or (
         is_same and ownership.state != Residence.ARRIVING
