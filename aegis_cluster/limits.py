@@ -227,7 +227,8 @@ FETCH_ITEMS_WAITING_PER_CLIENT_OWN: Final = 64
 FETCH_ITEMS_WAITING_OWN: Final = 65_536
 FETCH_ITEMS_IDLE_MAX = 131_072
 """Partitions in fetch sessions between two requests. The readers of the oldest begin new ones."""
-FETCHES_WAITING_PER_CLIENT_MAX: Final = 256
+FETCHES_WAITING_PER_CLIENT_MAX: Final = 1_024
+"""A worker has one for each of its queues. Nodes before release 0.6 allow 256."""
 CLIENT_WAITING_BYTES_MAX: Final = 1 * MIB
 """Other requests that wait for their reply, measured in memory."""
 SHARD_WAITING_BYTES_MAX: Final = 32 * MIB

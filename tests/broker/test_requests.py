@@ -208,12 +208,15 @@ def test_a_single_request_may_exceed_the_limit_of_bytes_in_flight(
     assert client.stored(log_id, batch(b"longer than ten")) == 0
 
 
-def test_the_waiting_fetches_of_a_client_are_limited(client: Client, log_id: int) -> None:
+def test_the_waiting_fetches_of_a_client_are_limited(
+    cluster: Cluster, client: Client, log_id: int
+) -> None:
     fetch = [5_000, [[log_id, 0, 1_000]]]
     numbers = [client.send(Api.FETCH, fetch) for _ in range(FETCHES_WAITING_PER_CLIENT_MAX)]
     assert isinstance(client.refusal(Api.FETCH, fetch), Throttled)
     client.stored(log_id, batch(b"a"))
-    assert all(client.reply(number) is not None for number in numbers)
+    cluster.until(lambda: client.reply(numbers[-1]) is not None, "the last is answered", ticks=5)
+    assert {reply.correlation for reply in client.replies} >= set(numbers)
     assert client.ask(Api.FETCH, fetch).code == 0
 
 

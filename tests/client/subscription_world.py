@@ -244,7 +244,9 @@ class _Exchange:
 class _Calls(SubscriptionCalls):
     def __init__(self, world: World, consumer: Consumer) -> None:
         metadata = SimpleNamespace(topics={})
-        cluster: Any = SimpleNamespace(metadata=metadata, absent=str, delays=Delays())
+        cluster: Any = SimpleNamespace(
+            metadata=metadata, absent=str, delays=Delays(), queue_consumers=0
+        )
         super().__init__(cluster, *KEY)
         self._world = world
         self._consumer = consumer

@@ -58,6 +58,20 @@ def test_an_idle_worker_is_seldom_visited_and_starts_a_task_at_once(engine_run, 
 
 
 @in_simulated_time
+def test_the_waits_stay_short_in_an_engine_with_very_many_consumers(engine_run, topic, monkeypatch):
+    monkeypatch.setattr("aegis_cluster.client.subscriptions.session.IDLE_CONSUMERS_MAX", 0)
+    calls = count_calls(monkeypatch)
+
+    async def main(engine):
+        await engine.create_topic(topic)
+        async with working(engine, topic):
+            await asyncio.sleep(15)
+        assert min(calls["LiveSubscription.poll"], calls["FetchSession.poll"]) >= 9
+
+    engine_run(main)
+
+
+@in_simulated_time
 def test_idle_workers_read_a_new_partition_at_once(engine_run, topic):
     async def main(engine):
         await engine.create_topic(topic)

@@ -149,6 +149,8 @@ class ClusterClient:
         self._closed = False
         self._loop = asyncio.get_running_loop()
         self._renew_at = self._loop.time() + RENEW_S
+        self.queue_consumers = 0
+        """The open consumers of queues, each of which keeps requests waiting at the nodes."""
         self._heard_at = 0.0
         """The time at which a node has last named the others."""
         self._nodes_timer: asyncio.TimerHandle | None = None

@@ -65,6 +65,8 @@ class AheadReader:
     ) -> None:
         self.partitions: tuple[int, ...] = ()
         """The partitions that the coordinator has assigned to this consumer."""
+        self.may_idle = False
+        """Whether its fetches may wait longer while no message comes."""
         self._calls = calls
         self._reader = reader
         self._key = key
@@ -175,7 +177,7 @@ class AheadReader:
         except OffsetOutOfRange as error:
             await self._meet_loss(error)
             return
-        self._empty_reads = self._empty_reads + 1 if fetched is None else 0
+        self._empty_reads = self._empty_reads + 1 if fetched is None and self.may_idle else 0
         self._fetcher.wait_s = IDLE_FETCHES.pause_s(self._empty_reads)
         if fetched is None or fetched[0].partition not in self._reported:
             return

@@ -72,6 +72,9 @@ POLL_S: Final = 3.0
 """The usual duration of a poll. The coordinator delays its reply for up to half of this time."""
 IDLE_POLLS: Final = Backoff(POLL_S, 40.0, jitter=0.1)
 """Polls grow longer while none gets a message. A message still ends a poll at once."""
+IDLE_CONSUMERS_MAX: Final = 500
+"""With more consumers in an engine, all keep their waits short. A shard limits the waiting requests
+of a client, and long ones would leave no turn to the others."""
 SILENCE_S: Final = 10.0
 """The program is told if polls fail for this time."""
 BEAT_S: Final = 1.0
@@ -200,6 +203,7 @@ class SubscriptionSession:
 
     def start(self) -> None:
         task_process.consumer_opened(self)
+        self.calls.cluster.queue_consumers += 1
         self._polling = self._tasks.start(self._keep_on(self._poll))
         self._looking = self._tasks.start(self._look_after())
         self._sending = self._tasks.start(self.settling.run())
@@ -365,6 +369,7 @@ class SubscriptionSession:
             return
         self._closed = True
         task_process.consumer_closed(self)
+        self.calls.cluster.queue_consumers -= 1
         self._news.set()
         try:
             if not isinstance(self._failure, FINAL):
@@ -562,7 +567,10 @@ class SubscriptionSession:
         self._runs += [(run, since) for run in reply.runs]
         if reply.runs:
             self._has_messages.set()
-        is_idle = bool(reply.waited_ms and self._asked) and not reply.runs
+        are_few = self.calls.cluster.queue_consumers <= IDLE_CONSUMERS_MAX
+        may_idle = are_few and reply.waited_ms is not None
+        self._ahead_reader.may_idle = may_idle
+        is_idle = may_idle and bool(reply.waited_ms and self._asked) and not reply.runs
         self._empty_polls = self._empty_polls + 1 if is_idle else 0
         self._is_all = sum(run.end - run.first for run, _ in self._runs) < self._want
         if self.has_tasks and not reply.rules.is_limited:
