@@ -41,7 +41,7 @@ services:
       <<: *settings
       AEGIS_KAFKA_LISTENERS: '[{name="host",address="0.0.0.0:19092",advertised="127.0.0.1:9092"}]'
     ports: ["127.0.0.1:${AEGIS_KAFKA:+9092}:19092", "127.0.0.1:17101-17102:7101-7102"]
-    volumes: ["node-1:/var/lib/aegis"]
+    volumes: ["node-1:/var/lib/aegis", "backups:/backups:ro"] # for a restore
 
   node-2:
     <<: *node

@@ -58,7 +58,7 @@ CLIENTS = (
     "client.subscriptions.letter_headers", "client.subscriptions.settling_transaction",
     "client.subscriptions.replay", "client.tasks",
     "client.publish.transaction", "client.publish.producer", "client.subscriptions",
-    "client", "kafka", "schemas", "query", "backup", "node.founding",
+    "client", "kafka", "schemas", "query", "node.founding", "backup",
     "engine.embedded", "engine.shared_directory", "engine.calls", "engine.channel",
     "engine", "databases", "background.worker", "event",
     "background", "background.scheduling",

@@ -8,8 +8,8 @@ their feeds.
 from __future__ import annotations
 
 import uuid
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -21,10 +21,11 @@ from aegis_cluster.backup.restore.logs import NewCluster, SavedCluster
 from aegis_cluster.backup.restore.replicas import NewNode
 from aegis_cluster.backup.restore.security import SavedSecurity, security_of
 from aegis_cluster.backup.restore.staging import DOWNLOADS, require_empty, staged
-from aegis_cluster.errors import DiskFull, NotEnoughReplicas, StorageFailed
+from aegis_cluster.errors import ConfigError, DiskFull, NotEnoughReplicas, StorageFailed
 from aegis_cluster.host import owners, system
 from aegis_cluster.ids import origin_of
 from aegis_cluster.node.directory.identity import (
+    CANDIDATE_NAME,
     FormatPlan,
     Founder,
     make_directory,
@@ -88,7 +89,13 @@ def restore_directory(
     system.require_nodes()
     disk = RealDisk()
     path = str(directory.absolute())
-    try:
+    if disk.exists(f"{path}/{CANDIDATE_NAME}"):
+        raise ConfigError(
+            f"{path} belongs to a node that waits for a cluster. To restore into that node, pass"
+            " --waiting-node instead of --into.",
+            path=path,
+        )
+    with writing(path):
         make_directory(disk, path)
         with alone_in(directory):
             require_empty(disk, path)
@@ -107,12 +114,19 @@ def restore_directory(
                     )
                     _write_node_files(disk, Path(folder), wanted, restored.security)
                     owners.give_all(folder)
+    return restored
+
+
+@contextmanager
+def writing(path: str) -> Iterator[None]:
+    """Convert the errors of a restore's disk to `StorageFailed`."""
+    try:
+        yield
     except OSError as error:
         raise StorageFailed(
             f"The restore has stopped, because {error.filename or path} cannot be written:"
             f" {error.strerror}. Fix that, and run the command again."
         ) from error
-    return restored
 
 
 def _configs(folder: Path, wanted: Wanted | None) -> list[NodeConfig]:
@@ -142,15 +156,18 @@ def fill(
     replicas: int | None = None,
     progress: Progress = lambda _done, _total: None,
     store: StoreLimits | None = None,
+    grows_to: int = 0,
 ) -> Restored:
     """Write the data directories of these nodes, their identities last.
 
     folder: see `staged`.
+    grows_to: the number of nodes once the others have joined.
     """
-    if replicas is not None and replicas > len(configs):
+    count = max(len(configs), grows_to)
+    if replicas is not None and replicas > count:
         raise NotEnoughReplicas(
             f"{replicas} replicas need {replicas} nodes, and the new cluster is to have"
-            f" {len(configs)}. Ask for more nodes, or for fewer replicas."
+            f" {count}. Ask for more nodes, or for fewer replicas."
         )
     cluster_id = f"{origin_of(saved.backup.manifest.cluster_id)}-{uuid.uuid4().hex[:8]}"
     founders = [Founder(config.node_id, uuid.uuid4().hex, *config.address) for config in configs]
@@ -159,7 +176,7 @@ def fill(
         make_directory(disk, str(config.data))
         info = NodeInfo(*founder.member, config.name, *config.address, config.shards, "restored")
         nodes.append(NewNode(info, disk, str(config.data), store or StoreLimits()))
-    cluster = NewCluster(saved, nodes, replicas)
+    cluster = NewCluster(saved, nodes, replicas, grows_to)
     backup = saved.backup
     downloads = Downloads(backup.archive, disk, f"{folder}/{DOWNLOADS}")
     kept = downloads.digests()
@@ -176,7 +193,7 @@ def fill(
     for node, founder in zip(nodes, founders, strict=True):
         write_identity(disk, node.directory, plan.identity_of(founder))
     security = security_of(saved.table, backup.manifest.had_keys)
-    return Restored(cluster_id, len(nodes), summary, resumed_bytes, security)
+    return Restored(cluster_id, count, summary, resumed_bytes, security)
 
 
 def _write_node_files(disk: Disk, folder: Path, wanted: Wanted, security: SavedSecurity) -> None:

@@ -68,14 +68,19 @@ class NewCluster:
     """The logs of a backup, placed on new nodes.
 
     replicas: for all topics of users; None: as near to what they had as the nodes allow.
+    grows_to: see `table_for`.
     """
 
     def __init__(
-        self, saved: SavedCluster, nodes: Sequence[NewNode], replicas: int | None = None
+        self,
+        saved: SavedCluster,
+        nodes: Sequence[NewNode],
+        replicas: int | None = None,
+        grows_to: int = 0,
     ) -> None:
         self._saved = saved
         self._nodes = {node.info.member: node for node in nodes}
-        self._table = table_for(saved.table, [node.info for node in nodes], replicas)
+        self._table = table_for(saved.table, [node.info for node in nodes], replicas, grows_to)
         self._endings = Endings(saved.table.next_producer_id)
         topics = sorted(self._table.topics.values(), key=lambda t: t.name != TRANSACTIONS_TOPIC)
         self._logs = [(topic, placed) for topic in topics for placed in topic.partitions]
@@ -162,7 +167,10 @@ class NewCluster:
 def _summary(old: MetadataTable, new: MetadataTable, aborted: int) -> Summary:
     topics = [topic for topic in new.topics.values() if not is_internal_topic(topic.name)]
     counts = {
-        topic.name: (old.topics[topic.name].replication_factor, topic.replication_factor)
+        topic.name: (
+            old.topics[topic.name].replication_factor,
+            new.factors.get(topic.name, topic.replication_factor),
+        )
         for topic in topics
     }
     resized = {name: (had, has) for name, (had, has) in counts.items() if had != has}

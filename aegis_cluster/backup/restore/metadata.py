@@ -22,10 +22,13 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import NodeInfo
 
 
-def table_for(old: MetadataTable, nodes: Sequence[NodeInfo], replicas: int | None) -> MetadataTable:
+def table_for(
+    old: MetadataTable, nodes: Sequence[NodeInfo], replicas: int | None, grows_to: int = 0
+) -> MetadataTable:
     """Place the topics on these nodes.
 
     replicas: for all topics of users; see `replicas_for`.
+    grows_to: the number of nodes once the others have joined; topics then get more replicas.
     """
     loader = TableLoader()
     table = loader.table = old.restored()
@@ -38,7 +41,10 @@ def table_for(old: MetadataTable, nodes: Sequence[NodeInfo], replicas: int | Non
             count = size_for(table, len(nodes))
         else:
             had = old.factors.get(topic.name, topic.replication_factor)
-            count = replicas or replicas_for(had, len(old.holders()), len(nodes))
+            wanted = replicas or replicas_for(had, len(old.holders()), max(len(nodes), grows_to))
+            count = min(wanted, len(nodes))
+            if wanted > count:
+                table.factors[topic.name] = wanted
         placed = new_partitions(table, len(topic.partitions), count)
         partitions = tuple(
             partition._replace(replicas=new.replicas)

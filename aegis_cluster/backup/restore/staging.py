@@ -10,12 +10,17 @@ The rule it protects: only what a restore has written is ever removed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import BackupDamaged, ConfigError
-from aegis_cluster.node.directory.identity import IDENTITY_NAME, LOCK_NAME, OF_VOLUME, RESTORE_NAME
+from aegis_cluster.node.directory.identity import (
+    IDENTITY_NAME,
+    LOCK_NAME,
+    OF_VOLUME,
+    RESTORE_NAME,
+)
 from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY
 from aegis_cluster.storage.files.disk import empty_dir, make_dir_durable, remove_tree
 
@@ -32,15 +37,18 @@ _HARMLESS: Final = {RESTORE_NAME, LOCK_NAME, *OF_VOLUME}
 
 
 @contextmanager
-def staged(disk: Disk, directory: str, reclaim: Callable[[str], None]) -> Iterator[str]:
+def staged(
+    disk: Disk, directory: str, reclaim: Callable[[str], None], beside: Set[str] = frozenset()
+) -> Iterator[str]:
     """Give the block a folder, whose synced content then becomes that of the directory.
 
     reclaim: gets the folder of an unfinished restore before that is cleared.
+    beside: further names that the directory may have.
 
     Raises `ConfigError` unless the directory is empty, or has only an unfinished restore.
     """
     folder = f"{directory}/{RESTORE_NAME}"
-    require_empty(disk, directory)
+    require_empty(disk, directory, beside)
     _clear(disk, directory, reclaim)
     make_dir_durable(disk, folder)
     try:
@@ -55,9 +63,9 @@ def staged(disk: Disk, directory: str, reclaim: Callable[[str], None]) -> Iterat
     _move_out(disk, folder, directory)
 
 
-def require_empty(disk: Disk, directory: str) -> None:
+def require_empty(disk: Disk, directory: str, beside: Set[str] = frozenset()) -> None:
     """Raise `ConfigError` if a restore would have to remove or hide something of the user's."""
-    others = sorted({*disk.list_dir(directory)} - _HARMLESS - {*_moved(disk, directory)})
+    others = sorted({*disk.list_dir(directory)} - _HARMLESS - beside - {*_moved(disk, directory)})
     if others:
         raise ConfigError(
             f"{directory} is not empty: it has {', '.join(others[:5])}. A restore makes a new"

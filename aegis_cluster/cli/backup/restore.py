@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -29,6 +30,7 @@ from aegis_cluster.host import owners
 from aegis_cluster.monitoring.explain.findings import counted
 from aegis_cluster.node.directory.identity import RESTORE_NAME
 from aegis_cluster.node.local_cluster.node_files import Wanted
+from aegis_cluster.node_config import own_node_config
 from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:
@@ -37,6 +39,7 @@ if TYPE_CHECKING:
     from aegis_cluster.backup.restore.logs import Progress
 
 _OF_NODES: Final = ("nodes", "shards", "base_port", "secure")
+_OF_DIRECTORY: Final = (*_OF_NODES, "without_keys", "into", "embedded")
 
 
 @click.command()
@@ -69,6 +72,16 @@ _OF_NODES: Final = ("nodes", "shards", "base_port", "secure")
 )
 @click.option("--embedded", is_flag=True, help="Make a directory for `StreamingEngine.open`.")
 @click.option(
+    "--waiting-node",
+    is_flag=True,
+    help="Restore into the node of this machine, which has an empty disk. Its peers join it.",
+)
+@click.option(
+    "--config",
+    type=UserPath(exists=True, dir_okay=False, path_type=Path),
+    help="The configuration file of that node.  [default: variables such as AEGIS_DATA]",
+)
+@click.option(
     "--replicas",
     type=click.IntRange(1, limits.NODES_LOCAL_MAX),
     help="The replicas of every topic.  [default: as before, as far as there are nodes; with"
@@ -89,16 +102,21 @@ def restore(location: str, topic: str | None, **options: Any) -> Output:
     Examples:
       aegis backup restore /backups/shop --nodes 3
       aegis backup restore s3://backups/shop --embedded --into ./data
+      aegis backup restore /backups/shop --waiting-node --config node.toml
       aegis backup restore /backups/shop --topic orders --as orders-of-monday
     """
     if options["wanted"] is not None:
         _refuse(options, ("cluster",), "is for the newest backup, not for --backup")
     if options["secure"]:
         _refuse(options, ("without_keys",), "contradicts --secure")
+    if not options["waiting_node"]:
+        _refuse(options, ("config",), "needs --waiting-node")
+    else:
+        _refuse(options, _OF_DIRECTORY, "is for a new directory, not for --waiting-node")
     if topic is not None:
         _refuse(
             options,
-            (*_OF_NODES, "without_keys", "into", "embedded"),
+            (*_OF_DIRECTORY, "waiting_node"),
             "is for a new cluster, not for --topic",
         )
     else:
@@ -106,7 +124,10 @@ def restore(location: str, topic: str | None, **options: Any) -> Output:
         if options["embedded"]:
             _refuse(options, _OF_NODES, "is for a cluster, not for --embedded")
         if _is_given("bootstrap"):
-            raise click.UsageError("--bootstrap needs --topic: a whole restore makes a new cluster")
+            raise click.UsageError(
+                "--bootstrap needs --topic: a whole restore makes a new cluster. For nodes that"
+                " wait with empty disks, run it with --waiting-node on the machine of one of them"
+            )
     archive = open_archive(location)
     with progress("restoring") as show:
         if topic is not None:
@@ -158,23 +179,30 @@ def _new_cluster(
     backup: Backup, what: str, options: dict[str, Any], show: Progress
 ) -> tuple[dict[str, Any], list[str]]:
     from aegis_cluster.backup.restore.directory import restore_directory
+    from aegis_cluster.backup.restore.waiting_node import restore_node
 
-    directory = Path(options["into"] or Path.cwd())
-    wanted = None if options["embedded"] else Wanted(**{key: options[key] for key in _OF_NODES})
-    with _resumable(backup, directory / RESTORE_NAME):
-        restored = restore_directory(
-            backup,
-            directory,
-            wanted,
-            replicas=options["replicas"],
-            without_keys=options["without_keys"],
-            progress=show,
+    is_embedded = options["embedded"]
+    if options["waiting_node"]:
+        config = own_node_config(options["config"])
+        directory = config.data
+        work = partial(restore_node, backup, config)
+        next_step = (
+            f"{config.name} starts now, and its peers join it. Start the clients once `aegis"
+            " cluster status` shows that all topics have their replicas."
         )
+    else:
+        directory = Path(options["into"] or Path.cwd())
+        wanted = None if is_embedded else Wanted(**{key: options[key] for key in _OF_NODES})
+        without_keys = options["without_keys"]
+        work = partial(restore_directory, backup, directory, wanted, without_keys=without_keys)
+        next_step = _how_to_start(directory, options)
+    with _resumable(backup, directory / RESTORE_NAME):
+        restored = work(replicas=options["replicas"], progress=show)
     cluster_id = restored.cluster_id
     nodes = restored.nodes
     summary = restored.summary
-    note(*_about_security(restored, is_embedded=wanted is None))
-    holder = "an embedded engine" if wanted is None else counted(nodes, "node")
+    note(*_about_security(restored, is_embedded=is_embedded, is_node=options["waiting_node"]))
+    holder = "an embedded engine" if is_embedded else counted(nodes, "node")
     lines = [
         f"Restored {what}: {counted(summary.topics, 'topic')} for {holder}, as the new cluster"
         f" {cluster_id}."
@@ -185,11 +213,7 @@ def _new_cluster(
         lines.append(f"Aborted what was open then: {counted(summary.aborted, 'transaction')}.")
     for (had, has), count in sorted(Counter(summary.resized.values()).items()):
         lines.append(f"{counted(has, 'replica')} instead of {had}: {counted(count, 'topic')}.")
-    if wanted is None:
-        lines.append(f"Open it with StreamingEngine.open({str(directory)!r}).")
-    else:
-        first = "" if options["into"] is None else f"cd {shlex.quote(str(directory))} && "
-        lines.append(f"Start it with `{first}aegis cluster up`.")
+    lines.append(next_step)
     return {
         "cluster_id": cluster_id,
         "directory": str(directory.absolute()),
@@ -205,7 +229,14 @@ def _new_cluster(
     }, lines
 
 
-def _about_security(restored: Restored, *, is_embedded: bool) -> Iterator[str]:
+def _how_to_start(directory: Path, options: dict[str, Any]) -> str:
+    if options["embedded"]:
+        return f"Open it with StreamingEngine.open({str(directory)!r})."
+    first = "" if options["into"] is None else f"cd {shlex.quote(str(directory))} && "
+    return f"Start it with `{first}aegis cluster up`."
+
+
+def _about_security(restored: Restored, *, is_embedded: bool, is_node: bool) -> Iterator[str]:
     """Say who has access to the new cluster, if the old one was protected."""
     old = restored.security
     if is_embedded:
@@ -214,10 +245,15 @@ def _about_security(restored: Restored, *, is_embedded: bool) -> Iterator[str]:
         return
     if not restored.has_keys and (old.enforces_acls or old.had_keys):
         had = "enforced ACLs" if old.enforces_acls else "had keys"
+        advice = (
+            "Give the nodes a secret."
+            if is_node
+            else "`aegis cluster up --secure` adds them. For nodes that have a secret, restore with"
+            " --waiting-node instead."
+        )
         yield (
             f"Warning: the old cluster {had}. This one has no keys, so every native client on this"
-            " machine has full access. `aegis cluster up --secure` adds them. Or move each"
-            " directory in ./data to a stopped node that has a secret, in the order of its `peers`."
+            f" machine has full access. {advice}"
         )
     if old.credentials:
         yield (
@@ -227,7 +263,7 @@ def _about_security(restored: Restored, *, is_embedded: bool) -> Iterator[str]:
         )
     if old.enforces_acls:
         yield f"The administrators in its ACLs: {', '.join(old.administrators) or 'none'}."
-    if old.enforces_acls and restored.has_keys:
+    if old.enforces_acls and restored.has_keys and not is_node:
         who = f"Commands in its directory act as {old.local_administrator}."
         if old.local_administrator is None:
             who = (
@@ -239,7 +275,7 @@ def _about_security(restored: Restored, *, is_embedded: bool) -> Iterator[str]:
             "Copy the .pub files of your clients to nodes/keys/clients, and give them those in"
             " nodes/keys/peers."
         )
-    if old.has_logins:
+    if old.has_logins and not is_node:
         yield (
             "Users and tokens are restored, but not the listeners: set up TLS and authentication"
             " for Kafka and HTTP in ./nodes again."

@@ -76,8 +76,9 @@ def _reduced(view: dict[str, Any]) -> Iterator[str]:
     """Tell of replicas that a recovery has given up. No wait would end this, unlike `problems`."""
     if count := view.get("reduced_topics"):
         yield (
-            f"a recovery has left {counted(count, 'topic')} with fewer replicas (run `aegis node"
-            " add`, or accept it with `aegis topic alter NAME --replication-factor N`)"
+            f"a recovery or restore has left {counted(count, 'topic')} with fewer replicas"
+            " (run `aegis node add`, or accept it with `aegis topic alter NAME"
+            " --replication-factor N`)"
         )
 
 

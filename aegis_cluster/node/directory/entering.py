@@ -12,7 +12,13 @@ from aegis_cluster.config import NodeAddress
 from aegis_cluster.errors import CorruptLog
 from aegis_cluster.node.directory.address_file import write_book
 from aegis_cluster.node.directory.duplicates import unmark_duplicate
-from aegis_cluster.node.directory.identity import CANDIDATE_NAME, Founder, Identity, write_identity
+from aegis_cluster.node.directory.identity import (
+    CANDIDATE_NAME,
+    Founder,
+    Identity,
+    require_no_restore,
+    write_identity,
+)
 from aegis_cluster.storage.files.checked_file import read_typed, write_checked
 
 if TYPE_CHECKING:
@@ -46,6 +52,22 @@ def enter_cluster(
     nodes: Sequence[NodeInfo],
     is_founder: bool,
 ) -> None:
+    """Make a waiting node a member; see `store_membership`."""
+    require_no_restore(disk, str(data))
+    store_membership(disk, data, listed, cluster_id, release, me, nodes, is_founder)
+    end_waiting(disk, data)
+
+
+def store_membership(
+    disk: Disk,
+    data: Path,
+    listed: Sequence[NodeAddress],
+    cluster_id: str,
+    release: int,
+    me: NodeInfo,
+    nodes: Sequence[NodeInfo],
+    is_founder: bool,
+) -> None:
     """Store where the other nodes are, and then the identity.
 
     is_founder: `nodes` are the founders.
@@ -58,5 +80,9 @@ def enter_cluster(
     write_identity(
         disk, str(data), Identity(cluster_id, *me.member, founders, release, names, True)
     )
+
+
+def end_waiting(disk: Disk, data: Path) -> None:
+    """Remove the files of a waiting node, once its directory has an identity."""
     disk.remove(f"{data}/{CANDIDATE_NAME}")
     unmark_duplicate(disk, str(data))

@@ -67,7 +67,7 @@ OF_VOLUME: Final = frozenset(
 """What file systems put at the root of a volume that is otherwise empty."""
 SHARED_NAME: Final = "shared"
 """The folder through which processes share the directory; see `shared_directory`."""
-_NO_DATA: Final = {
+NO_DATA: Final = {
     SHARED_NAME,
     *OF_VOLUME,
     ADDRESSES_NAME,
@@ -271,7 +271,7 @@ def require_no_restore(disk: Disk, directory: str) -> None:
 def _require_empty(disk: Disk, directory: str) -> None:
     require_no_restore(disk, directory)
     names = disk.list_dir(directory) if disk.exists(directory) else []
-    data = [n for n in names if n not in _NO_DATA and not n.endswith(TEMPORARY_SUFFIX)]
+    data = [n for n in names if n not in NO_DATA and not n.endswith(TEMPORARY_SUFFIX)]
     nodes = [name for name in data if disk.exists(f"{directory}/{name}/{IDENTITY_NAME}")]
     if nodes:
         raise ConfigError(

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster import versions
-from aegis_cluster.errors import NotReady
+from aegis_cluster.errors import ConfigError, NotReady
 from aegis_cluster.wire.descriptions import node_from_fields, node_to_fields
 from aegis_cluster.wire.messages.founding import Standing
 
@@ -46,6 +46,7 @@ class Candidate:
     store: makes an entry durable.
     is_duplicate: it was once refused, because another node with its name was running.
     store_refusal: makes that durable.
+    is_restoring: returns whether a backup is being restored into its directory.
     """
 
     def __init__(
@@ -57,7 +58,9 @@ class Candidate:
         store: Callable[[Entry], None],
         is_duplicate: bool = False,
         store_refusal: Callable[[], None] = lambda: None,
+        is_restoring: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_restoring = is_restoring
         self.me = me
         self.is_duplicate = is_duplicate
         self._store_refusal = store_refusal
@@ -82,6 +85,12 @@ class Candidate:
         return Standing(entry.cluster_id, entry.release, node_to_fields(entry.me), founders, [])
 
     def roll_call(self) -> Standing:
+        """Answer whoever is about to found or restore a cluster. Raises `ConfigError`."""
+        if self._is_restoring():
+            raise ConfigError(
+                f"A backup is being restored into {self.me.name}. Wait for that, or run `aegis"
+                " backup restore --waiting-node` there again if it was interrupted."
+            )
         self.roll_calls += 1
         return self.standing()
 

@@ -18,8 +18,10 @@ from aegis_cluster.config import control_endpoint
 from aegis_cluster.host import system
 from aegis_cluster.node.directory.adding import described
 from aegis_cluster.node.directory.duplicates import is_duplicate, mark_duplicate
-from aegis_cluster.node.directory.entering import enter_cluster, own_incarnation
+from aegis_cluster.node.directory.entering import end_waiting, enter_cluster, own_incarnation
+from aegis_cluster.node.directory.identity import RESTORE_NAME, has_data
 from aegis_cluster.node.founding.answers import answer
+from aegis_cluster.node.founding.asking import PAUSE_S
 from aegis_cluster.node.founding.candidate import Candidate
 from aegis_cluster.node.founding.probes import serve_probes
 from aegis_cluster.node.founding.seeking import Seeker
@@ -51,6 +53,17 @@ async def _wait(config: NodeConfig, tell: Callable[[str], None]) -> bool:
         how = "is a founder of" if entry.is_founder else "joins"
         tell(f"{config.name} {how} cluster {entry.cluster_id}, as node {entry.me.node}")
 
+    def is_restoring() -> bool:
+        return disk.exists(f"{directory}/{RESTORE_NAME}") or (
+            candidate.entry is None and has_data(directory)
+        )
+
+    async def wait_for_restore() -> None:
+        while candidate.entry is not None or not has_data(directory):  # noqa: ASYNC110
+            await asyncio.sleep(PAUSE_S)
+        end_waiting(disk, config.data)
+        tell(f"{config.name} starts from a restored backup")
+
     me = replace(described(config), incarnation=own_incarnation(disk, directory, _draw))
     candidate = Candidate(
         me,
@@ -59,6 +72,7 @@ async def _wait(config: NodeConfig, tell: Callable[[str], None]) -> bool:
         store=store,
         is_duplicate=is_duplicate(disk, directory, config.name),
         store_refusal=partial(mark_duplicate, disk, directory, config.name),
+        is_restoring=is_restoring,
     )
     secrets = secrets_of(config)
     seeker = Seeker(
@@ -81,7 +95,8 @@ async def _wait(config: NodeConfig, tell: Callable[[str], None]) -> bool:
         stack.callback(sockets.close)
         for address in filter(None, (config.http, config.http_metrics)):
             stack.callback((await serve_probes(candidate, config, address)).close)
-        async with meanwhile(stop.wait(), seeker.seek(), _listen(candidate, sockets)) as tasks:
+        work = stop.wait(), seeker.seek(), wait_for_restore(), _listen(candidate, sockets)
+        async with meanwhile(*work) as tasks:
             ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in ended:
                 task.result()

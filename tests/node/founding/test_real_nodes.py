@@ -273,3 +273,40 @@ def test_the_manuals_restore_names_the_credentials_that_it_brings_back(machines)
     machines.start(1, 2, 3)
     machines.ready()
     assert "first" in machines.read(**credential)
+
+
+def test_a_backup_is_restored_into_waiting_nodes(machines):
+    machines.found()
+    credential = {"secret": "", "credential": machines.run("keys issue billing").strip()}
+    machines.run("backup create backups")
+    second = {"host": "127.0.0.2", "base_port": machines.port, "name": "n2", "data": "2"}
+    restore = partial(machines.run, "backup restore backups --waiting-node --json", **second)
+    assert "n2 has a cluster" in restore(works=False)
+    machines.stop(3)
+    machines.stop(1, 2, wipe=True)
+    machines.start(1, 2)
+    machines.answers(503, 1, 2)
+    assert "All peers must be waiting" in restore(works=False)
+    machines.start(3)
+    wait_until(lambda: "aegis cluster recover" in restore(works=False), "the refusal", 120)
+    machines.stop(3, wipe=True)
+    machines.start(3)
+    machines.answers(503, 3)
+    assert "--waiting-node" in machines.run("backup restore backups --into 2", works=False)
+
+    os.mkdir("2/unfinished-restore")
+    assert "being restored into n2" in machines.run("cluster init", works=False)
+    restored = json.loads(restore())
+    assert (restored["credentials"], restored["replicas_changed"]) == (["billing"], {})
+
+    def has_replicas():
+        described = json.loads(machines.run("topic describe t --json"))
+        return len(described["partitions"][0]["replicas"]) == 3
+
+    machines.answers(200, 1, 2, 3)
+    wait_until(has_replicas, "the replicas", 120)
+    machines.ready()
+    with urllib.request.urlopen(f"http://127.0.0.1:{machines.port + 9}/metrics/node") as page:
+        assert b'aegis_gateway_table_entries{gateway="kafka",table="groups"} 0' in page.read()
+    machines.stop(2, wipe=True)
+    assert "first" in machines.read(**credential)
