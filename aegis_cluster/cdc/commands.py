@@ -55,6 +55,8 @@ if TYPE_CHECKING:
 TOPIC: Final = CDC_TOPIC
 STATUS_S: Final = 2.0
 """The interval at which a running connector publishes its status, in seconds."""
+UNCHANGED_S: Final = 6.0
+"""The interval for an unchanged status, which only shows that the connector is alive."""
 WAITING_S: Final = 30.0
 SILENT_S: Final = CONNECTOR_SILENT_S
 SNAPSHOT: Final = "snapshot"
@@ -131,6 +133,9 @@ class Control:
     _waiting: dict[str, str] = field(default_factory=dict)
     """The tables of requested snapshots, by the command's key."""
     _wishes: dict[str, Wish] = field(default_factory=dict)
+    _status: dict[str, Any] = field(default_factory=dict)
+    """The last published status."""
+    _status_at: float = 0.0
     _topic: str = ""
     _begun: int = 0
     """The end of the topic when this connector came to it. It ignores older `stop`s."""
@@ -159,6 +164,7 @@ class Control:
         if topic != self._topic:
             self._begun = (await self._engine.offsets(topic))[0].high_watermark
             self._topic = topic
+            self._status = {}
             self._left_at = self._looked_at
         reading = SubscribeConfig(start=Offset.EARLIEST)
         told_at = 0.0
@@ -171,7 +177,7 @@ class Control:
                 role = self._connector.state.role
                 pause_s = STATUS_S if role == "running" else WAITING_S
                 if role != sent_role or system.monotonic() >= told_at + pause_s:
-                    await self._publish_status()
+                    await self._publish_status(unless_recent=True)
                     told_at = system.monotonic()
                     sent_role = role
                 if role == "running" and self._connector.tables is not tables:
@@ -230,7 +236,7 @@ class Control:
                 self._connector.snapshots.wish(wish)
                 await self._engine.publish(self._topic, Message(key=key, payload=None))
 
-    async def _publish_status(self) -> None:
+    async def _publish_status(self, *, unless_recent: bool = False) -> None:
         state = self._connector.state
         if state.role == "waiting":
             return  # the holder of the lease publishes it
@@ -247,12 +253,17 @@ class Control:
             "warnings": len(self._connector.warnings),
             "verified": state.verified,
             "snapshot": None if progress is None else progress._asdict(),
-            "commands": self._done,
+            "commands": dict(self._done),
             **await self._lag(),
         }
+        now = system.monotonic()
+        if unless_recent and status == self._status and now < self._status_at + UNCHANGED_S:
+            return
         await self._engine.publish(
             self._topic, Message(key=f"{STATUS}/{self._feed}", payload=status)
         )
+        self._status = status
+        self._status_at = now
 
     async def _publish_tables(self, tables: Mapping[ChangeSource, Sequence[str]]) -> None:
         listed = [[[*source], [*columns]] for source, columns in tables.items()]

@@ -57,6 +57,9 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.reports import Report
 
 POLL_S: Final = 0.1
+IDLE_POLL_S: Final = 0.5
+"""The wait after `EMPTY_POLLS_MIN` polls without work. A record ends every poll at once."""
+EMPTY_POLLS_MIN: Final = 50
 TICK_S: Final = 0.25
 STALL_S: Final = 2.0
 """If the event loop was blocked for this time, partitions have to be idle again for
@@ -110,6 +113,7 @@ class StreamWorker(Work):
         self._links = report_of(layout.topology, settings)
         self._paused = self._is_filling = False
         self._ticks = 0
+        self._empty_polls = 0
         self._background = Tasks(self._member.fail)
         self._main: asyncio.Task[None] | None = None
 
@@ -383,14 +387,18 @@ class StreamWorker(Work):
             if read := await self._member.until_stopped(reading):
                 await tasks.catalogs.give(fill)
                 await fill.fill(read[0], read[1], tasks.cycle)
+        wait_s = POLL_S if self._empty_polls < EMPTY_POLLS_MIN else IDLE_POLL_S
         if self._end and await self._end.advance(subscriber, self._time.present_ms()):
             self._member.stop()
-        elif batch := await self._poll(subscriber, 0 if due or fill or is_rebuilding else POLL_S):
+        elif batch := await self._poll(subscriber, 0 if due or fill or is_rebuilding else wait_s):
+            self._empty_polls = 0
             self._time.newest_ms = max(self._time.newest_ms, batch.columns.appended_ms or 0)
             fetcher = subscriber.consumer.buffer.reader()
             source = TopicPartition(batch.topic, batch.partition)
             fetched = fetcher.position(source) if fetcher.reads(source) else 0
             await tasks.process(batch, fetched, has_more=subscriber.consumer.buffer.has_more)
+        else:
+            self._empty_polls = 0 if tasks.cycle.changed else self._empty_polls + 1
         for task in due:
             if not self._member.is_stopping:
                 await self._joins.release(task)
