@@ -50,7 +50,7 @@ PRODUCER_WINDOW_BATCHES: Final = 16
 """Batches that one producer may have in flight to a partition. The leader remembers as many, to
 recognise retries."""
 PRODUCERS_PER_PARTITION_MAX: Final = 10_000
-PRODUCERS_IN_MEMORY_MAX: Final = 50_000
+PRODUCERS_IN_MEMORY_MAX: Final = 40_000
 """The producers that a shard keeps in memory, counted once for each of their partitions."""
 PRODUCER_IDLE_MS: Final = 5 * 60_000
 """A producer leaves memory after this time without a batch."""
@@ -251,6 +251,9 @@ REQUEST_WAIT_MS_MAX: Final = 60_000
 LINK_QUEUE_BYTES_MAX: Final = 64 * MIB
 TAIL_CACHE_BYTES: Final = 96 * MIB
 """Recent frames of all partitions of one shard, kept in memory."""
+TAIL_CACHE_BYTES_MIN: Final = 16 * MIB
+SHARD_CACHES_BYTES: Final = 128 * MIB
+"""The frames, producers and event streams that one shard keeps in memory together."""
 
 # Raft
 MOVE_RATE_DEFAULT: Final = 50 * MIB

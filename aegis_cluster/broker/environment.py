@@ -54,6 +54,8 @@ class Environment:
     find_table: Callable[[], MetadataTable]
     answer_here: Callable[[Api, list[Any], Done, Sequence[Part]], None]
     now_ms: int
+    active_ms: int = 0
+    """When records were last committed or read. Heartbeats and waiting polls do not count."""
     is_pinned: bool = False
     """Whether a backup is copying frames, so that retention and compaction wait."""
     addresses: dict[NodeId, NodeAddress | None] = field(default_factory=dict)

@@ -52,6 +52,8 @@ class Parts:
         """The type of each request that clients can send."""
         self._before_stop: list[Callable[[], bool]] = []
         self._overdue: list[Callable[[], bool]] = []
+        self.sizes: dict[str, Callable[[], int]] = {}
+        """By the name of a table or cache, a function that counts its entries."""
         self.on_metadata: list[Callable[[], None]] = []
         self.on_client_gone: list[Callable[..., None]] = []
 
@@ -67,6 +69,7 @@ class Parts:
         on_client_gone: Callable[..., None] | None = None,
         before_stop: Callable[[], bool] | None = None,
         overdue: Callable[[], bool] | None = None,
+        sizes: Mapping[str, Callable[[], int]] | None = None,
     ) -> None:
         """Register the work of a part.
 
@@ -76,6 +79,7 @@ class Parts:
         on_client_gone: see `Coordinators.client_gone`.
         before_stop: does a step of what shortens the next start, and returns whether more follows.
         overdue: the same for maintenance that the jobs would have done in a longer run.
+        sizes: see `Parts.sizes`.
         """
         for kind, method in (handlers or {}).items():
             invariant(kind.api not in self.handlers, "one part handles a request", api=kind.api)
@@ -93,6 +97,7 @@ class Parts:
             self.on_client_gone.append(on_client_gone)
         if before_stop is not None:
             self._before_stop.append(before_stop)
+        self.sizes.update(sizes or {})
         if overdue is not None:
             self._overdue.append(overdue)
 

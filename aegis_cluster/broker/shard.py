@@ -35,7 +35,9 @@ from aegis_cluster.broker.feeds.requests import FeedRequests
 from aegis_cluster.broker.feeds.table import FeedTable
 from aegis_cluster.broker.groups.requests import GroupRequests
 from aegis_cluster.broker.groups.table import GroupFold
+from aegis_cluster.broker.maintenance.aging import Aging
 from aegis_cluster.broker.maintenance.backups import Backups
+from aegis_cluster.broker.maintenance.cache_budget import CacheBudget
 from aegis_cluster.broker.maintenance.compaction import Compaction
 from aegis_cluster.broker.maintenance.disks import Disks
 from aegis_cluster.broker.maintenance.leadership import Leadership
@@ -119,7 +121,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import Part
 
 IDLE_MS: Final = 5_000
-"""A shard is idle if its replicas are quiet, and no client has sent a request for this time."""
+"""A shard is idle if its replicas are quiet, and no record was committed or read for this time."""
 IDLE_TICK_MS: Final = 3 * RAFT_TICK_MS
 """Waking up is most of what an idle shard costs. A longer pause would look like a stall."""
 
@@ -286,17 +288,19 @@ class Shard:
         Takeovers(env, metadata, copies)
         Hanging(env)
         self.retention = Retention(env)
+        CacheBudget(env, self.producer_memory, self.event_tables.budget)
+        Aging(env, (clients, self.peer_api))
         self.scrub = Scrub(env)
         self.compaction = Compaction(env, self.events.removed)
         self.settling = Settling(env, self.compaction)
         self.disks = Disks(env)  # the last to report, so that a full disk is the first problem
         self.liveness = Liveness(env, self.raft, self.disks)
         self.manager.changes.on_unheard = self.liveness.note_unheard_majority
-        GatewayWatch(env, self.liveness)
+        gateway = GatewayWatch(env, self.liveness)
         relay.register(env)
         self.leadership = Leadership(env, self.disks, self.liveness)
         moves.register(env, controller, finalizing, self.leadership, self.manager.pace)
-        Status(env, finalizing, self.violations, self.scrub, self.compaction, self.manager)
+        Status(env, finalizing, self.violations, self.scrub, self.compaction, self.manager, gateway)
         supervisor_requests.register(env, supervisor)
         self._start()
 
@@ -406,7 +410,7 @@ class Shard:
         self.producer_memory.tick(self.env.now_ms)
 
     def _next_tick_ms(self) -> int:
-        is_idle = self.env.now_ms - self.client_api.heard_ms >= IDLE_MS and self.manager.is_quiet
+        is_idle = self.env.now_ms - self.env.active_ms >= IDLE_MS and self.manager.is_quiet
         return self._ticked_ms + (IDLE_TICK_MS if is_idle else RAFT_TICK_MS)
 
     @property
@@ -434,6 +438,7 @@ class Shard:
             metadata_changed()
 
     def _advanced(self, partition: Partition) -> None:
+        self.env.active_ms = self.env.now_ms
         self.replay.changed[partition.log_id] = partition
         self.fetches.wake(partition.log_id)
         self.events.advanced(partition)

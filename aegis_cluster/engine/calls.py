@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import (
     TYPE_CHECKING,
@@ -78,6 +78,7 @@ class EngineStats:
     messages: the number of offsets from log start to high watermark, in all partitions.
     buffered_bytes: the size of the messages that this engine has sent and that are not acknowledged
         yet.
+    table_entries: the sizes of this engine's tables and caches, by the names on the limits page.
     """
 
     cluster_id: str
@@ -86,6 +87,7 @@ class EngineStats:
     partitions: int
     messages: int
     buffered_bytes: int
+    table_entries: dict[str, int] = field(default_factory=dict, compare=False)
 
 
 class EngineCalls:
@@ -267,6 +269,11 @@ class EngineCalls:
             partitions=sum(map(len, by_topic)),
             messages=messages,
             buffered_bytes=sum(producer.buffered_bytes for producer in self.session.producers),
+            table_entries={
+                **self.cluster.table_sizes(),
+                "producers": len(self.session.producers),
+                "subscribers": len(self.session.users),
+            },
         )
 
     async def register_schema(

@@ -7,7 +7,7 @@ A subject is a module or package that returns its routes, each with what it need
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from starlette.applications import Starlette
@@ -39,11 +39,20 @@ MONITORED: Final = ("/metrics", "/metrics/node", "/health", "/ready")
 log = logging.getLogger(__name__)
 
 
-def routes(session: Session, node: OwnNode, examiner: Examiner) -> list[Declared]:
-    """The routes of all subjects."""
+def routes(
+    session: Session,
+    node: OwnNode,
+    examiner: Examiner,
+    table_sizes: Callable[[], dict[str, int]] = dict,
+) -> list[Declared]:
+    """The routes of all subjects.
+
+    table_sizes: see `MetricRoutes`.
+    """
+    schemas = SchemaRoutes(session, examiner)
     subjects = (
-        SchemaRoutes(session, examiner),
-        MetricRoutes(session, node),
+        schemas,
+        MetricRoutes(session, node, lambda: schemas.table_sizes() | table_sizes()),
         HealthRoutes(session, node),
     )
     return [route for subject in subjects for route in subject.routes()]

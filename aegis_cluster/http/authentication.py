@@ -106,6 +106,9 @@ class Logins:
         self._waiting: Counter[str] = Counter()
         self._hashing = asyncio.Lock()
 
+    def table_sizes(self) -> dict[str, int]:
+        return {"credentials": len(self._proved)}
+
     async def user_of(self, header: str, host: str) -> str:
         """The user whom the value of `Authorization` proves. Raises `Refusal`."""
         # With the address, so that a quick answer confirms no guess of another machine.

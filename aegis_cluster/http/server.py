@@ -105,7 +105,7 @@ class HttpGateway:
         self._proxy = Proxy(given.public_url, given.allowed_origins, given.trusted_proxies)
         board = ShardBoard(given.board) if given.board else None
         node = OwnNode(given.node, given.shards, board, given.certificate)
-        self._routes = routes(session, node, examiner)
+        self._routes = routes(session, node, examiner, self.gate.logins.table_sizes)
         self._close: list[Callable[[], Awaitable[None]]] = [self.gate.close]
         if given.serves_data:  # only then is the engine loaded
             from aegis_cluster.http.data.engines import Engines

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from aegis_cluster.client.gateway_start import cluster_of
 from aegis_cluster.kafka.brokers import Broker, Brokers
 from aegis_cluster.kafka.gateway import Gateway, Settings
+from aegis_cluster.kafka.groups.host import Hosts
 from aegis_cluster.kafka.handlers import HANDLERS
 from aegis_cluster.kafka.server import Server
+from aegis_cluster.kafka.share.sessions import Sessions
 from aegis_cluster.wire.descriptions import FIRST_LISTENER
 
 if TYPE_CHECKING:
@@ -25,4 +28,16 @@ def assemble(given: GatewayArguments) -> Server:
     settings = Settings(
         given.create_topics, given.partitions, given.first_join_ms, security, given.memory_share
     )
-    return Server(Gateway(cluster, given.node, brokers, settings), HANDLERS, users=given.users)
+    server = Server(Gateway(cluster, given.node, brokers, settings), HANDLERS, users=given.users)
+    brokers.table_sizes = partial(_table_sizes, server)
+    return server
+
+
+def _table_sizes(server: Server) -> dict[str, int]:
+    gateway = server.gateway
+    return {
+        "connections": len(server.clients),
+        "groups": gateway.state(Hosts).count(),
+        "share_sessions": gateway.state(Sessions).count(),
+        **gateway.cluster.table_sizes(),
+    }

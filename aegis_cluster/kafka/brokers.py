@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
@@ -74,6 +74,8 @@ class Brokers:
     def __init__(self, own: Broker, cluster: ClusterClient, endpoint: str) -> None:
         self.endpoint = endpoint
         self.tasks = Tasks()
+        self.table_sizes: Callable[[], dict[str, int]] = dict
+        """Counts the entries of the gateway's tables, for the metrics of its node."""
         self.is_cut_off = False
         """Whether there are other nodes, and none that knows a controller has answered the last
         look."""
@@ -212,9 +214,12 @@ class Brokers:
     async def _ask_states(self, endpoints: Mapping[NodeId, str]) -> dict[NodeId, NodeState]:
         """Return the answers of these nodes. The own node is asked too, as a sign of life."""
         metadata = self._cluster.metadata
-        if endpoints and versions.may_write(versions.GATEWAY_WATCH, metadata.release):
-            asked = map(self._ask_state, (self.endpoint, *endpoints.values()))
-            _, *states = await asyncio.gather(*asked)
+        if versions.may_write(versions.GATEWAY_WATCH, metadata.release):
+            own = self._ask_state(self.endpoint, AskNodeState(self._own.node, self.table_sizes()))
+            others = (
+                self._ask_state(at, AskNodeState(self._own.node)) for at in endpoints.values()
+            )
+            _, *states = await asyncio.gather(own, *others)
         else:
             replies = await asyncio.gather(*map(self._ask_metadata, endpoints.values()))
             states = [NodeState(told.controller, False) if told else None for told in replies]
@@ -222,10 +227,10 @@ class Brokers:
             metadata.release = max([metadata.release, *(told.release for told in replies if told)])
         return {node: state for node, state in zip(endpoints, states, strict=True) if state}
 
-    async def _ask_state(self, endpoint: str) -> NodeState | None:
+    async def _ask_state(self, endpoint: str, request: AskNodeState) -> NodeState | None:
         deadline = self._cluster.now() + NODE_ANSWER_S
         with contextlib.suppress(AegisError):
-            return await self._cluster.ask(endpoint, AskNodeState(self._own.node), deadline)
+            return await self._cluster.ask(endpoint, request, deadline)
         return None
 
     async def _ask_metadata(self, endpoint: str) -> Metadata | None:

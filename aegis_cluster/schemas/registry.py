@@ -53,6 +53,9 @@ class Registry:
         """Whether the present records are removals by release 0.2. It did not keep the rule, but
         has acknowledged what it wrote afterwards."""
 
+    def count_schemas(self) -> int:
+        return len(self._users)
+
     # ---- reading
 
     def subjects(self, *, deleted: bool = False) -> list[str]:

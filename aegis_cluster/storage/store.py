@@ -76,7 +76,7 @@ class ShardStore:
         self._clock_ms = clock_ms
         self.limits = limits = limits or StoreLimits()
         self.handles = HandleCache(limits.open_segments)
-        self._cache = TailCache(limits.tail_cache_bytes)
+        self.cache = TailCache(limits.tail_cache_bytes)
         self.health = health = Health(shard, self._failed)
         self.logs = logs = StoredLogs(health)
         self.disk = own = ShardDisk(
@@ -88,7 +88,7 @@ class ShardStore:
         )
         """The disk, also for other small files of the process, which then need no room either."""
         self.space = space = Space(own, f"{node_dir}/{PARTITIONS_DIR}", limits)
-        self.rounds = rounds = Rounds(own, health, logs, space, self._cache, limits)
+        self.rounds = rounds = Rounds(own, health, logs, space, self.cache, limits)
         self.checkpoints = Checkpoints(
             own, node_dir, health, logs, space, rounds, clock_ms, limits.checkpoint_interval_ms
         )
@@ -119,7 +119,7 @@ class ShardStore:
             self.space.fill_reserve()
             if disk.reserve.is_nearly_empty:
                 shorten_journals(files, limits, disk.reserve)
-        recovered = recover_shard(files, self._cache)
+        recovered = recover_shard(files, self.cache)
         self.rounds.synced_round = files.rounds.round_max
         files.slots.prepare()
         self.rounds.opened_journal = open_journal(files, limits)
@@ -208,7 +208,7 @@ class ShardStore:
         directory = partition_dir(self.node_dir, entry)
         with self.health.guard(f"create log {log_id}"):
             home = LogHome(log_id, self.disk, directory, self.limits, self.handles)
-            log = PartitionLog(home, self._cache)
+            log = PartitionLog(home, self.cache)
             log.create()
         runs = RunFiles(self.disk, directory)
         runs.keep_only(())

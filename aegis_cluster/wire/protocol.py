@@ -287,6 +287,11 @@ def encode_reply(
     return [_encode([int(api), version, correlation, int(code), *fields]), *parts]
 
 
+def encode_probe() -> list[Part]:
+    """Encode a reply that clients and peers ignore, to test whether a connection exists."""
+    return encode_reply(Api.STATUS, correlation=2**62)
+
+
 def decode_request(message: Sequence[Part]) -> Request:
     """Decode a request. Raises `PeerViolation`."""
     fields = _decode_message(message, REQUEST_CONTROL_BYTES_MAX)

@@ -101,6 +101,8 @@ def _sample(
     for number in range(1, SAMPLES + 1):
         time.sleep(minutes * 60 / SAMPLES)
         if ended := [name for name, program in programs.items() if program.poll() is not None]:
+            if number > SAMPLES // 2:
+                report(samples)
             sys.exit(f"The program {ended[0]} has ended; its error is above.")
         present = dict(usage_by_process(directory))
         for name, usage in present.items():
@@ -110,11 +112,9 @@ def _sample(
     return samples
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--minutes", type=float, default=60)
+def report(samples: Mapping[str, Sequence[Usage]]) -> bool:
+    """Print a line for each process, and return whether any keeps growing."""
     has_grown = False
-    samples = run(parser.parse_args().minutes)
     print(
         f"\n{'medians of the three thirds':32}" + "".join(f"{name:>18}" for name in Usage._fields)
     )
@@ -127,7 +127,13 @@ def main() -> int:
         grown = growing(series)
         has_grown |= bool(grown)
         print(f"{name:32}{figures}{'  GROWS in ' * bool(grown)}{', '.join(grown)}")
-    return int(has_grown)
+    return has_grown
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--minutes", type=float, default=60)
+    return int(report(run(parser.parse_args().minutes)))
 
 
 if __name__ == "__main__":

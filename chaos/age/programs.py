@@ -14,10 +14,11 @@ import sys
 import urllib.request
 import uuid
 from contextlib import closing
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster import Background, Schedule, StreamingEngine, Worker
+from aegis_cluster import Background, Offset, Schedule, StreamingEngine, Worker
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.event import Event, EventStore, Outgoing, ProjectionRunner, StateProjection
 from aegis_cluster.stream import Count, StreamProcessor, Sum, changes
@@ -117,9 +118,10 @@ async def visitors(_: StreamingEngine, __: Path) -> None:
         name = f"visitor-{uuid.uuid4().hex}"
         async with StreamingEngine.connect() as engine:
             producer = engine.producer(transactional_id=name)
+            recently = Offset.at_time(datetime.now(UTC))  # retention soon deletes the earliest
             async with producer, producer.transaction() as transaction:
                 await transaction.send("visits", name)
-            async with engine.subscribe("visits", group=name, start="earliest") as visits:
+            async with engine.subscribe("visits", group=name, start=recently) as visits:
                 await visits.poll(1, timeout=10)
             await engine.group(name).delete()
         async with AIOKafkaProducer(bootstrap_servers=os.environ["ENDURANCE_KAFKA"]) as kafka:

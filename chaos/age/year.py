@@ -5,9 +5,6 @@
 The idea: every week has the same jobs under new names, and every month a failover. All that they
 leave has a retention of a week at most, so months 2 and 12 have the same live data, and should
 have the same cost.
-
-Some figures do not, because a run of this size leaves their caches far below the real limits. They
-are listed in `KNOWN`, and the command fails on any other.
 """
 
 from __future__ import annotations
@@ -21,10 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import Background, Worker
 from aegis_cluster.broker.api.table_sizes import table_sizes
-from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.event import Event, EventStore, Outgoing
-from aegis_cluster.raft.log import RaftLog
-from aegis_cluster.storage.log.tail_cache import Tail, TailCache
 from aegis_cluster.storage.types import StoreLimits
 from aegis_cluster.testing.world import simulated
 from chaos.age import visitors
@@ -43,19 +37,9 @@ GROWTH_MAX: Final = 1.1
 RETENTION_DAYS: Final = 3
 TASKS: Final = "tasks"
 EVENTS: Final = "events"
-KNOWN: Final = {
-    "function calls for each job": (
-        "the scrub reads the cluster's own logs, which are only cut after 2,500 frames, and"
-        " snapshots have up to 10,000 producers"
-    ),
-    "bytes in shards": "streams keep their versions, and recent frames are cached up to 96 MB",
-    "bytes in shards without streams and frames": (
-        "terms, open segments and connections are remembered up to their limits"
-    ),
-    "bytes in a client": "a worker caches up to 16 MB of the records that it has read",
-}
-"""The figures that grow by more than a tenth today, each with its cause."""
-_KEPT: Final = (EventFold, RaftLog, Tail, TailCache)
+KEPT_TABLES: Final = ("producers_on_disk", "event_rows_on_disk", "terms")
+"""These are meant to be kept: for retries, for versions of streams and for checkpoints. Their
+memory and files still count."""
 
 Months = dict[int, Counter[str]]
 """The figures of months 2 and 12, each summed over four weeks."""
@@ -149,10 +133,9 @@ def _sizes(life: Life, host: Client) -> dict[str, int]:
             count
             for shard in shards
             for table, count in table_sizes(shard.env).items()
-            if table != "producers_on_disk"
+            if table not in KEPT_TABLES
         ),
         "bytes in shards": held_bytes(*shards),
-        "bytes in shards without streams and frames": held_bytes(*shards, without=_KEPT),
         "bytes in a client": held_bytes(host.engine),
         "bytes on disks": scratch_bytes + sum(node.disk.used() for node in nodes),
         "files": sum(len(node.disk.files()) for node in nodes),
@@ -175,9 +158,7 @@ def main() -> None:
     for figure, early in months[2].items():
         late = months[12][figure]
         print(f"{figure}: {early // weeks:,} and {late // weeks:,}, {late / early:.2f} times")
-        if figure in grown(months) and figure in KNOWN:
-            print(f"    known: {KNOWN[figure]}")
-    problems += [f"Growing: {figure}." for figure in sorted(grown(months) - KNOWN.keys())]
+    problems += [f"Growing: {figure}." for figure in sorted(grown(months))]
     sys.exit("\n".join(problems) or 0)
 
 

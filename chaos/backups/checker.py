@@ -113,7 +113,7 @@ def _folded(
     state = state or state_of(log.name)
     time = LogTime(MachineClock(read_wall_ms=lambda: 0, steady_ms=lambda: 0))
     home = LogHome(log.log_id, new_disk(), "/", SMALL_STORE, HandleCache(1))
-    applier = Applier(PartitionLog(home, TailCache(0)), state, time)  # it reads no log here
+    applier = Applier(PartitionLog(home, TailCache(0)), state, time, has_checkpoints=True)
     for position, header in iter_frames(frames):
         if header.index > loaded:
             applier.apply(Framed(header, frames[position : position + header.size]))

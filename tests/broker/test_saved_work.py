@@ -41,14 +41,18 @@ def pause_ms(cluster: Cluster, host: Host) -> int:
     return host.alive.next_turn_ms - cluster.now_ms
 
 
-@pytest.mark.parametrize("work", ["a write", "a waiting fetch"])
+@pytest.mark.parametrize("work", ["a write", "a read"])
 def test_an_idle_shard_ticks_seldom_until_it_has_work(work: str) -> None:
     cluster = Cluster()
     log_id = cluster.topic().partitions[0].log_id
     leader = cluster.elect(log_id)
     client = Client(cluster, leader)
+    client.stored(log_id, batch(b"0"))
     cluster.until(lambda: leader.alive.manager.is_quiet, "quiet replicas")
     cluster.tick(IDLE_MS // RAFT_TICK_MS)
+    waiting = Fetch(5_000, [FetchItem(log_id, 1, 1_000)])
+    client.send(waiting.api, list(waiting))
+    cluster.settle()
     assert pause_ms(cluster, leader) == IDLE_TICK_MS
     if work == "a write":
         client.produce(log_id, batch(b"1"))

@@ -114,6 +114,8 @@ def test_a_scrape_of_a_cluster(tmp_path, monkeypatch):
             assert len([age for age in lags if age > 0]) == 1
             own = (await asyncio.to_thread(urlopen, f"{address}/metrics/node")).read().decode()
             assert 'aegis_shard_up{shard="0"} 1' in own
+            assert 'aegis_gateway_table_entries{gateway="http",table="schemas"} 0' in own
+            assert (await engine.stats()).table_entries["known_topics"] >= 1
 
     asyncio.run(run())
 

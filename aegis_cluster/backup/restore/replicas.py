@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.events.backing import Backing, CacheBudget
+from aegis_cluster.broker.events.backing import Backing, RowBudget
 from aegis_cluster.broker.maintenance import compaction, scavenging
 from aegis_cluster.ids import HardState
 from aegis_cluster.limits import MIB
@@ -84,7 +84,7 @@ class NewReplica:
         return Backing(
             self._entry.log_id,
             self._runs,
-            CacheBudget(),
+            RowBudget(),
             may_write=lambda: True,
             can_spare=lambda size: 2 * size <= self._node.disk.free_bytes(self._log.directory),
             on_damage=lambda _: None,

@@ -87,7 +87,9 @@ class Authorization:
         """What the rules were found to allow, since the metadata has last changed."""
         self._waiting: dict[Exchange, Request[Any]] = {}
         env.parts.authorization = self
-        env.parts.register(on_metadata=self.metadata_changed)
+        env.parts.register(
+            on_metadata=self.metadata_changed, sizes={"acl_decisions": lambda: len(self._allowed)}
+        )
 
     # ---- who calls
 

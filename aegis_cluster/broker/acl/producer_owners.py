@@ -38,6 +38,7 @@ class Owners:
         self._unknown_in: dict[Query, set[LogId]] = {}
         """The logs without the producer, by user, because a user that names a producer before it
         exists must not bar its owner."""
+        env.parts.register(sizes={"producer_owners": lambda: len(self._names)})
 
     def of(self, user: str, producer: int) -> str:
         """Return a producer's transactional id. Raises `ProducerFenced` if it has none, and

@@ -36,11 +36,14 @@ class GatewayWatch:
         self._silent_ms = CALLS_EVERY_MS + env.context.timeouts.stuck_ms
         self._called_ms: int | None = None
         self._is_silent = False
+        self.tables: dict[str, int] = {}
+        """The entries of the gateway's tables at its last call."""
         env.parts.register(handlers={AskNodeState: self._ask})
 
     def _ask(self, exchange: Exchange, request: AskNodeState) -> None:
         if request.asker == self._env.here.node and exchange.client.caller.is_trusted:
             self._called()
+            self.tables = request.tables or {}
         else:
             self._judge()
         controller = self._env.controller

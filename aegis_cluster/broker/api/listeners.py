@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import OrderedDict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -129,8 +129,7 @@ class ClientListeners(_Listeners):
         super().__init__(env, env.parts.handlers, violations)
         self._clients = clients
         self._delays = delays
-        self.heard_ms = env.now_ms
-        """The time of the last message of any client."""
+        env.parts.register(sizes={"connections": clients.count})
 
     def handle(
         self, listener: Listener, origin: bytes, message: Sequence[Part], proof: str = ""
@@ -139,7 +138,6 @@ class ClientListeners(_Listeners):
 
         proof: see `Sockets.proof`.
         """
-        self.heard_ms = self._env.now_ms
         self._take(self._clients.at(listener, origin, proof), message)
 
     def _greet(self, client: Client, hello: Hello) -> None:
@@ -185,6 +183,14 @@ class PeerListener(_Listeners):
         self._witness = witness
         self._release = release
         self._peers: OrderedDict[bytes, Client] = OrderedDict()
+
+    def __iter__(self) -> Iterator[Client]:
+        return iter(self._peers.values())
+
+    def remove(self, client: Client) -> None:
+        """Remove a peer whose connection has ended."""
+        if self._peers.get(client.origin) is client:
+            del self._peers[client.origin]
 
     def handle(self, origin: bytes, message: Sequence[Part]) -> None:
         """Handle one message of a peer."""

@@ -20,6 +20,7 @@ from aegis_cluster.raft.progress import Following
 from aegis_cluster.wire.messages.records import AskStatus, ReplicaReport
 
 if TYPE_CHECKING:
+    from aegis_cluster.broker.api.gateway_watch import GatewayWatch
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.maintenance.compaction import Compaction
     from aegis_cluster.broker.maintenance.scrub import Scrub
@@ -43,6 +44,7 @@ class Status:
     scrub: Scrub
     compaction: Compaction
     replicas: ReplicaManager
+    gateway: GatewayWatch
 
     def __post_init__(self) -> None:
         self.env.parts.register(handlers={AskStatus: self.handle})
@@ -70,6 +72,7 @@ class Status:
             "no_majority": missing_majority(env),
             "machine": context.machine() if logs is None else None,
             "tables": table_sizes(env) if logs is None else None,
+            "gateway_tables": self.gateway.tables if logs is None else None,
             "rules": env.table.acls.mode.value,
             "last_backup_ms": env.table.last_backup_ms,
             "failed_backups": env.table.failed_backups,

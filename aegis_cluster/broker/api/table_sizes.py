@@ -31,14 +31,36 @@ TABLES: Final = (
     "topics",
     "event_rows_in_memory",
     "event_rows_on_disk",
+    "users",
+    "tokens",
+    "quotas",
+    "acls",
+    "revoked_keys",
+    "cached_frames",
+    "connections",
+    "fetch_session_partitions",
+    "acl_decisions",
+    "producer_owners",
+    "terms",
 )
 
 
 def table_sizes(env: Environment) -> dict[str, int]:
     """Return the entries of each table, summed over the shard's replicas."""
-    sizes = Counter(topics=len(env.table.topics))
+    table = env.table
+    sizes = Counter(
+        topics=len(table.topics),
+        users=len(table.users),
+        tokens=len(table.tokens),
+        quotas=len(table.quotas),
+        acls=len(table.acls.rules),
+        revoked_keys=len(table.revoked_keys),
+        cached_frames=len(env.store.cache),
+    )
+    sizes.update({name: count() for name, count in env.parts.sizes.items()})
     for partition in env.partitions.values():
         _count(partition.state, sizes)
+        sizes["terms"] += len(partition.applier.timeline.spans)
     return {name: sizes[name] for name in TABLES}
 
 

@@ -8,17 +8,21 @@ is copied about once for each byte that is freed.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.broker.replica.ages import age_of
 from aegis_cluster.errors import Refused
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.limits import KIB
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.storage.log.segment import Segment
 
 SLACK_BYTES = 256 * KIB
 """The bytes of a log that may be unnecessary in any case."""
+SLACK_MS: Final = 86_400_000
+"""The age of a log's oldest segment from which no bytes may be."""
 
 
 class Space:
@@ -45,6 +49,12 @@ class Space:
                 partition.set_log_start(RecordOffset(needed_from))
         elif self.horizon <= start:
             size = sum(segment.end for segment in segments[first:])
-            if size > 2 * needed_bytes + SLACK_BYTES:
+            if size > 2 * needed_bytes + self._slack_bytes(segments[first:]):
                 # A start within the last segment ends that segment, so the next look frees it.
                 self.horizon = begins[-1] if begins[-1] > start else partition.high_watermark
+
+    def _slack_bytes(self, segments: tuple[Segment, ...]) -> int:
+        partition = self._partition
+        has_records = partition.high_watermark > partition.log_start_offset
+        is_old = bool(segments) and age_of(partition, segments[0]) >= SLACK_MS
+        return 0 if has_records and is_old else SLACK_BYTES

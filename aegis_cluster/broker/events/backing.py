@@ -22,7 +22,7 @@ SHARE_ROWS_MIN = 256
 """A smaller share would write a file for every few appends."""
 
 
-class CacheBudget:
+class RowBudget:
     """Divides the rows that a shard keeps in memory equally among its partitions with events.
 
     memory_share: see `sizing`.
@@ -71,7 +71,7 @@ class Backing:
         self,
         log_id: LogId,
         files: RunFiles,
-        budget: CacheBudget,
+        budget: RowBudget,
         *,
         may_write: Callable[[], bool],
         can_spare: Callable[[int], bool],

@@ -140,6 +140,11 @@ class Committed:
         has_more = [table.step(is_idle=True) for table in self.tables]
         return any(has_more)
 
+    def free_memory(self) -> bool:
+        """Move the rows to disk, and return whether any were written."""
+        has_written = [table.free_memory() for table in self.tables]
+        return any(has_written)
+
     # ---- snapshots
 
     @property

@@ -187,6 +187,23 @@ class DiskDict(Generic[K, V]):
         self._trim_cache(int(backing.budget.cached_rows * self._cache_share))
         return bool(self._merges) or self._may_merge or len(self.changed) >= limit
 
+    def free_memory(self) -> bool:
+        """Empty the cache, and write the changed rows. Returns whether a run was written."""
+        backing = self._backing
+        if backing is None:
+            return False
+        runs = len(self.runs)
+        try:
+            if self.changed:
+                self._write_changed(backing, backing.budget.changed_rows)
+                backing.note_use()  # for the merge
+        except (Corruption, OSError) as error:
+            self._may_merge = True  # the next step deletes the incomplete file
+            if not is_disk_full(error):
+                raise backing.failed(error) from None
+        self._trim_cache(0)
+        return len(self.runs) > runs
+
     def _write_changed(self, backing: Backing, limit: int) -> None:
         self._backlog = len(self.changed)
         if not backing.may_write:

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.broker.events.backing import Backing, CacheBudget
+from aegis_cluster.broker.events.backing import Backing, RowBudget
 from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.errors import Corruption
 
@@ -37,7 +37,7 @@ class TableMaintenance:
     def __init__(self, env: Environment, release: Callable[[], int]) -> None:
         self._env = env
         self._release = release
-        self.budget = CacheBudget(env.context.memory_share)
+        self.budget = RowBudget(env.context.memory_share)
         env.parts.register(tick=self._tick)
 
     def attach(self, partition: Partition) -> None:

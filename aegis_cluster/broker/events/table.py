@@ -129,6 +129,10 @@ class EventFold:
         """Do a step of writing or merging the tables, and return whether more is due."""
         return self._table.maintain()
 
+    def free_memory(self) -> bool:
+        """Move the rows of the tables to disk, and return whether any were written."""
+        return self._table.free_memory()
+
     # ---- queries
 
     @property

@@ -24,13 +24,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster import versions
 from aegis_cluster.broker.events.table import EventFold
-from aegis_cluster.broker.maintenance.ages import age_from, age_of, all_older
 from aegis_cluster.broker.maintenance.scavenging import (
     RARELY_MS,
     Closed,
     hides_events,
     is_worth_a_pass,
 )
+from aegis_cluster.broker.replica.ages import age_from, age_of, all_older
 from aegis_cluster.broker.replica.check_rotation import CheckRotation
 from aegis_cluster.broker.replica.settled import NOTHING_SETTLED, Settled
 from aegis_cluster.errors import Corruption, CorruptRecord, OffsetOutOfRange

@@ -27,8 +27,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.changes import Follower
 from aegis_cluster.broker.maintenance import compaction, scavenging
-from aegis_cluster.broker.maintenance.ages import all_older, untouched_for
 from aegis_cluster.broker.maintenance.holds import HoldChecker
+from aegis_cluster.broker.replica.ages import all_older, untouched_for
 from aegis_cluster.broker.replica.check_rotation import CheckRotation
 from aegis_cluster.errors import AegisError, Corruption, OffsetOutOfRange, PeerViolation, Refused
 from aegis_cluster.ids import METADATA_LOG, RecordOffset

@@ -134,6 +134,9 @@ class Clients:
         self._transport = transport
         self._clients: OrderedDict[tuple[Listener, bytes], Client] = OrderedDict()
 
+    def count(self) -> int:
+        return len(self._clients)
+
     def __iter__(self) -> Iterator[Client]:
         return iter(self._clients.values())
 
@@ -153,6 +156,11 @@ class Clients:
             idle = next((k for k, c in self._clients.items() if not c.in_flight_bytes), None)
             if idle is not None:
                 del self._clients[idle]
+
+    def remove(self, client: Client) -> None:
+        """Remove a client whose connection has ended."""
+        if self._clients.get(client.key) is client:
+            del self._clients[client.key]
 
     # ---- produce requests that wait for their commit
 

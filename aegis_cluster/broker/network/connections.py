@@ -18,13 +18,11 @@ from typing import TYPE_CHECKING, Final
 import zmq
 
 from aegis_cluster.network.flood_guard import ReadAhead
-from aegis_cluster.wire.protocol import Api, encode_reply
+from aegis_cluster.wire.protocol import encode_probe
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.readiness import Readiness
 
-NOBODY_ASKED: Final = 2**62
-"""The correlation number of a reply that every client ignores."""
 PAST_S: Final = 10.0
 """A time longer than a client's last messages can wait to be read."""
 
@@ -120,9 +118,8 @@ class Connections:
 
     def _is_there(self, origin: bytes) -> bool:
         self._readiness.used(self._socket)
-        probe = encode_reply(Api.HELLO, correlation=NOBODY_ASKED)
         try:
-            self._socket.send_multipart([origin, *probe], zmq.DONTWAIT)
+            self._socket.send_multipart([origin, *encode_probe()], zmq.DONTWAIT)
         except zmq.Again:
             return True
         except zmq.ZMQError as error:

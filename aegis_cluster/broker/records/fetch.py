@@ -136,7 +136,10 @@ class Fetches:
         self._count = 0
         self._acl_version = 0
         env.parts.register(
-            handlers={Fetch: self.handle}, tick=self.tick, on_metadata=self._follow_acls
+            handlers={Fetch: self.handle},
+            tick=self.tick,
+            on_metadata=self._follow_acls,
+            sizes={"fetch_session_partitions": self._sessions.count_partitions},
         )
 
     def _follow_acls(self) -> None:
@@ -433,6 +436,8 @@ class Fetches:
 
     def _answer(self, call: FetchCall, answers: list[_Answer]) -> None:
         call.done = True
+        if any(map(_size, answers)):
+            self._env.active_ms = self._env.now_ms
         cold = [slot for slot, answer in enumerate(answers) if answer.data is None]
         if not cold:
             self._reply(

@@ -59,6 +59,9 @@ class FetchSessions:
         as."""
         self._idle_items = 0
 
+    def count_partitions(self) -> int:
+        return sum(len(session.items) for session in self._sessions.values())
+
     def of(self, client: Client, step: InSession) -> FetchSession:
         """Return the session whose next request this is; `change` keeps a new one. Raises
         `NotReady`."""

@@ -39,9 +39,15 @@ READ_BYTES: Final = 1 * MIB
 
 
 class Applier:
-    """How far a replica's state and clock have followed its log."""
+    """How far a replica's state and clock have followed its log.
 
-    def __init__(self, log: PartitionLog, state: PartitionState, time: LogTime) -> None:
+    has_checkpoints: whether readers may keep checkpoints of the log, which need its timeline.
+    """
+
+    def __init__(
+        self, log: PartitionLog, state: PartitionState, time: LogTime, *, has_checkpoints: bool
+    ) -> None:
+        self._has_checkpoints = has_checkpoints
         self._log = log
         self._state = state
         self._time = time
@@ -160,7 +166,8 @@ class Applier:
             if is_new:
                 annotation = frame_annotation(frame, header) if header.annotation_size else None
                 state.apply(header, batch, payload, annotation)
-                self.timeline.apply_batch(header, batch.base_offset)
+                if self._has_checkpoints:
+                    self.timeline.apply_batch(header, batch.base_offset)
             self.high_watermark = RecordOffset(batch.base_offset + batch.last_offset_delta + 1)
         elif header.kind is FrameKind.GAP:
             if is_new:

@@ -159,7 +159,7 @@ class Partition:
         self.log = log
         self.state = state
         self.time = LogTime(clock)
-        self.applier = Applier(log, state, self.time)
+        self.applier = Applier(log, state, self.time, has_checkpoints=not self.is_internal)
         self.snapshot = LastSnapshot(is_internal=self.is_table)
         self.rounds_done = 0
         """The newest round on disk that has writes of this replica."""

@@ -23,9 +23,9 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import chain, islice
+from itertools import chain, islice, starmap
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -334,7 +334,8 @@ class ProducerTable:
 
     def known(self) -> list[tuple[ProducerId, ProducerState]]:
         """Return the committed table, for reading."""
-        return list(self._capture())
+        archived = () if self._archive is None else _unpacked_rows(self._archive.rows())
+        return [*archived, *self.applied_states.items()]
 
     def committed(self, producer: ProducerId) -> ProducerState | None:
         """Return a producer's committed state, for reading."""
@@ -382,12 +383,6 @@ class ProducerTable:
         if self._archive is None:
             self._archive = ProducerArchive(self.memory.scratch)
         self._archive.add([(row[0], msgspec.msgpack.encode(row)) for row in rows])
-
-    def _capture(self) -> Iterator[tuple[ProducerId, ProducerState]]:
-        in_memory = list(self.applied_states.items())
-        if self._archive is None:
-            return iter(in_memory)
-        return chain(_unpacked_rows(self._archive.rows()), in_memory)
 
     # ---- transactions, for readers
 
@@ -449,7 +444,9 @@ class ProducerTable:
         copied.
         """
         self._captures += 1
-        return _slices(self._capture())
+        in_memory = starmap(_fields_of, list(self.applied_states.items()))
+        archived = () if self._archive is None else self._archive.rows()
+        return _slices(chain((msgspec.msgpack.decode(row) for _, row in archived), in_memory))
 
     def aborted_slices(self) -> Iterator[list[Any]]:
         """Yield the aborted ranges as they are at the time of the call."""
@@ -493,10 +490,9 @@ class ProducerTable:
             self.memory.changed(self)
 
 
-def _slices(items: Iterable[tuple[ProducerId, ProducerState]]) -> Iterator[list[Any]]:
-    left = iter(items)
-    while some := list(islice(left, SLICE_PRODUCERS)):
-        yield [_fields_of(producer, state) for producer, state in some]
+def _slices(rows: Iterator[list[Any]]) -> Iterator[list[Any]]:
+    while some := list(islice(rows, SLICE_PRODUCERS)):
+        yield some
 
 
 def _fields_of(producer: ProducerId, state: ProducerState) -> list[Any]:
@@ -504,7 +500,7 @@ def _fields_of(producer: ProducerId, state: ProducerState) -> list[Any]:
     return [
         producer,
         state.epoch,
-        [*map(astuple, state.batches)],
+        [[*astuple(batch)] for batch in state.batches],
         NOT_OPEN if state.open_since is None else state.open_since,
         *([state.serial] if state.serial else []),
     ]

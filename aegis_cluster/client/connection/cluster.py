@@ -179,6 +179,10 @@ class ClusterClient:
     def note_stamp(self, topic: str, stamp: int) -> None:
         self.event_stamps[topic] = max(stamp, self.event_stamps.get(topic, 0))
 
+    def table_sizes(self) -> dict[str, int]:
+        """Count the entries of the tables that grow with use."""
+        return {"known_topics": len(self.metadata.topics), "links": len(self.links)}
+
     def link(self, endpoint: str, number: int = 0, caller: Caller | None = None) -> Link:
         """The link to an address, which is opened on first use. Raises `Misuse` after `close`.
 

@@ -1,7 +1,7 @@
 """Reads single messages by their offsets, from a cache or from the leader of their partition.
 
 The idea: a consumer that reads ahead for its subscription already has most of its messages in
-memory (`remember`), and fetches the rest. The size of the cache is limited.
+memory (`remember`), and fetches the rest. The cache is limited by size and by age.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.records import Record, RecordColumns
 
 REMEMBERED_BYTES_MAX: Final = 16 * MIB
+REMEMBERED_S: Final = 600.0
 FETCH_BYTES: Final = 1 * MIB
 TRY_S: Final = 2.0
 RECORD_BYTES: Final = 100
@@ -82,7 +83,7 @@ class RecordReader:
         self._kept: defaultdict[LogId, dict[int, Kept]] = defaultdict(dict)
         """Cached batches by log and offset, for a fast search: there may be a hundred thousand with
         one message each."""
-        self._order: deque[tuple[LogId, Kept]] = deque()
+        self._order: deque[tuple[LogId, Kept, float]] = deque()
         self._size = 0
         self._starts: dict[LogId, int] = {}
 
@@ -118,12 +119,16 @@ class RecordReader:
         self._keep(log, map(Kept, batches))
 
     def _keep(self, log: LogId, batches: Iterable[Kept]) -> None:
+        now = self._cluster.now()
         for kept in batches:
             self._kept[log].update(dict.fromkeys(kept.offsets, kept))
-            self._order.append((log, kept))
+            self._order.append((log, kept, now))
             self._size += kept.size
-        while self._size > REMEMBERED_BYTES_MAX and len(self._order) > 1:
-            old_log, old = self._order.popleft()
+        while len(self._order) > 1:
+            old_log, old, added_at = self._order[0]
+            if self._size <= REMEMBERED_BYTES_MAX and now - added_at < REMEMBERED_S:
+                break
+            self._order.popleft()
             self._size -= old.size
             here = self._kept[old_log]
             for offset in old.offsets:

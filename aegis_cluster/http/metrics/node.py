@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.client.admin.status import disk_of, fact_of
@@ -80,6 +80,17 @@ def node_metrics(
             metric = Metric(f"aegis_node_{name}", text)
             metric.add(load[name])
             yield metric
+
+
+def gateway_metric(shards: Sequence[Status | None], http: Mapping[str, int]) -> Metric:
+    """The sizes of the tables of a node's gateways. Kafka's gateway reports to the first shard."""
+    metric = Metric("aegis_gateway_table_entries", "Entries of the tables that grow with use.")
+    first = shards[0] if shards else None
+    kafka = (first.identity.get("gateway_tables") if first else None) or {}
+    for gateway, tables in (("kafka", kafka), ("http", http)):
+        for table, count in tables.items():
+            metric.add(count, gateway=gateway, table=table)
+    return metric
 
 
 def time_metrics(clock_ahead_ms: int | None, expiry: float | None) -> Iterator[Metric]:

@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -19,7 +20,7 @@ from aegis_cluster.http.metrics.cluster import cluster_metrics
 from aegis_cluster.http.metrics.collector import Collector
 from aegis_cluster.http.metrics.connectors import Connectors
 from aegis_cluster.http.metrics.consumers import consumer_metrics
-from aegis_cluster.http.metrics.node import node_metrics, time_metrics
+from aegis_cluster.http.metrics.node import gateway_metric, node_metrics, time_metrics
 from aegis_cluster.http.metrics.quotas import quota_metrics
 from aegis_cluster.http.metrics.text import MEDIA_TYPE, render
 from aegis_cluster.http.metrics.visibility import Figures
@@ -40,9 +41,18 @@ ANSWER_S: Final = 2.0
 
 
 class MetricRoutes:
-    """The metrics of a cluster, and of the node that serves them, if one does."""
+    """The metrics of a cluster, and of the node that serves them, if one does.
 
-    def __init__(self, session: Session, node: OwnNode | None) -> None:
+    table_sizes: counts the entries of the gateway's other tables.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        node: OwnNode | None,
+        table_sizes: Callable[[], dict[str, int]] = dict,
+    ) -> None:
+        self._table_sizes = table_sizes
         self._session = session
         self._node = node
         self._figures = Cached(self._ask_cluster, fresh_s=FRESH_S, share=SHARE)
@@ -96,4 +106,5 @@ class MetricRoutes:
         certificate = self._node.certificate
         expiry = await asyncio.to_thread(expiry_of, certificate) if certificate else None
         metrics = node_metrics(shards, described.get("load", {}), self._node.stuck_ms())
-        return render([*metrics, *time_metrics(described.get("clock_ahead_ms"), expiry)])
+        gateways = gateway_metric(shards, cluster.table_sizes() | self._table_sizes())
+        return render([*metrics, gateways, *time_metrics(described.get("clock_ahead_ms"), expiry)])

@@ -77,6 +77,9 @@ class SchemaRoutes:
         self._store = SchemaStore(session)
         self._examiner = examiner
 
+    def table_sizes(self) -> dict[str, int]:
+        return {"schemas": self._store.known.count_schemas()}
+
     def routes(self) -> list[Declared]:
         """Return each route with its methods."""
         version = "/subjects/{subject}/versions/{version}"

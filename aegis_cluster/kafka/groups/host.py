@@ -76,6 +76,9 @@ class Hosts:
         self._hosts: dict[str, Host] = {}
         self._has_warned = False
 
+    def count(self) -> int:
+        return len(self._hosts)
+
     async def ask(
         self,
         name: str,

@@ -177,6 +177,9 @@ class Sessions:
         self._gateway = gateway
         self._sessions: dict[tuple[str, str], Session] = {}
 
+    def count(self) -> int:
+        return len(self._sessions)
+
     def open(self, group: str, member: str, caller: Caller) -> Session:
         """Begin a session. A member keeps what it holds in its last one. Raises `Refusal`."""
         session = self._sessions.get((group, member))

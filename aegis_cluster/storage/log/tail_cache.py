@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 FRAME_OVERHEAD_BYTES: Final = 400
 """The memory that Python needs for one cached frame in addition to its bytes."""
 _COMPACT_AT: Final = 1_024
+_REMOVED_FRAMES_MIN: Final = 4
 _GAP: Final = FrameKind.GAP
 _new_tuple: Final = tuple.__new__
 
@@ -166,7 +167,7 @@ class Tail:
         self._head = head + 1
         if self._head == len(self._frames):
             self._clear()
-        elif self._head >= _COMPACT_AT and self._head * 2 >= len(self._frames):
+        elif self._head >= _REMOVED_FRAMES_MIN and self._head * 2 >= len(self._frames):
             self._compact()
         return freed
 
@@ -244,10 +245,18 @@ class TailCache:
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
+        self.share = 1.0
+        """The part of the limit that it may use at present."""
         self._bytes = 0
         self._by_age: deque[Tail] = deque()
         """One reference per frame, by age. Those of truncated frames are removed later."""
         self._stale_tokens = 0
+        self._young_frames = 0
+        """The frames that were added in the current generation."""
+        self._previous_frames = 0
+
+    def __len__(self) -> int:
+        return max(0, len(self._by_age) - self._stale_tokens)
 
     @property
     def size_bytes(self) -> int:
@@ -257,6 +266,7 @@ class TailCache:
     def extend(self, tail: Tail, frames: Sequence[bytes], metas: Sequence[FrameMeta]) -> None:
         """Add frames to one tail. `trim` applies the limit once they are written."""
         tail.extend(frames, metas)
+        self._young_frames += len(frames)
         for frame in frames:
             self._bytes += len(frame) + FRAME_OVERHEAD_BYTES
             self._by_age.append(tail)
@@ -292,10 +302,26 @@ class TailCache:
         self._by_age = kept
         self._stale_tokens = 0
 
+    def next_generation(self) -> None:
+        """Let the frames from before the previous call count as old."""
+        self._previous_frames = self._young_frames
+        self._young_frames = 0
+
+    def evict_old(self, limit: int) -> bool:
+        """Remove up to `limit` old frames, and return whether more can be removed."""
+        old = len(self._by_age) - self._young_frames - self._previous_frames
+        for _ in range(min(old, limit)):
+            freed = self._by_age[0].evict()
+            if freed is None:
+                return False
+            self._by_age.popleft()
+            self._bytes -= freed
+        return old > limit
+
     def trim(self) -> None:
         """Remove the oldest frames until the limit holds, except those not yet in segments."""
         pinned: list[Tail] = []
-        while self._bytes > self._bytes_max and self._by_age:
+        while self._bytes > self._bytes_max * self.share and self._by_age:
             tail = self._by_age.popleft()
             freed = tail.evict()
             if freed is None:

@@ -300,10 +300,12 @@ class AskNodeState(Request[NodeState]):
     """Asked by a Kafka gateway.
 
     asker: its node, for which this is the gateway's sign of life.
+    tables: the entries of the gateway's tables; only its own node gets them.
     """
 
     api = Api.NODE_STATE
     asker: Number
+    tables: Annotated[dict[str, Number], Meta(max_length=32)] | UnsetType = UNSET
 
 
 class LeaseState(Message):

@@ -150,6 +150,7 @@ def test_a_log_gives_back_whole_segments_and_copies_only_to_free_half_of_it(
 ):
     """The log has three segments, each of 10 offsets and 100 bytes."""
     monkeypatch.setattr(space, "SLACK_BYTES", 20)
+    monkeypatch.setattr(space, "age_of", lambda *_: 0)
     partition = Mock(log_start_offset=start if is_committed else 0, high_watermark=30)
     partition.log.log_starts = [] if is_committed else [(99, start)]
     partition.log.segments = [Mock(end=100, **{"header.before.offset": n}) for n in (0, 10, 20)]
@@ -159,3 +160,14 @@ def test_a_log_gives_back_whole_segments_and_copies_only_to_free_half_of_it(
     room.look(needed_from, needed_bytes)
     call = partition.set_log_start.call_args
     assert (call and call.args[0], room.horizon) == (new_start, new_horizon)
+
+
+@pytest.mark.parametrize(("age_ms", "horizon"), [(space.SLACK_MS - 1, 0), (space.SLACK_MS, 30)])
+def test_a_small_log_is_freed_once_it_is_old(age_ms, horizon, monkeypatch):
+    monkeypatch.setattr(space, "age_of", lambda *_: age_ms)
+    partition = Mock(log_start_offset=0, high_watermark=30)
+    partition.log.log_starts = []
+    partition.log.segments = [Mock(end=100, **{"header.before.offset": 0})]
+    log = space.Space(partition)
+    log.look(0, 0)
+    assert log.horizon == horizon

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from aegis_cluster.broker.events.backing import Backing, CacheBudget
+from aegis_cluster.broker.events.backing import Backing, RowBudget
 from aegis_cluster.broker.events.disk_dict import DiskDict
 from aegis_cluster.broker.events.rows import NOTHING_SET
 from aegis_cluster.broker.events.table import EventFold
@@ -52,7 +52,7 @@ class Replica:
         self.backing = Backing(
             1,
             self.files,
-            CacheBudget(),
+            RowBudget(),
             may_write=lambda: self.may_write,
             can_spare=lambda _: True,
             on_damage=self.damages.append,
