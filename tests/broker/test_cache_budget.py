@@ -16,7 +16,7 @@ from tests.broker.events.test_runs_in_a_cluster import fill, finalized
 def test_streams_take_their_memory_from_the_frames(used_mb, left_mb, monkeypatch):
     store = finalized(1)
     host = store.client.host
-    fill(store, 100)
+    fill(store, 500)
     rows = host.partition(store.log_id).state.of(EventFold).rows_in_memory
     monkeypatch.setattr(cache_budget, "ROW_BYTES", used_mb * limits.MIB / rows)
     store.cluster.tick(40)

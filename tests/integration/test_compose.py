@@ -31,7 +31,8 @@ def test_the_nodes_run_one_command_and_share_no_volume() -> None:
         service = services[name]
         assert (service["command"], service["hostname"]) == (["node", "run"], name)
         assert service["healthcheck"]["test"] == ["CMD", "aegis", "node", "health"]
-        assert [volume.split(":")[0] for volume in service["volumes"]] == [name]
+        writable = [volume for volume in service["volumes"] if volume != "backups:/backups:ro"]
+        assert [volume.split(":")[0] for volume in writable] == [name]
         assert {port.split(":")[0] for port in service["ports"]} == {"127.0.0.1"}
         assert service["image"] == services["client"]["image"]
     (build,) = (service["build"] for service in services.values() if "build" in service)
