@@ -9,9 +9,9 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 import pytest
-from aegis_cluster.cli.consumers.subscription_commands import _as_json, _show, print_parked
 
 from aegis_cluster import ParkedMessage
+from aegis_cluster.cli.consumers.subscription_commands import _as_json, _show, print_parked
 from tests.monitoring.explain.test_subscriptions import FOUND
 
 if TYPE_CHECKING:
