@@ -95,7 +95,6 @@ class TaskFunction(Generic[P, Returned, Result]):
         sender = self._sender if sender is None else sender
         return type(self)(self._queue, self.signature, self._options | options, sender)
 
-    @python_internals.mark_coroutine_function
     def enqueue(
         self, /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, TaskHandle[Result]]:
@@ -151,3 +150,7 @@ class TaskFunction(Generic[P, Returned, Result]):
         await self._queue.provide(sender.session)
         task: Task = await sender.enqueue(topic, payload, **self._message_options())
         return task
+
+
+# As a decorator, this would hide the signature from type checkers.
+python_internals.mark_coroutine_function(TaskFunction.enqueue)
