@@ -12,6 +12,7 @@ import pytest
 
 from aegis_cluster import sync
 from aegis_cluster.client.portal import Portal
+from aegis_cluster.client.publish import posting
 from aegis_cluster.errors import CorruptRecord, Misuse
 from aegis_cluster.wire.payload import IS_JSON, EncodedPayload
 from tests.engine.endings import forked
@@ -163,3 +164,19 @@ def test_threads_that_send_get_the_receipts_of_their_messages(engine, loop_calls
     assert all(by_place[r.partition, r.offset] == wanted for wanted, r in receipts.items())
     for key in sent:
         assert [m.payload for m in read if m.key == key] == list(range(COUNT))
+
+
+def test_the_result_of_a_queued_message_does_not_wait_for_its_queue(engine, monkeypatch):
+    monkeypatch.setattr(posting, "SHARE_S", 60.0)
+    engine.create_topic("waited", partitions=1)
+    with engine.producer(linger="60s") as producer:
+        offsets = [producer.send("waited", number).result().offset for number in range(9)]
+    assert offsets == list(range(9))
+
+
+def test_the_result_of_a_delayed_message_can_be_cancelled(engine):
+    engine.create_topic("delayed", partitions=1)
+    with engine.producer() as producer:
+        receipt = producer.send("delayed", 1, delay=3_600).result()
+    assert (receipt.topic, receipt.offset) == ("delayed", -1)
+    assert receipt.cancel()

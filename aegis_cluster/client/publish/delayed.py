@@ -139,7 +139,7 @@ class _PendingDelayed(Pending):
         self._session = session
         self._when = when
 
-    async def receipt(self) -> Receipt:
+    async def _receipt(self) -> Receipt:
         stored = await self._batch.waiter()
         when = self._when
         due_ms = stored.time_ms + when.delay_ms if when.at_ms is None else when.at_ms

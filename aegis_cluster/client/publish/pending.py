@@ -39,11 +39,15 @@ class Pending:
         return self._batch.is_known
 
     def __await__(self) -> Generator[Any, None, Receipt]:
-        return self.receipt().__await__()
+        return self._receipt().__await__()
 
     async def receipt(self) -> Receipt:
         """The position of the stored message. Raises `Refused` or `OutcomeUnknown`, by its
         deadline."""
+        return await self._receipt()
+
+    async def _receipt(self) -> Receipt:
+        """Subclasses override this one, because the blocking form calls `Pending.receipt`."""
         stored = await self._batch.waiter()
         offset = stored.offset_at(self._index)
         return _new_tuple(
@@ -72,10 +76,10 @@ class QueuedPending(Pending):
     def done(self) -> bool:
         return self._posts is None and self._batch.is_known
 
-    async def receipt(self) -> Receipt:
+    async def _receipt(self) -> Receipt:
         if self._posts is not None:
             self._posts.take_all()
         if self._posts is not None:  # its topic has to be found again
             self._assigned = self._assigned or asyncio.Event()
             await self._assigned.wait()
-        return await super().receipt()
+        return await super()._receipt()
