@@ -14,7 +14,7 @@ import zmq
 
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
-from aegis_cluster.network import closing, dialer, tcp_info, zeromq
+from aegis_cluster.network import closing, link_socket, tcp_info, zeromq
 from aegis_cluster.network.dialer import CONNECTED
 from aegis_cluster.network.link_socket import LinkSocket
 from aegis_cluster.network.zeromq import listen
@@ -101,7 +101,7 @@ def test_a_closed_listener_has_no_connection_while_its_handler_of_keys_is_not_se
 def test_a_handshake_that_gets_no_answer_is_not_blamed_on_keys(monkeypatch):
     """The kernel accepts connections for a process that is stuck."""
     monkeypatch.setattr(zeromq, "HANDSHAKE_MS", 50)
-    monkeypatch.setattr(dialer, "UNANSWERED_S", 0)
+    monkeypatch.setattr(link_socket, "UNANSWERED_S", 0)
     with socket.create_server(("127.0.0.1", 0)) as stuck, zmq.Context() as context:
         address = f"tcp://127.0.0.1:{stuck.getsockname()[1]}"
         keys = LinkKeys(new_pair("client"), None, also=(new_pair("node").public,))
