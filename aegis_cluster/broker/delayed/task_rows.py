@@ -23,7 +23,6 @@ from aegis_cluster.wire.messages.tasks import (
     Candidates,
     State,
     TaskRow,
-    is_position_key,
     position_in,
 )
 from aegis_cluster.wire.task_records import Slot, TaskRecords
@@ -111,7 +110,7 @@ def without_replaced(db: sqlite3.Connection, entry: Entry) -> bytes | None:
 
 def _listed_as(row: TaskRow) -> tuple[str, int, int] | tuple[None, None, None]:
     """Return the state, major and minor under which a row is indexed."""
-    if row.state and is_position_key(row.key) and (position := position_in(row.key)):
+    if row.state and (position := position_in(row.key)):
         return row.state, *position
     if row.slot == Slot.DEPARTURE:
         departure = TaskRecords.decode([row]).departure
