@@ -151,7 +151,7 @@ def _show_version(context: click.Context, _: click.Parameter, is_asked: bool) ->
     if is_asked and not context.resilient_parsing:
         from aegis_cluster.wire.codec import codec  # other commands may not need it
 
-        click.echo(f"{PROGRAM}, version {versions.PROGRAM} ({build_name(codec.NAME)})")
+        write(f"{PROGRAM}, version {versions.PROGRAM} ({build_name(codec.NAME)})")
         context.exit()
 
 
