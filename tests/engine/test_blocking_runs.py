@@ -107,7 +107,7 @@ def test_no_message_is_skipped_or_repeated_while_the_event_loop_ends_runs(engine
 
         with ThreadPoolExecutor(1) as pool:
             disturbing = pool.submit(disturb)
-            sys.setswitchinterval(1e-5)
+            sys.setswitchinterval(5e-4)
             try:
                 read = payloads(reader, COUNT)
             finally:

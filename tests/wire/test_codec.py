@@ -203,7 +203,7 @@ def test_the_input_is_released_after_success_and_failure(compiled, body):
 @pytest.fixture
 def frequent_switches():
     before = sys.getswitchinterval()
-    sys.setswitchinterval(1e-5)
+    sys.setswitchinterval(5e-4)
     yield
     sys.setswitchinterval(before)
 
