@@ -80,8 +80,7 @@ def _queueing(method: Callable[Concatenate[Any, P], Any]) -> Method[P, Pending]:
         portal = self._portal
         inner = self._inner
         sending = functools.partial(inner_send, inner, topic, message, **keywords)
-        sent = portal.run(inner._sent_by_thread(topic, sending))
-        self._queues = inner._queues
+        sent, self._queues = portal.run(inner._sent_by_thread(topic, sending))
         return Pending(portal, sent)
 
     return cast("Method[P, Pending]", send)

@@ -186,12 +186,15 @@ class LoopPosting(Posting):
             linger_s = self._accumulator_now().sender.options.linger_s
             self._queue_for(topic, 0, has_key=True, pause=min(pause, linger_s))
 
-    async def _sent_by_thread(self, topic: str, send: Callable[[], Awaitable[Pending]]) -> Pending:
-        """Finish a `send` of another thread, whose next ones then need not wait for the loop."""
+    async def _sent_by_thread(
+        self, topic: str, send: Callable[[], Awaitable[Pending]]
+    ) -> tuple[Pending, Mapping[str, Queue]]:
+        """Finish a `send` of another thread. Also returns the queues for that thread's next ones,
+        which then need not wait for the loop."""
         pending = await send()
         await asyncio.sleep(0)  # the message leaves, in a turn that would take the queue
         self._offer_queue(topic, SHARE_S)
-        return pending
+        return pending, self._queues
 
     def _take_rest(self, queue: Queue) -> None:
         posts = queue.posts
