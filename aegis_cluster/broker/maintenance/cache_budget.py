@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 EVERY_MS: Final = 1_000
 PRODUCER_BYTES: Final = 1_000
 """The measured size of a producer in one partition."""
-ROW_BYTES: Final = 400
+ROW_BYTES: Final = 500
 """The measured size of an event stream, or of the ids of an append."""
 
 
