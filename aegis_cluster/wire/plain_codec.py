@@ -165,8 +165,9 @@ def _add_headers(pairs: Headers, headers: dict[Any, Any]) -> bool:
 def row_bytes(row: Row) -> int:
     """Return the approximate size of a record in a producer's buffer."""
     size = BUFFERED_RECORD_EXTRA_BYTES + len(row[1] or b"") + len(row[2] or b"")
-    for name, content in row[3]:
-        size += len(name) + len(content or b"")
+    if row[3]:
+        for name, content in row[3]:
+            size += len(name) + len(content or b"")
     return size
 
 
@@ -326,31 +327,23 @@ def _packed_headers(headers: Sequence[Header]) -> bytes:
 # ---- reading
 
 
-def _varint(data: bytes, start: int, bits: int) -> tuple[int, int]:
-    """Return a number of at most so many bits, and its width in bytes."""
+def _zigzag(data: bytes, at: int, bits: int) -> tuple[int, int]:
+    """Return a varint of at most so many bits, still zigzag-encoded, and the position after it."""
     value = 0
-    width = 0
+    shift = 0
     byte = 0x80
     while byte >= 0x80:
-        byte = data[start + width]
-        if bits - 7 * width <= 7 and byte >> (bits - 7 * width):
+        byte = data[at]
+        if bits - shift <= 7 and byte >> (bits - shift):
             raise ValueError(f"a number has more than {bits} bits")
-        value |= (byte & 0x7F) << 7 * width
-        width += 1
-    return (value & _MASK64) >> 1 ^ -(value & 1), width
+        value |= (byte & 0x7F) << shift
+        shift += 7
+        at += 1
+    return value & _MASK64, at
 
 
-class _ShortVarints(dict[bytes, "tuple[int, int] | None"]):
-    """Does what `_varint` does by a look-up of two bytes. Has None if the number is longer."""
-
-    def __missing__(self, pair: bytes) -> tuple[int, int] | None:
-        found = _varint(pair, 0, _ANY_BITS) if min(pair, default=0x80) < 0x80 else None
-        if len(self) < 16_384:
-            self[pair] = found
-        return found
-
-
-_SHORT: Final = _ShortVarints()
+def _signed(zigzag: int) -> int:
+    return zigzag >> 1 ^ -(zigzag & 1)
 
 
 class _Parser:
@@ -384,66 +377,107 @@ class _Parser:
         return len(self._fields) // 6
 
     def columns(self) -> list[list[Any]]:
-        """Return the lengths, time deltas, offset deltas, keys, values and headers."""
+        """Return the lengths, time deltas, offset deltas, keys, values and headers. The numbers are
+        zigzag-encoded."""
         return [self._fields[column::6] for column in range(6)]
 
     def _parse(self) -> int:
-        """Return the position after the last record."""
+        """Return the position after the last record.
+
+        Varints of one and two bytes are decoded in place, because a call costs five times as much.
+        """
         data = self._data
+        data_end = len(data)
         fields = self._fields
         bits = self._int_bits
         long_bits = 64 if self._is_strict else _ANY_BITS
-        known_headers: dict[bytes, Headers] = {b"\0": []}
-        last_offset = self._header.last_offset_delta if self.has_gaps else None
+        no_headers: Headers = []
+        known_headers: dict[bytes, Headers] = {}
+        has_gaps = self.has_gaps
         previous = -1
         at = 0
         for _ in range(self._header.count):
-            if not (pair := data[at : at + 2]):
+            if at == data_end:
                 break
-            length, width = _SHORT[pair] or _varint(data, at, bits)
-            at += width
-            end = at + length
-            at += 1 if data[at] < 0x80 else self._odd_attributes(at)
-            delay, width = _SHORT[data[at : at + 2]] or _varint(data, at, long_bits)
-            at += width
-            offset, width = _SHORT[data[at : at + 2]] or _varint(data, at, bits)
-            at += width
-            size, width = _SHORT[data[at : at + 2]] or _varint(data, at, bits)
-            at += width
-            key = data[at : (at := at + size)] if size >= 0 else self._null(size)
-            size, width = _SHORT[data[at : at + 2]] or _varint(data, at, bits)
-            at += width
-            value = data[at : (at := at + size)] if size >= 0 else self._null(size)
-            if not at < end <= len(data):
+            if (length := data[at]) < 0x80:
+                at += 1
+            elif (high := data[at + 1]) < 0x80:
+                length += 0x80 * high - 0x80
+                at += 2
+            else:
+                length, at = _zigzag(data, at, bits)
+            end = -1 if length % 2 else at + length // 2
+
+            at = at + 1 if data[at] < 0x80 else self._after_odd_attributes(at)
+
+            if (delay := data[at]) < 0x80:
+                at += 1
+            elif (high := data[at + 1]) < 0x80:
+                delay += 0x80 * high - 0x80
+                at += 2
+            else:
+                delay, at = _zigzag(data, at, long_bits)
+
+            if (offset := data[at]) < 0x80:
+                at += 1
+            elif (high := data[at + 1]) < 0x80:
+                offset += 0x80 * high - 0x80
+                at += 2
+            else:
+                offset, at = _zigzag(data, at, bits)
+
+            if (size := data[at]) < 0x80:
+                at += 1
+            else:
+                size, at = _zigzag(data, at, bits)
+            key = self._null(size) if size % 2 else data[at : (at := at + size // 2)]
+
+            if (size := data[at]) < 0x80:
+                at += 1
+            elif (high := data[at + 1]) < 0x80:
+                size += 0x80 * high - 0x80
+                at += 2
+            else:
+                size, at = _zigzag(data, at, bits)
+            value = self._null(size) if size % 2 else data[at : (at := at + size // 2)]
+
+            if not at < end <= data_end:
                 raise ValueError("its length is not that of its parts")
-            headers = known_headers.get(packed := data[at:end])
-            if headers is None:
+            if at + 1 == end and not data[at]:
+                headers = no_headers
+            elif (packed := data[at:end]) in known_headers:
+                headers = known_headers[packed]
+            else:
                 headers = known_headers[packed] = self._headers(packed)
-            if last_offset is not None and not previous < offset <= last_offset:
-                raise ValueError("its offset is out of order")
-            previous = offset
+            if has_gaps:
+                previous = self._checked_offset(_signed(offset), previous)
             fields += (length, delay, offset, key, value, headers)
             at = end
         return at
 
-    def _odd_attributes(self, at: int) -> int:
-        """Return their width."""
+    def _after_odd_attributes(self, at: int) -> int:
         if self._is_strict:
             raise ValueError("it has attributes that clients do not know")
-        return _varint(self._data, at, _ANY_BITS)[1]
+        return _zigzag(self._data, at, _ANY_BITS)[1]
 
-    def _null(self, size: int) -> Any:
-        self.has_odd_nulls |= size < -1
+    def _checked_offset(self, offset: int, previous: int) -> int:
+        if not previous < offset <= self._header.last_offset_delta:
+            raise ValueError("its offset is out of order")
+        return offset
+
+    def _null(self, zigzag: int) -> Any:
+        self.has_odd_nulls |= zigzag > 1
         return None
 
     def _field(self, data: bytes, at: int) -> tuple[bytes | None, int]:
-        size, width = _SHORT[data[at : at + 2]] or _varint(data, at, self._int_bits)
-        at += width
-        return (data[at : at + size], at + size) if size >= 0 else (self._null(size), at)
+        size, at = _zigzag(data, at, self._int_bits)
+        end = at + size // 2
+        return (self._null(size), at) if size % 2 else (data[at:end], end)
 
     def _headers(self, packed: bytes) -> Headers:
         """Decode the rest of a record."""
-        count, at = _varint(packed, 0, self._int_bits)
+        zigzag, at = _zigzag(packed, 0, self._int_bits)
+        count = _signed(zigzag)
         if not 0 <= count <= len(packed):
             raise ValueError(f"it says that it has {count} headers")
         headers: Headers = []
@@ -473,13 +507,14 @@ def read_columns(header: BatchHeader, body: Bytes) -> RecordColumns:
     _, delays, deltas, keys, values, headers = parser.columns()
     base = header.base_offset
     if parser.has_gaps:
-        offsets = [base + delta for delta in deltas]
+        offsets = [base + _signed(delta) for delta in deltas]
     else:
         offsets = list(range(base, base + len(deltas)))
     if header.attributes & APPEND_TIME_BIT:
         times = [header.max_timestamp] * len(delays)
     else:
-        by_delay = {delay: _wrapped(header.first_timestamp + delay) for delay in set(delays)}
+        first = header.first_timestamp
+        by_delay = {delay: _wrapped(first + _signed(delay)) for delay in set(delays)}
         times = list(map(by_delay.__getitem__, delays))
     return RecordColumns(offsets, times, keys, values, headers if any(headers) else None)
 
@@ -499,13 +534,14 @@ def validate(header: BatchHeader, body: Bytes) -> Summary:
     parser = _Parser(header, body, is_strict=True)
     lengths, delays, deltas, keys, _, headers = parser.columns()
     names = {name for pairs in filter(None, headers) for name, _ in pairs}
+    signed_delays = [_signed(delay) for delay in set(delays)]
     return Summary(
-        earliest_ms=header.first_timestamp + min(delays, default=0),
-        latest_ms=header.first_timestamp + max(delays, default=0),
-        largest=max(lengths, default=0),
+        earliest_ms=header.first_timestamp + min(signed_delays, default=0),
+        latest_ms=header.first_timestamp + max(signed_delays, default=0),
+        largest=max(lengths, default=0) // 2,
         lacks_keys=None in keys,
         has_reserved_headers=any(name.startswith(PAYLOAD_HEADER) for name in names),
-        is_usual=deltas == list(range(len(deltas))) and not parser.has_odd_nulls,
+        is_usual=deltas == list(range(0, 2 * len(deltas), 2)) and not parser.has_odd_nulls,
     )
 
 
