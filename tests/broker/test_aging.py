@@ -22,6 +22,7 @@ DAY_TICKS = 200
 
 @pytest.fixture(autouse=True)
 def short_periods(monkeypatch):
+    monkeypatch.setattr(aging, "GENERATION_MS", HOUR_TICKS * RAFT_TICK_MS)
     monkeypatch.setattr(aging, "HOUR_MS", HOUR_TICKS * RAFT_TICK_MS)
     monkeypatch.setattr(aging, "DAY_MS", DAY_TICKS * RAFT_TICK_MS)
     monkeypatch.setattr(aging, "FRAMES_PER_TICK", 7)

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import LogId
 
+GENERATION_MS: Final = 180_000
+"""A frame leaves the cache after one to two generations. Readers that lag more use the disk."""
 HOUR_MS: Final = 3_600_000
 DAY_MS: Final = 24 * HOUR_MS
 FRAMES_PER_TICK: Final = 2_000
@@ -38,7 +40,7 @@ class Registry(Protocol):
 
 
 class Aging:
-    """Ages cached frames and connections every hour, and replicas every day, in small steps.
+    """Ages cached frames, then connections every hour and replicas every day, in small steps.
 
     registries: the connections of clients and of peers.
     """
@@ -50,12 +52,19 @@ class Aging:
         self._logs: list[LogId] = []
         self._has_old_frames = False
         env.parts.register(
-            jobs=[(HOUR_MS, self._begin_hour), (DAY_MS, self._begin_day), (0, self._step)]
+            jobs=[
+                (GENERATION_MS, self._begin_generation),
+                (HOUR_MS, self._begin_hour),
+                (DAY_MS, self._begin_day),
+                (0, self._step),
+            ]
         )
 
-    def _begin_hour(self) -> None:
+    def _begin_generation(self) -> None:
         self._env.store.cache.next_generation()
         self._has_old_frames = True
+
+    def _begin_hour(self) -> None:
         self._connections = [
             (registry, client) for registry in self._registries for client in registry
         ]
