@@ -111,7 +111,7 @@ def test_clients_may_not_send_peer_requests(cluster: Cluster, api: Api) -> None:
 
 def test_a_client_can_continue_after_an_unknown_api_or_version(cluster: Cluster) -> None:
     client = Client(cluster, cluster.host(1))
-    assert isinstance(client.refusal(99), UnsupportedVersion)
+    assert isinstance(client.refusal(max(Api) + 1), UnsupportedVersion)
     assert isinstance(client.refusal(Api.STATUS, version=7), UnsupportedVersion)
     assert client.ask(Api.STATUS).code == 0
 

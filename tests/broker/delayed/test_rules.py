@@ -105,7 +105,7 @@ def test_a_shipment_is_appended_unless_a_search_of_the_log_finds_it_or_a_later_o
 
     def append(note):
         log.append(note)
-        return len(log)
+        return len(log), 0
 
     for step in range(120):
         if (chance := rng.random()) < 0.6:
