@@ -33,10 +33,12 @@ _NOT_SHARED: Final = ("__", "_SENDING")
 def held(
     roots: Iterable[tuple[str, object]],
     part_of: Callable[[object], str] = lambda _: "",
+    without: tuple[type, ...] = (),
 ) -> Counter[str]:
     """The memory behind the named roots, by the nearest attribute of one of the product's classes.
 
     part_of: names an object under which to list all that is reached through it; "" for others.
+    without: classes whose objects are not followed.
     """
     found: Counter[str] = Counter()
     waiting = deque(("", holder, root) for holder, root in roots)
@@ -44,7 +46,7 @@ def held(
     while waiting:
         part, holder, one = waiting.popleft()
         kind: type = type(one)
-        if kind in _PLAIN or id(one) in seen or _is_outside(kind):
+        if kind in _PLAIN or id(one) in seen or _is_outside(kind) or issubclass(kind, without):
             continue
         seen[id(one)] = one
         if isinstance(one, _DATA):
@@ -60,9 +62,9 @@ def held(
     return found
 
 
-def held_bytes(*roots: object) -> int:
+def held_bytes(*roots: object, without: tuple[type, ...] = ()) -> int:
     """The sum of `held` in bytes. Unlike real memory, it depends on no allocator."""
-    return UNIT_BYTES * held(("", root) for root in roots).total()
+    return UNIT_BYTES * held((("", root) for root in roots), without=without).total()
 
 
 def shared_roots() -> Iterator[tuple[str, object]]:
