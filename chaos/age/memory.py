@@ -51,6 +51,9 @@ def held(
         seen[id(one)] = one
         if isinstance(one, _DATA):
             found[part + holder] += len(one) // UNIT_BYTES
+        elif kind.__module__.endswith(".compiled_codec"):  # its buffers are no attributes
+            found[part + holder] += 1 + getattr(one, "size", 0) // UNIT_BYTES
+            waiting += ((part, holder, value) for value in gc.get_referents(one))
         elif _is_ours(kind.__module__) and not isinstance(one, (tuple, *_CONTAINERS)):
             found[part + holder] += 1
             part = part_of(one) or part

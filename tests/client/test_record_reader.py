@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -27,7 +28,8 @@ class Reader(RecordReader):
     """Fetches from a list of batches. fetched: the offset of each fetch."""
 
     def __init__(self, stored: list[RecordColumns]) -> None:
-        super().__init__(None, "t")  # type: ignore[arg-type]  # it asks no cluster
+        self.clock = Mock(**{"now.return_value": 0.0})
+        super().__init__(self.clock, "t")  # type: ignore[arg-type]  # it asks no cluster
         self.stored = stored
         self.fetched: list[int] = []
 
@@ -82,3 +84,15 @@ def test_only_messages_not_in_memory_are_fetched_and_missing_ones_are_skipped(
     assert reader.fetched == []
     assert reader.values(9, 10) == [b"9"]
     assert reader.fetched == [9]
+
+
+def test_old_batches_leave_the_cache() -> None:
+    stored = [batch(0), batch(1), batch(2)]
+    reader = Reader(stored)
+    for number, age_s in enumerate((0, 1, record_reader.REMEMBERED_S)):
+        reader.clock.now.return_value = age_s
+        reader.remember(LOG, stored[number : number + 1])
+    assert reader.values(1, 3) == [b"1", b"2"]
+    assert reader.fetched == []
+    assert reader.values(0, 1) == [b"0"]
+    assert reader.fetched == [0]
