@@ -76,14 +76,3 @@ class ReceivedMessage(message.ReceivedMessage[PayloadT]):
     def nack(self, delay: Seconds | None = None) -> None:  # type: ignore[override]
         """See `aegis_cluster.ReceivedMessage.nack`."""
         self.portal.run(message.ReceivedMessage.nack(getattr(self, "_inner", self), delay))
-
-
-def blocking_form(portal: Portal, read: message.ReceivedMessage) -> ReceivedMessage:
-    """Return a message for code that blocks.
-
-    read: may be of that class already, if the codec has made it.
-    """
-    if not isinstance(read, ReceivedMessage):
-        return ReceivedMessage(portal, read)
-    read.portal = portal
-    return read

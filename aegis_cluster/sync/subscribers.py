@@ -21,7 +21,7 @@ from aegis_cluster.client.portal import (
 )
 from aegis_cluster.client.read import consumer_group, subscriber
 from aegis_cluster.client.user_functions import begin
-from aegis_cluster.sync.messages import ReceivedMessage, blocking_form
+from aegis_cluster.sync.messages import ReceivedMessage
 from aegis_cluster.sync.steps import Steps
 
 if TYPE_CHECKING:
@@ -122,7 +122,7 @@ class Subscriber(Reader[subscriber.Subscriber], Generic[ModelT]):
         self._succeed_dropped()
         polled = self._read(lambda: self._inner.poll(max_records, timeout))
         portal = self._portal
-        return self._delivery.tracked([blocking_form(portal, read) for read in polled])
+        return self._delivery.tracked([ReceivedMessage(portal, read) for read in polled])
 
     def poll_batch(self, timeout: Timeout = None) -> MessageBatch[ModelT] | None:
         """See `aegis_cluster.Subscriber.poll_batch`."""
@@ -156,7 +156,7 @@ class Subscriber(Reader[subscriber.Subscriber], Generic[ModelT]):
     def __next__(self) -> ReceivedMessage[ModelT]:
         self._succeed_dropped()
         inner = self._step(lambda: self._inner)
-        return blocking_form(self._portal, inner)
+        return ReceivedMessage(self._portal, inner)
 
     def _step_with_run(self, run: Run | None) -> ReceivedMessage[ModelT]:
         """Read the next message, and give a run the rest of its block if that is possible."""
@@ -172,7 +172,7 @@ class Subscriber(Reader[subscriber.Subscriber], Generic[ModelT]):
         read = self._read(step)
         if read is None:
             raise StopIteration
-        return blocking_form(self._portal, read)
+        return ReceivedMessage(self._portal, read)
 
 
 class ConsumerGroup(Blocking[consumer_group.ConsumerGroup]):

@@ -428,7 +428,9 @@ def snapshots_do_not_tell_who_was_used_last(patch: pytest.MonkeyPatch) -> None:
     """A replica that starts from a snapshot removes other producers from a full table than its
     leader does."""
     right = producers._slices
-    patch.setattr(producers, "_slices", lambda items: right(sorted(items, key=lambda one: one[0])))
+    patch.setattr(
+        producers, "_slices", lambda items: right(iter(sorted(items, key=lambda one: one[0])))
+    )
 
 
 def repeat_is_acknowledged_before_its_commit(patch: pytest.MonkeyPatch) -> None:

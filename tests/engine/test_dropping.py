@@ -96,6 +96,22 @@ def test_a_dropped_subscriber_leaves_its_group_and_its_last_message_to_others(tm
             assert next(subscriber).payload == 1
 
 
+def break_a_loop(subscriber):
+    for message in subscriber:
+        if message.payload == 1:
+            break
+
+
+@pytest.mark.parametrize("read", [break_a_loop, lambda it: it.poll(timeout=PATIENCE_S)])
+def test_a_dropped_subscriber_leaves_its_group_however_it_has_read(tmp_path, read):
+    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+        engine.create_topic("t")
+        engine.publish_many("t", range(3))
+        read(engine.subscribe("t", group="g", start="earliest").__enter__())
+        gc.collect()
+        wait_until(lambda: not engine.group("g").describe().members, "it has left")
+
+
 @pytest.mark.parametrize("ack_mode", ["auto", "manual"])
 def test_a_cell_that_runs_again_gets_messages_or_a_warning(tmp_path, caplog, monkeypatch, ack_mode):
     monkeypatch.setattr("aegis_cluster.client.read.forgotten.PATIENCE_S", 0.05)
