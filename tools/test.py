@@ -121,7 +121,8 @@ def compiled(options: Sequence[str], seeds: int, *paths: str) -> list[Step]:
 def with_python_codec() -> Step:
     """Run the tests of the codec's users again, as on a machine without a compiler."""
     step = pytest(["base", "unit"], "-mnot slow and not processes", *_CODEC_USERS)
-    return step._replace(command=["env", "AEGIS_CODEC=python", *step.command])
+    command = ["env", "AEGIS_CODEC=python", *step.command]
+    return step._replace(name="pytest again", command=command)
 
 
 def stages(chosen: Sequence[str], installs: bool, is_narrowed: bool = False) -> Iterator[Stage]:

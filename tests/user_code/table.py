@@ -38,7 +38,7 @@ EXEMPT = {
         LeasedEvent.on LeasedMessage MemberDescription MessageBatch Mirror Offset Operation
         OutboxRouter ParkedMessage Pending PersistentSubscription Plan Producer ReceivedMessage
         Record Reset Running State Stream StreamingEngine Subscriber SubscriptionDescription
-        TableComparison BlockingTaskHandle TaskFunction TaskHandle
+        TableComparison EngineStats BlockingTaskHandle TaskFunction TaskHandle
         Task TaskStatus TopicDescription Topology Transaction TransactionDescription Truncate Update
         VerifyReport WaitingMessage Window World
     """,

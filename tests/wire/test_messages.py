@@ -16,6 +16,7 @@ from aegis_cluster.wire.protocol import Acks, decode_fields, encode_fields
 LOG = LogId(7)
 RULES = subscriptions.Rules(30_000, 5, "dead", "pinned", False)
 NO_LIMITS = [0, 0, "", "", 86_400_000]
+NO_CONTROLS = [False, False]
 SENT: list[tuple[Message, list[Any]]] = [
     (
         groups.Beat("g", "m", "s", False, ("t",), 9_000, "c", 2, {"t": (0, 1)}, 3, 8),
@@ -44,7 +45,7 @@ SENT: list[tuple[Message, list[Any]]] = [
             "s",
             "have",
             "token",
-            [30_000, 5, "dead", "pinned", False, *NO_LIMITS],
+            [30_000, 5, "dead", "pinned", False, *NO_LIMITS, *NO_CONTROLS],
             [[7, 5]],
             True,
         ],
@@ -57,7 +58,7 @@ SENT: list[tuple[Message, list[Any]]] = [
         subscriptions.SettleMessages(
             "t", "s", "token", "c", 1, (subscriptions.Mark("ack", LOG, 5, 8, 1, 0, ""),)
         ),
-        ["t", "s", "token", "c", 1, [["ack", 7, 5, 8, 1, 0, "", "", False, ""]]],
+        ["t", "s", "token", "c", 1, [["ack", 7, 5, 8, 1, 0, "", "", False, "", None, b""]]],
     ),
     (records.AskMetadata(3, ["t"]), [3, ["t"], False]),
     (records.CreateTopic("t", 3, None, ["topic"], "token"), ["t", 3, None, ["topic"], "token"]),
