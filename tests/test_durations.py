@@ -10,7 +10,7 @@ from functools import partial
 import click
 import pytest
 
-from aegis_cluster import Offset, StreamingEngine, cdc, stream, sync
+from aegis_cluster import Offset, StreamingEngine, TaskQueue, cdc, stream, sync
 from aegis_cluster.basics.arguments import seconds
 from aegis_cluster.basics.quantities import duration_ms
 from aegis_cluster.cli.app import app
@@ -47,6 +47,10 @@ class Cart(AggregateRoot):
 
 
 async def nothing(*_):
+    pass
+
+
+async def report() -> None:
     pass
 
 
@@ -107,6 +111,11 @@ class Stage:
                 task = await engine.enqueue("t", 1)
                 await task.cancel()
                 return task, {}
+            case "TaskFunction" | "TaskHandle":
+                function = TaskQueue("t", engine=engine).task()(report)
+                handle = await function.enqueue()
+                await handle.cancel()
+                return (function if name == "TaskFunction" else handle), {}
             case "MaterializedView":
                 return stream.MaterializedView(engine, "v"), {}
             case "Lease":
@@ -224,7 +233,7 @@ def test_every_duration_takes_a_number_a_text_and_a_timedelta(public, tmp_path):
     """The blocking classes pass their arguments on. Most `healthy` calls need no time."""
     by_owner = {}
     for it in sorted(public, key=lambda it: it.method in ENDS and 1 + ENDS.index(it.method)):
-        is_blocking = it.owner.__module__.startswith(
+        is_blocking = it.owner.__name__ == "BlockingTaskHandle" or it.owner.__module__.startswith(
             ("aegis_cluster.sync", "aegis_cluster.testing")
         )
         if not is_blocking and it.method != "healthy" and str(it) not in NOT_CALLED:

@@ -11,6 +11,7 @@ from aegis_cluster.background.task_queue.handle import BlockingTaskHandle, TaskH
 from aegis_cluster.basics.options import check_names
 from aegis_cluster.client.tasks.options import EnqueueOptions
 from aegis_cluster.client.tasks.outbox_task import OutboxTask, handle_of
+from aegis_cluster.client.tasks.planned import PlannedTask
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import python_internals
 
@@ -81,9 +82,10 @@ class TaskFunction(Generic[P, Returned, Result]):
         transaction: enqueue within this `Transaction`.
         options: those of `engine.enqueue`.
 
-        Raises `Misuse`.
+        Raises `ConfigError`, `Misuse`.
         """
         check_names(options, [*EnqueueOptions.__annotations__])
+        PlannedTask.of(self._queue.topic, None, **options)  # refuses wrong values here already
         if engine is not None and transaction is not None:
             raise Misuse("A transaction has its engine; give engine= or transaction=, not both.")
         sender = transaction if engine is None else engine

@@ -26,7 +26,7 @@ from collections import OrderedDict, deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import chain, islice, starmap
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -446,7 +446,8 @@ class ProducerTable:
         self._captures += 1
         in_memory = starmap(_fields_of, list(self.applied_states.items()))
         archived = () if self._archive is None else self._archive.rows()
-        return _slices(chain((msgspec.msgpack.decode(row) for _, row in archived), in_memory))
+        decoded = map(msgspec.msgpack.decode, map(itemgetter(1), archived))
+        return _slices(chain(decoded, in_memory))
 
     def aborted_slices(self) -> Iterator[list[Any]]:
         """Yield the aborted ranges as they are at the time of the call."""
