@@ -307,14 +307,14 @@ class Channel(base.StdChannel):
 
     @property
     def can_deliver(self) -> bool:
-        return any(len(consumer.source) for consumer in self._with_room())
+        return any(len(consumer.source) for consumer in self._with_capacity())
 
     def deliver(self) -> bool:
         """Give one message to its consumer, if there is any. See `ranking`."""
         for consumer in tuple(self._consumers):
             if consumer.source.failure is not None:
                 raise consumer.source.failure
-        consumers = self._with_room()
+        consumers = self._with_capacity()
         candidates = [ranking.Candidate(c.queue, c.number, c.source) for c in consumers]
         while (chosen := ranking.choose(candidates, self._strategy)) is not None:
             consumer = consumers[chosen]
@@ -326,7 +326,7 @@ class Channel(base.StdChannel):
                 return True
         return False
 
-    def _with_room(self) -> list[_Consumer]:
+    def _with_capacity(self) -> list[_Consumer]:
         has_room = self._room() > 0
         return [consumer for consumer in self._consumers if has_room or consumer.no_ack]
 
