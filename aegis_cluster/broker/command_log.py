@@ -344,9 +344,10 @@ class Coordinators(Generic[C]):
             else:
                 self._end(log_id)
         for placed in self._placed():
-            partition = self._env.partitions.get(placed.log_id)
-            if partition is not None and partition.serving and placed.log_id not in self._led:
-                self._begin(partition)
+            if placed.log_id not in self._led:
+                partition = self._env.partitions.get(placed.log_id)
+                if partition is not None and partition.serving:
+                    self._begin(partition)
 
     def _placed(self) -> tuple[PartitionInfo, ...]:
         info = self._env.table.topics.get(self._topic)

@@ -55,6 +55,8 @@ class Forgetting:
 
         is_gone: whether a log's topic was deleted.
         """
+        if not (self._left or self._is_round_due or self._changed):
+            return
         fold = self._coordinator.fold
         if not self._left and self._is_round_due:
             self._left = list(fold.table.groups)

@@ -72,6 +72,8 @@ class LongDelays:
 
     def crowded(self) -> list[LiveSubscription]:
         """Return the subscriptions that have messages to shelve."""
+        if not self._with_many:
+            return []
         lives = filter(None, map(self._coordinator.live.get, self._with_many))
         many = [live for live in lives if live.dispatcher.has_many_delayed]
         self._with_many = {live.state.key: None for live in many}

@@ -287,13 +287,16 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         if now_ms < self._look_at_ms:
             return
         self._look_at_ms = now_ms + EXPIRE_EVERY_MS
-        self._abort_overdue(now_ms)
-        self._forget_expired()
+        if self._open or self._open_since:
+            self._abort_overdue(now_ms)
+        if self._last_use:
+            self._forget_expired()
         for name, ending in list(self._endings.items()):
             self._finish_if_done(name, ending)
             if ending.left - ending.under_way and ending.retry_ms <= now_ms:
                 self._send(name, ending)
-        self._end_waits(now_ms)
+        if self._waiting or self._askers:
+            self._end_waits(now_ms)
 
     def close(self) -> None:
         """Refer all waiting clients to the next coordinator, because leadership is lost."""

@@ -35,6 +35,7 @@ from aegis_cluster.cdc.source import (
     not_captured,
 )
 from aegis_cluster.cdc.source_thread import SourceThread
+from aegis_cluster.cdc.sqlite.commits import CommitWatcher
 from aegis_cluster.cdc.sqlite.file import BUSY_S, CANDIDATE, GONE, NEWS, START, CapturedFile
 from aegis_cluster.cdc.sqlite.probe import SQLiteProbe
 from aegis_cluster.cdc.sqlite.schema import (
@@ -106,6 +107,7 @@ class SQLiteSource(SourceThread["_Database"]):
         self._place = self._path.name
         super().__init__(name or self._path.stem)
         self._choice = TableChoice.of(tables, exclude)
+        self._commits = CommitWatcher(self._path)
         self._active_at = 0.0
         """The time of the start, or of the last batch."""
         self._has_read = self._is_current = False
@@ -127,7 +129,7 @@ class SQLiteSource(SourceThread["_Database"]):
         database = self._opened()
         until = system.monotonic() + IDLE_S
         if self._is_current:
-            await self._pause()  # changes during this pause are in one batch
+            await self._wait_for_commit(until)  # changes during a pause are in one batch
         while True:
             batch = await self._run(database.read)
             if batch is not None:
@@ -136,11 +138,21 @@ class SQLiteSource(SourceThread["_Database"]):
                 self._has_read = True
                 self._is_current = batch is None or not batch.more
                 return batch or SourceBatch(more=False)
-            await self._pause()
+            await self._wait_for_commit(until)
 
-    async def _pause(self) -> None:
-        idle_s = system.monotonic() - self._active_at
-        await asyncio.sleep(max(POLL_S, min(BACKOFF * idle_s, POLL_S_MAX)))
+    async def _wait_for_commit(self, until: float) -> None:
+        """Pause once, and go on pausing while an idle database stays unchanged."""
+        while True:
+            idle_s = system.monotonic() - self._active_at
+            pause_s = max(POLL_S, min(BACKOFF * idle_s, POLL_S_MAX))
+            await asyncio.sleep(pause_s)
+            if pause_s == POLL_S or self._thread is None or system.monotonic() >= until:
+                return
+            if self._commits.may_have_changed():
+                return
+
+    async def _interrupt(self) -> None:
+        self._commits.close()  # the last connection checkpoints, which is the thread's work
 
     feed_positions: Sequence[tuple[int, int]] = ()
     """The connector sets them before it confirms a batch."""
