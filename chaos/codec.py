@@ -148,7 +148,13 @@ def read(codec: Any, header: BatchHeader, body: Bytes) -> list[Any]:
     buffers = _outcome(codec.read_arrow, [(header, body)] * 2)
     if isinstance(columns, str):
         return [*found, columns, buffers]
-    found += (columns.records(), columns.has_headers, buffers)
+    from_packed = _messages(codec, columns)
+    found += (columns.records(), columns.has_headers, buffers)  # unpacks the columns
+    return [*found, *from_packed, *_messages(codec, columns)]
+
+
+def _messages(codec: Any, columns: RecordColumns) -> list[Any]:
+    found: list[Any] = []
     try:
         for message in codec.iter_messages(ReceivedMessage, ("t", 0, None), columns, 0, DECODERS):
             found += (message.key, repr(message.payload), message._record(), message._time_ms)
@@ -180,6 +186,9 @@ def misuse(codec: Any, rng: random.Random) -> None:
     header = BatchHeader(*rng.choices((*_EXTREMES, 1, 2), k=13))
     lists: Any = [[some_object(rng), some_object(rng)] for _ in range(5)]
     columns = RecordColumns(*lists)
+    one_record = BatchHeader._make([0] * 13)._replace(count=1)
+    if rng.random() < 0.5:  # more offsets than records
+        columns.packed = codec.read_columns(one_record, b"\x0c\0\0\0\1\1\0").packed
 
     def messages(*arguments: Any) -> None:
         list(codec.iter_messages(*arguments))

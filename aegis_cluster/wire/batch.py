@@ -326,6 +326,13 @@ def decode_batch(batch: Bytes, *, codec: Any = None) -> list[Record]:
 
 def decode_columns(batch: Bytes, *, codec: Any = None) -> RecordColumns:
     """Decode a stored batch into columns, for callers that need only some of them."""
+    columns = decode_lazily(batch, codec=codec)
+    columns.unpack()
+    return columns
+
+
+def decode_lazily(batch: Bytes, *, codec: Any = None) -> RecordColumns:
+    """Like `decode_columns`, but the result may refer to the batch, which must not change."""
     header = batch_header(batch)
     check_stored(header, batch)
     body = body_of(header, batch)
@@ -333,6 +340,7 @@ def decode_columns(batch: Bytes, *, codec: Any = None) -> RecordColumns:
         columns: RecordColumns = (codec or record_codec).read_columns(header, body)
     except ValueError as cause:
         raise undecodable(cause) from cause
+    columns.uncompressed_bytes = len(body)
     return columns
 
 

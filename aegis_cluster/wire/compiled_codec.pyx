@@ -14,6 +14,7 @@ from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_GET_SIZE
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.float cimport PyFloat_AS_DOUBLE
 from cpython.long cimport PyLong_AsLongLongAndOverflow
+from cpython.type cimport PyType_IsSubtype
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeUTF8
 from libc.math cimport isfinite
 from libc.stdint cimport INT32_MAX, INT64_MAX, INT64_MIN, int32_t, int64_t
@@ -30,10 +31,17 @@ from aegis_cluster.wire import layout, records
 
 cdef extern from "Python.h":
     """
-    #define set_slot(slot, target, value) Py_TYPE(slot)->tp_descr_set(slot, target, value)
+    #include <structmember.h>
+    #define member_of(slot) ((PyMemberDescrObject *)slot)->d_member
+    #define holds_object(slot) (member_of(slot)->type == T_OBJECT_EX)
+    #define offset_of(slot) member_of(slot)->offset
+    #define set_slot(at, target, value) \\
+        Py_XSETREF(*(PyObject **)((char *)target + at), Py_NewRef(value))
     #define new_instance(kind) ((PyTypeObject *)kind)->tp_alloc((PyTypeObject *)kind, 0)
     """
-    int set_slot(object slot, object target, object value) except -1
+    bint holds_object(object slot)
+    Py_ssize_t offset_of(object slot)
+    void set_slot(Py_ssize_t at, object target, object value)
     object new_instance(type kind)
     int PyByteArray_Resize(object data, Py_ssize_t size) except -1
     const unsigned long SOURCE_CRC  # defined by the build
@@ -225,9 +233,13 @@ cdef inline bint is_timestamp(time_ms) except -1:
     return 0 <= PyLong_AsLongLongAndOverflow(time_ms, &overflow) <= TIMESTAMP_MAX
 
 
+cdef inline item_of(row, Py_ssize_t index):
+    return (<tuple>row)[index] if type(row) is tuple else row[index]
+
+
 cpdef Py_ssize_t row_bytes(row) except -1:
-    cdef Py_ssize_t size = ROW_EXTRA_BYTES + length_of(row[1]) + length_of(row[2])
-    headers = row[3]
+    cdef Py_ssize_t size = ROW_EXTRA_BYTES + length_of(item_of(row, 1)) + length_of(item_of(row, 2))
+    headers = item_of(row, 3)
     if len(headers):
         for name, content in headers:
             size += len(name) + length_of(content)
@@ -235,6 +247,8 @@ cpdef Py_ssize_t row_bytes(row) except -1:
 
 
 cdef inline Py_ssize_t length_of(data) except -1:
+    if type(data) is bytes:
+        return PyBytes_GET_SIZE(data)
     return 0 if data is None else len(data)
 
 
@@ -292,6 +306,7 @@ cdef class Output:
 
     cdef bytearray data
     cdef Py_ssize_t size
+    cdef int64_t size_max  # what is expected at most; 0: not known
 
     def __cinit__(self):
         self.data = bytearray()
@@ -300,9 +315,15 @@ cdef class Output:
         """Return the space for more bytes. It is valid until Python code runs."""
         cdef Py_ssize_t start = self.size
         if start + more > PyByteArray_GET_SIZE(self.data):
-            PyByteArray_Resize(self.data, max(start + more, 2 * start))
+            self.grow(start + more)
         self.size += more
         return <uint8_t*>PyByteArray_AS_STRING(self.data) + start
+
+    cdef int grow(self, Py_ssize_t needed) except -1:
+        cdef int64_t capacity = 2 * self.size
+        if needed <= self.size_max <= 8 * self.size:  # spares the largest copies
+            capacity = self.size_max
+        return PyByteArray_Resize(self.data, max(needed, capacity))
 
     cdef inline int add(self, const void* data, Py_ssize_t size) except -1:
         if size > 0:
@@ -310,18 +331,12 @@ cdef class Output:
         return 0
 
     cdef inline int add_varint(self, int64_t number) except -1:
-        cdef uint64_t rest = zigzag(number)
-        cdef uint8_t* target = self.extend(varint_bytes(number))
-        while rest > 0x7F:
-            target[0] = (rest & 0x7F) | 0x80
-            target += 1
-            rest >>= 7
-        target[0] = rest
+        put_varint(self.extend(varint_bytes(number)), number)
         return 0
 
     cdef inline int add_field(self, Span field) except -1:
-        self.add_varint(field.size)
-        return self.add(field.data, field.size)
+        put_field(self.extend(field_bytes(field)), field)
+        return 0
 
     cdef bytearray finish(self):
         PyByteArray_Resize(self.data, self.size)
@@ -343,6 +358,26 @@ cdef inline Py_ssize_t varint_bytes(int64_t number) noexcept:
 
 cdef inline Py_ssize_t field_bytes(Span field) noexcept:
     return varint_bytes(field.size) + max(field.size, 0)
+
+
+cdef inline uint8_t* put_varint(uint8_t* target, int64_t number) noexcept:
+    """Write `varint_bytes` bytes, and return their end."""
+    cdef uint64_t rest = zigzag(number)
+    while rest > 0x7F:
+        target[0] = (rest & 0x7F) | 0x80
+        target += 1
+        rest >>= 7
+    target[0] = rest
+    return target + 1
+
+
+cdef inline uint8_t* put_field(uint8_t* target, Span field) noexcept:
+    """Write `field_bytes` bytes, and return their end."""
+    target = put_varint(target, field.size)
+    if field.size <= 0:
+        return target
+    memcpy(target, field.data, field.size)
+    return target + field.size
 
 
 cdef inline bytes as_bytes(data):
@@ -388,14 +423,15 @@ cdef class RecordWriter:
     ):
         cdef int64_t buffered = 0
         cdef Py_ssize_t size
+        self.output.size_max = size_max
         while start < len(rows) and self.count < count_max:
             row = rows[start]
             size = row_bytes(row)
             if buffered + size > buffered_max:
                 break
-            key = as_bytes(row[1])
-            value = as_bytes(row[2])
-            if not self.write(self.count, row[0], key, value, row[3], size_max):
+            key = as_bytes(item_of(row, 1))
+            value = as_bytes(item_of(row, 2))
+            if not self.write(self.count, item_of(row, 0), key, value, item_of(row, 3), size_max):
                 break
             buffered += size
             start += 1
@@ -414,15 +450,15 @@ cdef class RecordWriter:
         cdef Py_ssize_t size = varint_bytes(length) + length
         if self.count and start + size > size_max:
             return False
-        self.output.extend(size)  # the only step that can fail, so no record is left half written
-        self.output.size = start
-        self.output.add_varint(length)
-        self.output.add_varint(0)  # attributes, unused
-        self.output.add_varint(delay)
-        self.output.add_varint(offset)
-        self.output.add_field(span_of(key))
-        self.output.add_field(span_of(value))
-        self.output.add(packed.data, packed.size)
+        # This is the only step that can fail, so no record is left half written.
+        cdef uint8_t* target = self.output.extend(size)
+        target = put_varint(target, length)
+        target = put_varint(target, 0)  # attributes, unused
+        target = put_varint(target, delay)
+        target = put_varint(target, offset)
+        target = put_field(target, span_of(key))
+        target = put_field(target, span_of(value))
+        memcpy(target, packed.data, packed.size)
         if not self.count or time_ms > self.max_timestamp:
             self.max_timestamp = time_ms
         self.first_timestamp = first
@@ -465,6 +501,21 @@ cdef struct Parsed:
 
 
 cdef inline int read_varint(Cursor* cursor, int bits, int64_t* number) except -1:
+    cdef uint64_t value
+    cdef Py_ssize_t left = cursor.end - cursor.at
+    if left >= 1 and cursor.at[0] < 0x80:
+        value = cursor.at[0]
+        cursor.at += 1
+    elif left >= 2 and cursor.at[1] < 0x80:
+        value = (cursor.at[0] & 0x7F) | <uint64_t>cursor.at[1] << 7
+        cursor.at += 2
+    else:
+        read_long_varint(cursor, bits, &value)
+    number[0] = <int64_t>(value >> 1) ^ -<int64_t>(value & 1)
+    return 0
+
+
+cdef int read_long_varint(Cursor* cursor, int bits, uint64_t* zigzag) except -1:
     cdef uint64_t value = 0
     cdef int shift = 0
     cdef uint8_t byte = 0x80
@@ -477,7 +528,7 @@ cdef inline int read_varint(Cursor* cursor, int bits, int64_t* number) except -1
             raise ValueError(f"a number has more than {bits} bits")
         value |= <uint64_t>(byte & 0x7F) << shift
         shift += 7
-    number[0] = <int64_t>(value >> 1) ^ -<int64_t>(value & 1)
+    zigzag[0] = value
     return 0
 
 
@@ -632,12 +683,35 @@ cdef inline bint is_ascii(Span text) noexcept:
     return bits < 0x80
 
 
+@cython.final
+@cython.internal
+cdef class PackedFields:
+    """The keys and values of a batch, in the batch's own bytes."""
+
+    cdef Parser parser  # holds the bytes
+    cdef Output spans  # the key and the value of each record
+
+    cdef inline Span span(self, Py_ssize_t index) except *:
+        cdef Span span
+        if not 0 <= index < self.spans.size // <Py_ssize_t>sizeof(Span):
+            raise IndexError("the batch has no such record")
+        memcpy(&span, PyByteArray_AS_STRING(self.spans.data) + index * sizeof(Span), sizeof(Span))
+        return span
+
+    def unpack(self):
+        cdef Py_ssize_t count = self.parser.index
+        keys = [bytes_of(self.span(2 * index)) for index in range(count)]
+        values = [bytes_of(self.span(2 * index + 1)) for index in range(count)]
+        return keys, values
+
+
 def read_columns(header, body):
     cdef Parser parser = Parser(header, body, False)
+    cdef PackedFields packed = PackedFields()
+    packed.parser = parser
+    packed.spans = Output()
     cdef list offsets = []
     cdef list times = []
-    cdef list keys = []
-    cdef list values = []
     cdef list headers = []
     cdef list no_headers = []
     cdef list shared = None
@@ -650,8 +724,8 @@ def read_columns(header, body):
             time_ms = last_time
         offsets.append(parser.offset())
         times.append(time_ms)
-        keys.append(bytes_of(parser.record.key))
-        values.append(bytes_of(parser.record.value))
+        packed.spans.add(&parser.record.key, sizeof(Span))
+        packed.spans.add(&parser.record.value, sizeof(Span))
         if not parser.record.header_count:
             headers.append(no_headers)
             continue
@@ -659,7 +733,7 @@ def read_columns(header, body):
             shared_span = parser.record.headers
             shared = parser.headers()
         headers.append(shared)
-    return records.RecordColumns(offsets, times, keys, values, None if shared is None else headers)
+    return records.RecordColumns.of_packed(offsets, times, packed, headers if shared else None)
 
 
 def validate(header, body):
@@ -821,11 +895,13 @@ cdef Form form_of(list headers) except *:
     return form
 
 
-cdef slot_of(type kind, str name):
+cdef Py_ssize_t slot_of(type kind, str name) except -1:
+    """Return where the instances of a class keep one of their `__slots__`."""
     slot = getattr(kind, name)
-    if type(slot) is not MemberDescriptorType:
+    is_slot = type(slot) is MemberDescriptorType and holds_object(slot)
+    if not (is_slot and PyType_IsSubtype(kind, slot.__objclass__)):
         raise TypeError(f"{name} is no slot of {kind}")
-    return slot
+    return offset_of(slot)
 
 
 @cython.final
@@ -834,11 +910,12 @@ cdef class iter_messages:
     cdef type kind
     cdef object place, decoders, read_json
     cdef list offsets, times, keys, values, headers
+    cdef PackedFields packed
     cdef Py_ssize_t index
     cdef list last_headers
     cdef Form last_form
-    cdef object key_slot, payload_slot, headers_slot, time_slot, offset_slot, place_slot
-    cdef object stored_value_slot, stored_headers_slot
+    cdef Py_ssize_t key_slot, payload_slot, headers_slot, time_slot, offset_slot, place_slot
+    cdef Py_ssize_t stored_value_slot, stored_headers_slot
 
     def __cinit__(self, type kind not None, place, columns, Py_ssize_t start, decoders):
         self.kind = kind
@@ -847,8 +924,10 @@ cdef class iter_messages:
         self.read_json = decoders.json
         self.offsets = columns.offsets
         self.times = columns.timestamps
-        self.keys = columns.keys
-        self.values = columns.values
+        self.packed = columns.packed
+        if self.packed is None:
+            self.keys = columns.keys
+            self.values = columns.values
         self.headers = columns.headers if columns.has_headers else None
         self.index = start
         self.last_headers = []
@@ -874,30 +953,38 @@ cdef class iter_messages:
             self.last_headers = self.headers[index]
         headers = self.last_headers
         cdef Form form = self.last_form
-        cdef bytes value = self.values[index]
-        key = self.decode_key(self.keys[index], headers, form)
+        cdef bytes value
+        if self.packed is None:
+            stored_key = self.keys[index]
+            key = self.decode_key(span_of(stored_key), headers, form)
+            value = self.values[index]
+        else:
+            key = self.decode_key(self.packed.span(2 * index), headers, form)
+            value = bytes_of(self.packed.span(2 * index + 1))
         payload = value if form == BYTES else self.decode_payload(value, headers, form)
+        time_ms = self.times[index]
+        offset = self.offsets[index]
         message = new_instance(self.kind)
         set_slot(self.key_slot, message, key)
         set_slot(self.payload_slot, message, payload)
         set_slot(self.headers_slot, message, headers)
-        set_slot(self.time_slot, message, self.times[index])
-        set_slot(self.offset_slot, message, self.offsets[index])
+        set_slot(self.time_slot, message, time_ms)
+        set_slot(self.offset_slot, message, offset)
         set_slot(self.place_slot, message, self.place)
         set_slot(self.stored_value_slot, message, value)
         set_slot(self.stored_headers_slot, message, headers)
         self.index = index + 1
         return message
 
-    cdef decode_key(self, bytes key, headers, Form form):
-        if key is None:
+    cdef decode_key(self, Span key, headers, Form form):
+        if key.size < 0:
             return None
         if form == OTHER:
-            return self.decoders.key(key, headers)
+            return self.decoders.key(bytes_of(key), headers)
         try:
-            return key.decode()
+            return PyUnicode_DecodeUTF8(<const char*>key.data, key.size, NULL)
         except UnicodeDecodeError:
-            return key
+            return bytes_of(key)
 
     cdef decode_payload(self, bytes value, headers, Form form):
         if value is None:

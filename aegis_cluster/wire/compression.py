@@ -32,7 +32,6 @@ CODEC_NUMBERS: Final = frozenset(CODEC_OF_NAME.values())
 
 _GZIP_LEVEL: Final = 6
 _GZIP_WINDOW: Final = 31  # asks zlib for a gzip header
-_LZ4_LEVEL: Final = 1  # level 9 takes 9 times as long and saves a tenth of the bytes
 _ZSTD_LEVEL: Final = 3
 _GUESS_BYTES_MIN: Final = 16 * limits.KIB
 _USUAL_BYTES_MAX: Final = 2 * limits.BATCH_BYTES_DEFAULT
@@ -43,6 +42,11 @@ invariant(2 * limits.BATCH_BYTES_MAX <= DECOMPRESSED_BYTES_MAX, "the first guess
 _FULL: Final = "failed to write whole buffer"
 """cramjam has one class of error for garbage and for a full buffer; this text is the second."""
 _LZ4_MAGIC: Final = b"\x04\x22\x4d\x18"
+_LZ4_HEADER: Final = _LZ4_MAGIC + b"\x60\x40\x82"
+"""Independent blocks of 64 KiB without checksums, and the checksum of these two bytes."""
+_LZ4_BLOCK_BYTES: Final = 64 * limits.KIB
+_LZ4_UNCOMPRESSED: Final = 0x8000_0000
+_LZ4_END: Final = bytes(4)
 _LZ4_INDEPENDENT: Final = 0x20
 _LZ4_BLOCK_CHECKSUMS: Final = 0x10
 _LZ4_CONTENT_SIZE: Final = 0x08
@@ -172,11 +176,18 @@ def _snappy(data: Bytes) -> bytes:
 
 
 def _lz4(data: Bytes) -> bytes:
-    compressor: Any = cramjam.lz4.Compressor(
-        level=_LZ4_LEVEL, content_checksum=False, block_linked=False
-    )
-    compressor.compress(bytes(data))
-    return bytes(compressor.finish())
+    """Frame the blocks here: the library's encoder copies the data twice and adds checksums, which
+    the batch's own makes needless."""
+    view = memoryview(data)
+    parts: list[Any] = [_LZ4_HEADER]
+    for start in range(0, len(view), _LZ4_BLOCK_BYTES):
+        plain = view[start : start + _LZ4_BLOCK_BYTES]
+        block = cramjam.lz4.compress_block(plain, store_size=False)
+        if len(block) < len(plain):
+            parts += (len(block).to_bytes(4, "little"), block)
+        else:
+            parts += ((len(plain) | _LZ4_UNCOMPRESSED).to_bytes(4, "little"), plain)
+    return b"".join((*parts, _LZ4_END))
 
 
 def _zstd(data: Bytes) -> bytes:

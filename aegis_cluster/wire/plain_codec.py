@@ -73,16 +73,27 @@ def murmur2(data: bytes) -> int:
     return state ^ state >> 15
 
 
+class _KeyHashes(dict[bytes, int]):
+    """Hashes a key by a look-up, and keeps some short ones."""
+
+    def __missing__(self, key: bytes) -> int:
+        positive = murmur2(key) & 0x7FFFFFFF
+        if len(self) >= 8_192:
+            self.clear()
+        if len(key) <= 64:
+            self[key] = positive
+        return positive
+
+
+_KEY_HASHES: Final = _KeyHashes()
+
+
 def partitions_for(keys: Sequence[bytes | None], partitions: int, keyless: int) -> list[int]:
     """Return the partition of each key.
 
     keyless: the partition for None.
     """
-    found = {
-        key: keyless if key is None else (murmur2(key) & 0x7FFFFFFF) % partitions
-        for key in set(keys)
-    }
-    return list(map(found.__getitem__, keys))
+    return [keyless if key is None else _KEY_HASHES[key] % partitions for key in keys]
 
 
 def grouped(items: Iterable[T], partitions: list[int]) -> dict[int, list[T]]:
@@ -264,7 +275,7 @@ class RecordWriter:
 
         offset: counted from the batch's first one.
         """
-        self._write(offset, (time_ms, key, value, headers), _SIGN64)
+        self._write([(time_ms, key, value, headers)], offset, _SIGN64, _SIGN64)
 
     def fill(
         self, rows: list[Any], start: int, size_max: int, count_max: int, buffered_max: int
@@ -276,39 +287,44 @@ class RecordWriter:
 
         Returns the index of the first row that is left, and the `row_bytes` of the added ones.
         """
-        buffered = 0
-        for row in rows[start : start + max(0, count_max - self.count)]:
-            size = row_bytes(row)
-            if buffered + size > buffered_max or not self._write(self.count, row, size_max):
-                break
-            buffered += size
-            start += 1
-        return start, buffered
+        before = self.count
+        some = rows[start : start + max(0, count_max - before)]
+        buffered = self._write(some, before, size_max, buffered_max)
+        return start + self.count - before, buffered
 
-    def _write(self, offset: int, row: Row, size_max: int) -> bool:
-        time_ms = row[0]
-        key = row[1]
-        value = row[2]
-        if not self.count:
-            self.first_timestamp = time_ms
-            self.max_timestamp = time_ms
-        parts = (
-            b"\0",  # attributes, unused
-            _VARINTS[time_ms - self.first_timestamp],
-            _VARINTS[offset],
-            _NULL if key is None else _VARINTS[len(key)] + key,
-            _NULL if value is None else _VARINTS[len(value)] + value,
-            _packed_headers(row[3]) if row[3] else b"\0",
-        )
-        body = b"".join(parts)
-        record = _VARINTS[len(body)] + body
-        if self.count and len(self._output) + len(record) > size_max:
-            return False
-        self._output += record
-        self.count += 1
-        if time_ms > self.max_timestamp:
-            self.max_timestamp = time_ms
-        return True
+    def _write(self, rows: list[Any], offset: int, size_max: int, buffered_max: int) -> int:
+        """Add rows with consecutive offsets while they fit, and return their `row_bytes`."""
+        output = self._output
+        buffered = 0
+        for row in rows:
+            time_ms = row[0]
+            key = row[1]
+            value = row[2]
+            first_ms = self.first_timestamp if self.count else time_ms
+            parts = (
+                b"\0",  # attributes, unused
+                _VARINTS[time_ms - first_ms],
+                _VARINTS[offset],
+                _NULL if key is None else _VARINTS[len(key)],
+                key or b"",
+                _NULL if value is None else _VARINTS[len(value)],
+                value or b"",
+                _packed_headers(row[3]) if row[3] else b"\0",
+            )
+            body = b"".join(parts)
+            length = _VARINTS[len(body)]
+            size = row_bytes(row)
+            is_too_large = self.count and len(output) + len(length) + len(body) > size_max
+            if is_too_large or buffered + size > buffered_max:
+                break
+            output += length + body
+            if time_ms > self.max_timestamp or not self.count:
+                self.max_timestamp = time_ms
+                self.first_timestamp = first_ms
+            self.count += 1
+            offset += 1
+            buffered += size
+        return buffered
 
     def finish(self) -> bytearray:
         """Return the batch, with zeros for its header."""

@@ -16,7 +16,7 @@ from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import OffsetOutOfRange
 from aegis_cluster.ids import LogId, Member, NodeId, TopicPartition
 from aegis_cluster.limits import FRAME_BYTES_MAX, KIB, MIB
-from aegis_cluster.wire.batch import decode_columns, encode_batch
+from aegis_cluster.wire.batch import decode_lazily, encode_batch
 from aegis_cluster.wire.codes import Code
 from aegis_cluster.wire.descriptions import NodeInfo, PartitionInfo, node_to_fields
 from aegis_cluster.wire.protocol import Api, Request
@@ -31,9 +31,9 @@ def test_compressed_batches_are_decoded_as_they_are_read(monkeypatch: pytest.Mon
 
     def counting(batch: Any) -> Any:
         decoded.append(len(batch))
-        return decode_columns(batch)
+        return decode_lazily(batch)
 
-    monkeypatch.setattr(fetcher_module, "decode_columns", counting)
+    monkeypatch.setattr(fetcher_module, "decode_lazily", counting)
 
     async def test() -> None:
         async with fake_node(topic_info()) as node:

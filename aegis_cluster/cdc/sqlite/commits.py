@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import sqlite3
-from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 
 class CommitWatcher:
@@ -25,7 +28,7 @@ class CommitWatcher:
                 self._connection = sqlite3.connect(
                     self._uri, uri=True, timeout=0, check_same_thread=False
                 )
-            (self._version,) = self._connection.execute("PRAGMA data_version").fetchone()
+            self._version = int(self._connection.execute("PRAGMA data_version").fetchone()[0])
         except sqlite3.Error:  # the source's own read waits for the lock, or reports the error
             return True
         return self._version != previous

@@ -48,7 +48,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.ids import RecordOffset, TopicPartition
 from aegis_cluster.limits import FETCH_BYTES_DEFAULT, FETCH_BYTES_MAX, KIB, MIB
 from aegis_cluster.wire import fingerprint
-from aegis_cluster.wire.batch import decode_columns
+from aegis_cluster.wire.batch import decode_lazily
 from aegis_cluster.wire.compression import CODEC_NONE
 from aegis_cluster.wire.event_frames import read_annotation
 from aegis_cluster.wire.frame import FrameKind, frame_annotation, frame_payload, iter_frames
@@ -423,7 +423,7 @@ class Fetcher:
                 described = batch_header(payload)
                 budget -= header.size
                 if not is_hidden(described, chunk.aborted):
-                    columns = decode_columns(payload)
+                    columns = decode_lazily(payload)
                     columns.appended_ms = header.time_ms
                     columns.fingerprint = fingerprint.of_frame(header) | self._committed
                     if header.annotation_size:
@@ -433,7 +433,7 @@ class Fetcher:
                     if len(batch):
                         batches.append(batch)
                     if described.codec != CODEC_NONE:
-                        budget -= sum(map(len, filter(None, columns.values)))
+                        budget -= columns.uncompressed_bytes
             chunk.decoded = position + header.size
             if budget <= 0:
                 return
