@@ -34,7 +34,7 @@ _GZIP_LEVEL: Final = 6
 _GZIP_WINDOW: Final = 31  # asks zlib for a gzip header
 _ZSTD_LEVEL: Final = 3
 _GUESS_BYTES_MIN: Final = 16 * limits.KIB
-_USUAL_BYTES_MAX: Final = 2 * limits.BATCH_BYTES_DEFAULT
+_USUAL_BYTES_MAX: Final = limits.BATCH_BYTES_DEFAULT + 64 * limits.KIB
 _GROWTH: Final = 8
 
 invariant(2 * limits.BATCH_BYTES_MAX <= DECOMPRESSED_BYTES_MAX, "the first guess has a limit")

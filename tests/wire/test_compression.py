@@ -83,3 +83,11 @@ def test_an_unknown_codec_name_is_refused_with_the_allowed_ones() -> None:
     with pytest.raises(ConfigError) as caught:
         codec_number("lzma")
     assert caught.value.details["want"] == sorted(COMPRESSIONS)
+
+
+@pytest.mark.parametrize("size", [0, 1, 65_535, 65_536, 65_537, 200_000])
+def test_lz4_frames_are_read_by_the_library_whichever_blocks_shrink(size: int) -> None:
+    data = (random.Random(2).randbytes(70_000) + TEXT * 2)[:size]
+    frame = compress(CODEC_OF_NAME["lz4"], data)
+    assert bytes(cramjam.lz4.decompress(frame)) == data
+    assert compression.has_usual_framing(CODEC_OF_NAME["lz4"], memoryview(frame), size)
