@@ -28,6 +28,8 @@ CDC_TOPIC_PREFIX: Final = "aegis.cdc-control."
 """Begins the name of a topic that has the same for one feed; see `cdc.control_topic`."""
 SCHEDULES_PREFIX: Final = "aegis.schedules."
 """Followed by the name of a topic, it names the store of the schedules that publish there."""
+CHAOS_PREFIX: Final = "aegis-chaos-"
+"""Followed by twelve hexadecimal digits, it names a scratch topic of `aegis cluster chaos`."""
 AUDIT_TOPIC: Final = "__audit"
 """Refusals and administrative acts. Clients may read it as any topic, and only shards write."""
 SCHEMAS_TOPIC: Final = "_schemas"
@@ -114,6 +116,10 @@ def is_internal_topic(name: str) -> bool:
 def is_control_topic(name: str) -> bool:
     """Whether connectors keep their statuses and commands in this topic."""
     return role_by_name(name) is NAMED[CDC_TOPIC]
+
+
+def is_chaos_topic(name: str) -> bool:
+    return re.fullmatch(CHAOS_PREFIX + "[0-9a-f]{12}", name) is not None
 
 
 def is_table_topic(name: str) -> bool:

@@ -13,7 +13,8 @@ disks, networks and clocks, with clients whose history is checked.
     with simulated(seed=7) as world:          # your own coroutines, with a simulated cluster
         world.run(main(world.bootstrap))
 
-`sandbox` and the Kafka brokers are real nodes for the tests of applications.
+`sandbox` and the Kafka brokers are real nodes for the tests of applications. `local_chaos` causes
+faults in the real nodes of a local cluster.
 `simulator` has the simulated time, machines, networks, programs and faults. `load` has the clients,
 and `verdicts` has the checks of what they did and saw.
 

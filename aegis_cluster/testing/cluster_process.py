@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.client.admin.status import cluster_status
 from aegis_cluster.errors import AegisError, Misuse, TopicNotFound, Unavailable
 from aegis_cluster.limits import INTERNAL_PARTITIONS
-from aegis_cluster.node import processes
 from aegis_cluster.node.directory.run_file import running_mark
 from aegis_cluster.node.local_cluster.control import UP_SECONDS, LocalCluster
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
@@ -124,13 +123,13 @@ class Nodes:
         return self._nodes[node_id - 1].name
 
     def _suspend(self, node_id: int, *, is_paused: bool) -> None:
-        mark = running_mark(self._nodes[node_id - 1].config.data)
-        if mark is None:
+        if running_mark(self._nodes[node_id - 1].config.data) is None:
             raise Misuse(f"Broker {node_id} does not run; `start()` starts it.")
-        processes.suspend(mark, is_paused=is_paused)
         if is_paused:
+            self._cluster.pause(self._name(node_id))
             self._paused.add(node_id)
         else:
+            self._cluster.resume(self._name(node_id))
             self._paused.discard(node_id)
 
     def _majority(self) -> list[LocalNode]:

@@ -71,6 +71,7 @@ nav:
       - docs/guides/testing.md
   - Operations:
       - docs/operations/deployment.md
+      - docs/operations/chaos.md
       - docs/operations/kubernetes.md
       - docs/operations/security.md
       - docs/operations/monitoring.md

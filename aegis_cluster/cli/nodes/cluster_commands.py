@@ -30,6 +30,8 @@ from aegis_cluster.cli.connection import (
     timeout_option,
 )
 from aegis_cluster.cli.nodes import from_directory, move_commands
+from aegis_cluster.cli.nodes.chaos_command import chaos
+from aegis_cluster.cli.nodes.replicate_command import replicate
 from aegis_cluster.cli.output.terminal import note, write_json
 from aegis_cluster.cli.recover.commands import recover_cluster
 from aegis_cluster.errors import ConfigError, Unavailable
@@ -51,6 +53,7 @@ def cluster() -> None:
     """Start, stop and inspect the cluster of this directory (./nodes, ./data)."""
 
 
+cluster.add_command(chaos)
 cluster.add_command(recover_cluster)
 
 
@@ -336,6 +339,7 @@ async def _status_when_ready(wait_s: float) -> dict[str, Any]:
     return await ask_now(status_with_consumers)
 
 
+cluster.add_command(replicate)
 cluster.add_command(move_commands.rebalance)
 cluster.add_command(move_commands.list_moves)
 

@@ -9,6 +9,7 @@ from typing import Any
 from aegis_cluster.basics.text.stuck import stuck_reason
 from aegis_cluster.basics.text.wall_clock import clock_problem
 from aegis_cluster.cli.consumers.consumer_commands import show_consumers, troubled_consumers
+from aegis_cluster.cli.nodes.from_directory import REPLICAS
 from aegis_cluster.cli.output.tables import Red, show, size
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.topics.topic_report import (
@@ -49,6 +50,7 @@ def print_status(
     if "metadata" in view:
         say(_own_logs(view))
     say(*_states(view["nodes"]))
+    say(*_few_replicas(view), colour="yellow")
     if backup := view.get("last_backup"):
         say(f"The last backup was taken {seconds(1_000 * backup['age_seconds'])} ago.")
     if failed := view.get("failed_backups"):
@@ -79,6 +81,20 @@ def _reduced(view: dict[str, Any]) -> Iterator[str]:
             f"a recovery or restore has left {counted(count, 'topic')} with fewer replicas"
             " (run `aegis node add`, or accept it with `aegis topic alter NAME"
             " --replication-factor N`)"
+        )
+
+
+def _few_replicas(view: dict[str, Any]) -> Iterator[str]:
+    """Tell of topics that cannot survive the loss of a node, although there are enough nodes."""
+    names = [
+        topic["name"]
+        for topic in view["topics"]
+        if not topic["internal"] and any(len(p["replicas"]) < REPLICAS for p in topic["partitions"])
+    ]
+    if names and len(view["nodes"]) >= REPLICAS:
+        yield (
+            f"With fewer than {REPLICAS} replicas, {listed(names)} cannot survive the loss of a"
+            " node. `aegis cluster replicate` adds replicas."
         )
 
 

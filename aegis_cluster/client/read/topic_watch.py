@@ -18,7 +18,7 @@ from aegis_cluster.client.message import Offset, offset_in
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import AegisError, Misuse, TopicNotFound
-from aegis_cluster.ids import is_internal_topic
+from aegis_cluster.ids import is_chaos_topic, is_internal_topic
 from aegis_cluster.limits import TOPIC_PATTERN_CHARS_MAX
 from aegis_cluster.wire.protocol import Isolation
 
@@ -105,7 +105,7 @@ class TopicWatch:
         changed = self._follower.take(metadata.changes)
         hidden = (self._matched | self._denied) & metadata.hidden.keys()
         for name in [*self._matched, *topics] if changed is None else changed:
-            is_wanted = name in topics and not is_internal_topic(name)
+            is_wanted = name in topics and not (is_internal_topic(name) or is_chaos_topic(name))
             if is_wanted and any(fnmatchcase(name, pattern) for pattern in self._patterns):
                 self._matched.add(name)
             else:

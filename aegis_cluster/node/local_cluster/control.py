@@ -314,6 +314,19 @@ class LocalCluster:
             raise NotReady(f"{name} does not run", node=name)
         return node
 
+    def pause(self, name: str) -> None:
+        """Suspend all processes of a node. Raises `NotReady` unless it runs."""
+        mark = running_mark(_named(load_nodes(self._directory), name).config.data)
+        if mark is None:
+            raise NotReady(f"{name} does not run", node=name)
+        processes.suspend(mark, is_paused=True)
+
+    def resume(self, name: str) -> None:
+        """Let a node continue, if it is paused."""
+        mark = running_mark(_named(load_nodes(self._directory), name).config.data)
+        if mark is not None:
+            processes.suspend(mark, is_paused=False)
+
     def stop(self, name: str) -> None:
         """Stop a node in order, if it runs."""
         self._stop([_named(load_nodes(self._directory), name)], hand_over=True)

@@ -126,11 +126,15 @@ def lease_fenced(history: History) -> Iterator[str]:
 def torn_batch(history: History) -> Iterator[str]:
     """A batch is stored whole or not at all. One that retention has deleted does not count: that
     may have happened while the last reader was in the middle of it."""
+    stored = {
+        partition: {
+            value for offset, value in records if offset >= history.starts.get(partition, 0)
+        }
+        for partition, records in history.final.items()
+    }
     for write in history.writes:
-        if write.partition in history.final:
-            start = history.starts.get(write.partition, 0)
-            there = {value for offset, value in history.final[write.partition] if offset >= start}
-            count = sum(value in there for value in write.values)
+        if write.partition in stored:
+            count = sum(value in stored[write.partition] for value in write.values)
             if 0 < count < len(write.values):
                 yield f"{count} of {len(write.values)} records of {write.values!r} are there"
 
