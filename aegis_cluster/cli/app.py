@@ -72,8 +72,12 @@ class LazyGroup(click.Group):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, text) for name, (_, text) in self.lazy.items() if text])
+        width = max(len(name) for section in SECTIONS.values() for name in section)
+        for heading, section in SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl(
+                    [(name.ljust(width), text) for name, (_, text) in section.items()]
+                )
 
     def invoke(self, ctx: click.Context) -> Any:
         # Here, because further up click itself would turn it into a failure.
@@ -85,66 +89,90 @@ class LazyGroup(click.Group):
         return result
 
 
-COMMANDS: Final = {
-    "cluster": (
-        "nodes.cluster_commands:cluster",
-        "Start, stop and inspect the cluster of this directory.",
-    ),
-    "kafka": ("nodes.kafka_commands:kafka", "Run a broker for Kafka clients in this directory."),
-    "topic": ("topics.topic_commands:topic", "Create, list, describe, alter and delete topics."),
-    "publish": ("topics.publish:publish", "Publish the rows of a file to a topic."),
-    "consume": ("topics.consume:consume", "Print the messages of a topic."),
-    "ui": ("ui:ui", "Open the dashboard in a browser."),
-    "find": ("topics.find:find", "Search the stored messages of a topic."),
-    "sql": ("sql:sql", "Query topics with SQL."),
-    "consumer": (
-        "consumers.consumer_commands:consumer",
-        "List consumers of all kinds, and forget retired ones.",
-    ),
-    "group": (
-        "consumers.group_commands:group",
-        "List, describe, reset and delete consumer groups.",
-    ),
-    "queue": (
-        "consumers.subscription_commands:queue",
-        "Manage, pause and purge queues, and their failed messages.",
-    ),
-    "worker": (
-        "worker_command:worker",
-        "Run workers and other background work until Ctrl-C or SIGTERM.",
-    ),
-    "task": ("consumers.task_commands:task", "Enqueue, list, inspect, cancel and retry tasks."),
-    "schedule": (
-        "consumers.schedule_commands:schedule",
-        "List and delete the schedules of periodic jobs.",
-    ),
-    "later": ("topics.delayed_commands:later", "List and cancel delayed messages."),
-    "event": ("event_commands:event", "Append and load events, and build tables from them."),
-    "stream": ("stream_commands:stream", "Run, check, reset and delete stream processors."),
-    "view": ("view_commands:view", "Keep materialized views of a database up to date."),
-    "cdc": ("cdc_commands:cdc", "Capture the changes of databases into feeds."),
-    "explain": ("explain_commands:explain", "Explain why something makes no progress."),
-    "doctor": ("doctor.command:doctor", "Check limits, clock, disk, ports and listeners."),
-    "partition": (
-        "recover.commands:partition",
-        "Recover partitions that have lost their majority.",
-    ),
-    "txn": ("topics.txn_commands:txn", "List, describe and abort transactions."),
-    "node": ("nodes.node_commands:node", "Format, run and check single nodes."),
-    "keys": ("security.keys_commands:keys", "Create secrets, credentials and key pairs."),
-    "user": (
-        "security.user_commands:user",
-        "Add, show and remove users, with their keys, passwords and tokens.",
-    ),
-    "acl": ("acl.commands:acl", "Manage ACLs, and inspect denied requests."),
-    "quota": ("security.quota_commands:quota", "Limit the bytes that users write and read."),
-    "backup": ("backup.commands:backup", "Take, check and restore backups."),
-    "log": ("nodes.log_commands:log", "Inspect a node's files, and save damaged ones."),
-    "bench": ("bench:bench", "Measure a cluster of three nodes on this machine."),
-    "completion": ("completion:completion", "Print a script that lets a shell complete commands."),
-    "subscription": ("consumers.subscription_commands:subscription", ""),
+SECTIONS: Final = {
+    "Get started": {
+        "cluster": (
+            "nodes.cluster_commands:cluster",
+            "Start, stop and inspect the cluster of this directory.",
+        ),
+        "kafka": (
+            "nodes.kafka_commands:kafka",
+            "Run a broker for Kafka clients in this directory.",
+        ),
+        "topic": (
+            "topics.topic_commands:topic",
+            "Create, list, describe, alter and delete topics.",
+        ),
+        "publish": ("topics.publish:publish", "Publish the rows of a file to a topic."),
+        "consume": ("topics.consume:consume", "Print the messages of a topic."),
+        "ui": ("ui:ui", "Open the dashboard in a browser."),
+    },
+    "Read and query": {
+        "find": ("topics.find:find", "Search the stored messages of a topic."),
+        "sql": ("sql:sql", "Query topics with SQL."),
+        "consumer": (
+            "consumers.consumer_commands:consumer",
+            "List consumers of all kinds, and forget retired ones.",
+        ),
+        "group": (
+            "consumers.group_commands:group",
+            "List, describe, reset and delete consumer groups.",
+        ),
+        "txn": ("topics.txn_commands:txn", "List, describe and abort transactions."),
+    },
+    "Queues and tasks": {
+        "queue": (
+            "consumers.subscription_commands:queue",
+            "Manage, pause and purge queues, and their failed messages.",
+        ),
+        "worker": (
+            "worker_command:worker",
+            "Run workers and other background work until Ctrl-C or SIGTERM.",
+        ),
+        "task": ("consumers.task_commands:task", "Enqueue, list, inspect, cancel and retry tasks."),
+        "schedule": (
+            "consumers.schedule_commands:schedule",
+            "List and delete the schedules of periodic jobs.",
+        ),
+        "later": ("topics.delayed_commands:later", "List and cancel delayed messages."),
+    },
+    "Streams and databases": {
+        "stream": ("stream_commands:stream", "Run, check, reset and delete stream processors."),
+        "view": ("view_commands:view", "Keep materialized views of a database up to date."),
+        "cdc": ("cdc_commands:cdc", "Capture the changes of databases into feeds."),
+        "event": ("event_commands:event", "Append and load events, and build tables from them."),
+    },
+    "Operations": {
+        "explain": ("explain_commands:explain", "Explain why something makes no progress."),
+        "doctor": ("doctor.command:doctor", "Check limits, clock, disk, ports and listeners."),
+        "node": ("nodes.node_commands:node", "Format, run and check single nodes."),
+        "backup": ("backup.commands:backup", "Take, check and restore backups."),
+        "partition": (
+            "recover.commands:partition",
+            "Recover partitions that have lost their majority.",
+        ),
+        "log": ("nodes.log_commands:log", "Inspect a node's files, and save damaged ones."),
+        "bench": ("bench:bench", "Measure a cluster of three nodes on this machine."),
+        "completion": (
+            "completion:completion",
+            "Print a script that lets a shell complete commands.",
+        ),
+    },
+    "Security": {
+        "keys": ("security.keys_commands:keys", "Create secrets, credentials and key pairs."),
+        "user": (
+            "security.user_commands:user",
+            "Add, show and remove users, with their keys, passwords and tokens.",
+        ),
+        "acl": ("acl.commands:acl", "Manage ACLs, and inspect denied requests."),
+        "quota": ("security.quota_commands:quota", "Limit the bytes that users write and read."),
+    },
 }
-"""The commands of every day come first. Earlier names have no summary, and are not listed."""
+"""The commands under their headings in the help, each with its place and its summary."""
+COMMANDS: Final = {
+    **{name: entry for section in SECTIONS.values() for name, entry in section.items()},
+    "subscription": ("consumers.subscription_commands:subscription", ""),  # an earlier name
+}
 
 
 def _show_version(context: click.Context, _: click.Parameter, is_asked: bool) -> None:

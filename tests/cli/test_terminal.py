@@ -80,9 +80,14 @@ class TestLayout:
             assert "..." not in commands
 
     def test_the_help_begins_with_the_commands_of_every_day(self, at_terminal):
-        commands = at_terminal("--help")[0].partition("Commands:\n")[2].splitlines()
+        commands = at_terminal("--help")[0].partition("Get started:\n")[2].splitlines()
         first = [line.split()[0] for line in commands[:5]]
         assert first == ["cluster", "kafka", "topic", "publish", "consume"]
+
+    def test_the_help_groups_its_commands_under_headings(self, at_terminal):
+        sections = at_terminal("--help")[0].partition("Get started:\n")[2].split("\n\n")
+        assert sections[2].startswith("Queues and tasks:\n  queue ")
+        assert max(len(re.findall(r"^  \w", text, re.MULTILINE)) for text in sections) <= 8
 
 
 @pytest.mark.parametrize(
