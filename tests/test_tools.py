@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -78,6 +79,32 @@ def test_an_environment_is_created_once_and_again_after_the_project_was_moved(
     moved = project.rename(project.with_name("moved"))
     assert "Making an environment" in ensured(moved)
     assert ensured(moved) == ""
+
+
+@pytest.mark.parametrize("content", ["pyvenv.cfg", ".aegis-stamp-test"])
+def test_an_environment_of_the_user_is_left_alone(project: Path, content: str) -> None:
+    """uv's has no pip. Earlier tools left their stamp in one that had."""
+    (project / ".venv").mkdir()
+    (project / ".venv" / content).touch()
+    assert "Making an environment in .tools-venv" in ensured(project)
+    assert ensured(project) == ""
+    assert [file.name for file in (project / ".venv").iterdir()] == [content]
+    (project / ".tools-venv" / ".aegis-place").unlink()
+    with pytest.raises(AssertionError, match="but have not created it"):
+        ensured(project)
+    assert (project / ".tools-venv" / "bin" / "python").exists()
+
+
+def test_an_installation_shows_progress_and_builds_no_large_library(project: Path) -> None:
+    ensured(project)
+    (project / ".venv" / "bin" / "python").write_text("""#!/bin/sh
+case $* in *--only-binary=*numpy*) ;; *) exit 0 ;; esac
+echo "Collecting click"
+if grep -q "^numpy==" "$PIP_CONSTRAINT"; then echo "ERROR: ResolutionImpossible"; exit 1; fi
+grep -q "^click==" "$PIP_CONSTRAINT" && echo "Installing collected packages: click, numpy"
+""")
+    said = bash(f'set -euo pipefail; . "{project}/tools/lib.sh"; install_project sql')
+    assert re.search(r"library 1: click\n.* has no wheel .*\n.*click\n  unpacking", said)
 
 
 def test_python_is_searched_for_without_a_home_variable() -> None:

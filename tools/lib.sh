@@ -1,11 +1,17 @@
 # The tools source this file after `set -euo pipefail`. It finds Python, and installs what they need into
-# .venv.
+# an environment of their own. They never change or delete one that they have not created.
 
 ROOT=$(CDPATH='' cd -- "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
+# Tells whether a path is free, or an environment that the tools have created.
+is_ours() { [ -f "$1/.aegis-place" ] || ! { [ -e "$1" ] || [ -L "$1" ]; }; }
+
 VENV=$ROOT/.venv
+if [ -e "$ROOT/.tools-venv" ] || ! is_ours "$VENV"; then VENV=$ROOT/.tools-venv; fi
+# Building one of these takes many minutes, so pip may take only their wheels.
+WHEELS_ONLY=contourpy,duckdb,grpcio,grpcio-tools,matplotlib,numpy,pandas,pyarrow
 # Without stored bytecode, each of the many processes that the tools start compiles the package again.
 unset PYTHONDONTWRITEBYTECODE
-unset AEGIS_COMPILE # .venv has an editable installation
+unset AEGIS_COMPILE # the environment has an editable installation
 
 say() { printf '%s\n' "$*" >&2; }
 
@@ -109,16 +115,21 @@ ensure_environment() {
         say "AEGIS_PYTHON names $AEGIS_PYTHON, which is not a Python 3.11 or newer. Install it, or name another."
         return 1
     fi
+    if ! is_ours "$VENV"; then
+        say "The tools need $VENV, but have not created it. Move it away, and run this again."
+        return 1
+    fi
     if grep -qsxF "$(environment_stamp)" "$stamp" "$VENV/.aegis-stamp-test" && is_usable; then
         return 0
     fi
     # An incomplete environment is created again; any other is only updated.
     if ! is_usable || ! "$VENV/bin/python" -m pip --version >/dev/null 2>&1; then
         python=${AEGIS_PYTHON:-$(find_python)} || return 1
-        say "Making an environment in .venv with $("$python" --version)."
+        say "Making an environment in ${VENV##*/} with $("$python" --version)."
         rm -rf "$VENV"
+        mkdir "$VENV"
+        printf '%s' "$ROOT" >"$VENV/.aegis-place" # first, so that an interrupted one is ours too
         in_checkout "$python" -m venv "$VENV"
-        printf '%s' "$ROOT" >"$VENV/.aegis-place"
     fi
     if install_project "$extra"; then
         environment_stamp >"$stamp"
@@ -141,18 +152,44 @@ in_checkout() {
 # for the libraries that build a package.
 pinned_pip() (
     cd "$ROOT"
-    PIP_CONSTRAINT=$2 PIP_BUILD_CONSTRAINT=$2 in_checkout "$1/bin/python" -m pip "${@:3}" --quiet \
+    PIP_CONSTRAINT=$2 PIP_BUILD_CONSTRAINT=$2 in_checkout "$1/bin/python" -m pip "${@:3}" \
         --disable-pip-version-check
 )
 
 # Python compiles what it imports, which is a small part of all.
-pip_install() { pinned_pip "$1" "$2" install --no-compile "${@:3}"; }
+pip_install() { pinned_pip "$1" "$2" install --no-compile --quiet "${@:3}"; }
+
+# Reads pip's output, and prints a line for every tenth library and for each long step.
+show_progress() {
+    local line count=0
+    while IFS= read -r line; do
+        case $line in
+        Collecting\ *)
+            count=$((count + 1))
+            if [ $((count % 10)) = 1 ]; then say "  fetching library $count: ${line#Collecting }"; fi
+            ;;
+        *Building\ *:\ started) say "  building ${line#*Building }" ;;
+        Installing\ collected\ *) say "  unpacking the libraries" ;;
+        esac
+    done
+}
+
+# install_with CONSTRAINTS EXTRA
+install_with() {
+    PYTHONUNBUFFERED=1 pinned_pip "$VENV" "$1" install --no-compile --progress-bar=off \
+        --only-binary="$WHEELS_ONLY" -e ".${2:+[$2]}" 2>&1 | tee "$VENV/install.log" | show_progress
+}
 
 install_project() {
-    say "Installing the project${1:+ and its extra \"$1\"} into .venv."
+    say "Installing the project${1:+ and its extra \"$1\"} into ${VENV##*/}."
     # pip uses one processor. Later, each of several processes would compile the same modules.
     "$VENV/bin/python" -m compileall -qq "$ROOT/aegis_cluster" "$ROOT/chaos" >/dev/null 2>&1 &
-    pip_install "$VENV" tools/constraints.txt -e ".${1:+[$1]}" >"$VENV/install.log" 2>&1
+    install_with tools/constraints.txt "$1" && return 0
+    grep -qE "ResolutionImpossible|No matching distribution found for (${WHEELS_ONLY//,/|})" \
+        "$VENV/install.log" || return 1
+    say "A pinned library has no wheel for this Python. Trying other versions of the large ones."
+    grep -viE "^(${WHEELS_ONLY//,/|})==" "$ROOT/tools/constraints.txt" >"$VENV/constraints.txt"
+    install_with "${VENV##*/}/constraints.txt" "$1"
 }
 
 # Tells whether an environment that could not be updated, for example without a network, is sufficient.
