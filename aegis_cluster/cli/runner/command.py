@@ -62,6 +62,11 @@ _OPTIONS: Final = (
         envvar="AEGIS_LOG_FORMAT",
         help="json writes one object for each line.  [default: AEGIS_LOG_FORMAT, or text]",
     ),
+    click.option(
+        "--wait-for-cluster",
+        is_flag=True,
+        help="If the cluster is unavailable at the start, wait for it instead of exiting.",
+    ),
     click.option("--child-of", type=int, hidden=True),
 )
 
@@ -94,6 +99,7 @@ def long_running(make: Callable[..., Launch]) -> Callable[..., int]:
         reload: bool,
         log_level: str | None,
         log_format: str,
+        wait_for_cluster: bool,
         child_of: int | None,
         bootstrap: str | None,
         timeout_ms: int,
@@ -116,7 +122,9 @@ def long_running(make: Callable[..., Launch]) -> Callable[..., int]:
             log_format=log_format,
         )
         engine = partial(connect, bootstrap, timeout_ms / 1000)
-        return _run_parent(launch, settings, engine, bootstrap, health, reloads=reload)
+        return _run_parent(
+            launch, settings, engine, bootstrap, health, reloads=reload, waits=wait_for_cluster
+        )
 
     decorated = bootstrap_option(timeout_option()(command))
     for option in reversed(_OPTIONS):
@@ -132,7 +140,9 @@ def _run_parent(
     health: tuple[str, int] | None,
     *,
     reloads: bool,
+    waits: bool,
 ) -> int:
+    from aegis_cluster.cli.runner.cluster_wait import wait_for_cluster
     from aegis_cluster.cli.runner.log import prepared_logging
     from aegis_cluster.cli.runner.parent import Parent
     from aegis_cluster.cli.runner.processes import ChildProcess, OwnProcess
@@ -157,6 +167,7 @@ def _run_parent(
             launch.processes,
             start_here=None if needs_parent else partial(OwnProcess, program, engine),
             sources=Sources(Path.cwd(), program.files) if reloads else None,
+            wait_for_cluster=partial(wait_for_cluster, engine) if waits else None,
         )
         if health is not None:
             stack.enter_context(serving_probes(health, parent.troubles))

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -49,6 +49,8 @@ class Parent:
     start: starts a child.
     start_here: runs the program in this process, until the first restart; None: never.
     sources: the files whose change restarts the processes.
+    wait_for_cluster: returns once the cluster answers, and whether it had to wait; None: a start
+        fails in an outage.
     """
 
     def __init__(
@@ -61,6 +63,7 @@ class Parent:
         *,
         start_here: Start | None = None,
         sources: Sources | None = None,
+        wait_for_cluster: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
         self._program = program
         self._start_child = start
@@ -69,6 +72,7 @@ class Parent:
         self._settler = settler
         self._count = count
         self._sources = sources
+        self._wait_for_cluster = wait_for_cluster
         self._children: list[Child] = []
         self._supervising = Tasks()
         self._signals = Signals(self.restart, self._stopped_again)
@@ -157,6 +161,8 @@ class Parent:
             await asyncio.gather(*keeping)
 
     async def _start_first(self) -> Child:
+        if self._wait_for_cluster is not None:
+            await self._wait_for_cluster()
         if self._start_here is None:
             await self._settler.start()
         start = self._start_here or self._start_child
@@ -169,6 +175,8 @@ class Parent:
             has_said_why = first.process.code in (FAILED, WRONG_USAGE)
             if self._has_begun(first) or (is_killed_by_job and not has_said_why):
                 return first
+            if self._wait_for_cluster is not None and await self._wait_for_cluster():
+                continue  # an outage has begun during the start
             if self._sources is None:
                 raise self._failed_start(first)
             await self._until_reloaded(first)

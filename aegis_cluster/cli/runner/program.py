@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from aegis_cluster.errors import Unavailable
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -72,5 +75,10 @@ class Program(ABC):
 
 
 async def with_engine(engine: StreamingEngine, main: Main) -> None:
-    async with engine:
+    async with AsyncExitStack() as stack:
+        try:
+            await stack.enter_async_context(engine)
+        except Unavailable as error:
+            error.add_note("With --wait-for-cluster, this command waits until the cluster answers.")
+            raise
         await main(engine)
