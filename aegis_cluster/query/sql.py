@@ -36,6 +36,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 _Field: TypeAlias = "tuple[TopicTable, Path]"
 
+_FEWER_PLACES: Final = (
+    " A decimal has 38 digits, and a column keeps the most decimal places of its values. Cast it to"
+    " fewer, as in `sum(price::DECIMAL(18,4))`, or declare that type."
+)
 _CONFINING: Final = """
     SET threads = 2;
     SET autoload_known_extensions = false;
@@ -121,7 +125,10 @@ def run_query(
 
             return _result(connection, statement, source, parameters, types or {}, take_from)
         except (duckdb.Error, OSError, pa.ArrowException) as error:
-            raise QueryFailed(f"The query has failed. {sentence_of(error)}") from error
+            reason = sentence_of(error)
+            if "DECIMAL(38" in reason or "Overflow in HUGEINT" in reason:
+                reason += _FEWER_PLACES
+            raise QueryFailed(f"The query has failed. {reason}") from error
 
 
 @cache

@@ -5,6 +5,8 @@ from __future__ import annotations
 import gzip
 import json
 import re
+from datetime import UTC, datetime
+from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -60,6 +62,57 @@ def test_a_file_without_a_header_gets_its_columns_from_an_option(
     assert run(["publish", "flights", "f.csv", "--columns", "tail, dep", "--key", "tail"]) == 0
     (message,) = flights.messages("flights")
     assert (message.key, message.payload) == ("N1", {"tail": "N1", "dep": "517"})
+
+
+def test_columns_of_a_csv_file_get_their_declared_types(flights, tmp_path, capsys):
+    (tmp_path / "f.csv").write_text(
+        "id,zip,price,rate,paid,day,at\n"
+        "7,01234,9.5,1e3,yes,2031-05-01,2031-05-01T09:00Z\n"
+        "8,01235,NA,,0,,\n"
+    )
+    types = [
+        "id=int",
+        "price=DECIMAL(4,2)",
+        "rate=DOUBLE",
+        "paid=BOOLEAN",
+        "day=DATE",
+        "at=TIMESTAMP",
+    ]
+    options = [*(f"--type={text}" for text in types), "--null-value=NA", "--key=id"]
+    assert run(["publish", "flights", "f.csv", *options]) == 0
+    assert capsys.readouterr().err == ""
+    first, second = sorted(flights.messages("flights"), key=lambda message: message.key)
+    at = datetime(2031, 5, 1, 9, tzinfo=UTC)
+    assert repr((first.key, *first.payload.values())) == repr(
+        ("7", 7, "01234", Decimal("9.50"), 1000.0, True, at.date(), at)
+    )
+    assert list(second.payload.values()) == [8, "01235", None, None, False, None, None]
+    assert run(["publish", "flights", "f.csv"]) == 0
+    assert "Numbers in id, zip, price, rate are stored as text" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("declared", "value", "code", "words"),
+    [
+        ("a=INT", "1.5", 1, "line 2: 'a' is '1.5', which does not fit INT"),
+        ("a=INT", "1_0", 1, "does not fit"),
+        ("a=INT", "9" * 19, 1, "does not fit"),
+        ("a=DOUBLE", "nan", 1, "--null-value"),
+        ("a=DECIMAL(4,2)", "1.005", 1, "does not fit"),
+        ("a=DECIMAL(4,2)", "100", 1, "does not fit"),
+        ("a=DATE", "05/01/2031", 1, "does not fit"),
+        ("c=INT", "1", 1, "has no column 'c'"),
+        ("a=MONEY", "1", 2, "is not a type"),
+        ("a", "1", 2, "amount=INT"),
+    ],
+)
+def test_no_value_is_changed_to_fit_its_type(
+    flights, tmp_path, capsys, declared, value, code, words
+):
+    (tmp_path / "f.csv").write_text(f"a,b\n{value},x\n")
+    assert run(["publish", "flights", "f.csv", "--type", declared]) == code
+    assert words in capsys.readouterr().err
+    assert flights.messages("flights") == []
 
 
 def test_a_configured_request_timeout_counts_unless_the_option_is_given(

@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import codecs
 import json
-from collections.abc import AsyncIterator, Callable, Iterator
+import shlex
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -40,7 +41,9 @@ from aegis_cluster.cli.records import (
     open_source,
     read_rows,
 )
+from aegis_cluster.cli.records.column_types import TYPE_NAMES, ColumnTypes, numeric_columns
 from aegis_cluster.cli.records.kinds import format_of_objects
+from aegis_cluster.cli.records.table import shortened
 from aegis_cluster.cli.topics.delayed_commands import publish_delayed, when_of
 from aegis_cluster.cli.topics.publish_progress import PublishProgress
 from aegis_cluster.cli.topics.row_reader import RowFeed
@@ -112,6 +115,20 @@ def _columns(_context: click.Context, _option: click.Parameter, value: str | Non
     help="For CSV without a header: the names of its columns, such as id,amount.",
 )
 @click.option(
+    "--type",
+    "declarations",
+    metavar="COLUMN=TYPE",
+    multiple=True,
+    help=f"For CSV: store a column as {TYPE_NAMES}, and not as text; may be repeated.",
+)
+@click.option(
+    "--null-value",
+    "null_values",
+    metavar="TEXT",
+    multiple=True,
+    help="A value that means null in those columns, like an empty one; may be repeated.",
+)
+@click.option(
     "--encoding",
     metavar="NAME",
     callback=_encoding,
@@ -155,6 +172,8 @@ def publish(
     kind: str,
     separator: str | None,
     columns: list[str],
+    declarations: tuple[str, ...],
+    null_values: tuple[str, ...],
     encoding: str,
     first: int,
     repartition: bool,
@@ -165,14 +184,15 @@ def publish(
 ) -> Output:
     """Publish the rows of FILE, or of standard input, to TOPIC.
 
-    FILE is CSV with a header (each row becomes a JSON object of strings), JSON (one value per line,
-    or an array) or plain lines (each becomes a string), and may be gzipped. With pyarrow installed,
-    it may be Parquet. The output says how the file was read. --timeout applies to each chunk of
-    rows.
+    FILE is CSV with a header (each row becomes a JSON object of strings, except for columns with a
+    --type), JSON (one value per line, or an array) or plain lines (each becomes a string), and may
+    be gzipped. With pyarrow installed, it may be Parquet. The output says how the file was read.
+    --timeout applies to each chunk of rows.
 
     \b
     Examples:
       aegis publish flights --file flights.csv.gz --key tailnum --no-key-value NA
+      aegis publish orders orders.csv --type items=INT --type price=DECIMAL
       tail -f app.log | aegis publish logs
     """
     if name is not None and file is not None:
@@ -180,14 +200,17 @@ def publish(
     file = name or file or STANDARD_INPUT
     if kind == MESSAGES and key is not None:
         raise click.UsageError("--format messages has keys of its own; leave out --key.")
+    types = _column_types(declarations, null_values)
+    numeric: list[str] = []
     are_messages = kind == MESSAGES
     tally = PublishProgress(first)
     when = when_of(delay, at)
     try:
         with open_source(file, encoding) as source, Bars("bytes") as bars:
             kind = format_of_objects(source) if are_messages else kind
-            if columns and decided(source, kind) not in ("csv", "tsv"):
-                raise click.UsageError("--columns is for CSV, which this is not (see --format)")
+            if (columns or types) and decided(source, kind) not in ("csv", "tsv"):
+                option = "--columns" if columns else "--type"
+                raise click.UsageError(f"{option} is for CSV, which this is not (see --format)")
             if key is not None and decided(source, kind) == "lines":
                 raise click.UsageError(
                     "--key needs fields, and plain lines have none (see --format)"
@@ -197,7 +220,8 @@ def publish(
             if are_messages:
                 chunks = partial(_of_messages, rows, source, repartition, bool(when))
             else:
-                chunks = partial(_of_payloads, _with_hint(rows), KeyField(key, none_values))
+                rows = _with_hint(rows if types else _noting_numbers(rows, source, numeric))
+                chunks = partial(_of_payloads, rows, KeyField(key, none_values), types)
             engine = connect(bootstrap, timeout_ms / 1000)
 
             def advance() -> None:
@@ -232,8 +256,29 @@ def publish(
         where = "in row" if source.is_parquet else "on line"
         for what, (count, line) in source.remarks.items():
             note(f"{what}: {count:,}, the first {where} {line}")
+        if numeric:
+            example = shlex.quote(f"{numeric[0]}=DECIMAL")
+            note(f"Numbers in {shortened(numeric)} are stored as text; see --type {example}.")
 
     return summary, show
+
+
+def _column_types(declarations: Sequence[str], null_values: Sequence[str]) -> ColumnTypes:
+    if null_values and not declarations:
+        raise click.UsageError("--null-value applies only to columns with a --type.")
+    try:
+        return ColumnTypes(declarations, null_values)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--type") from None
+
+
+def _noting_numbers(rows: Iterator[Row], source: Source, numeric: list[str]) -> Iterator[Row]:
+    """Add the columns to `numeric` in which the first row of a CSV file has numbers."""
+    for row in islice(rows, 1):
+        if source.form.startswith("CSV"):
+            numeric += numeric_columns(row.value)
+        yield row
+    yield from rows
 
 
 def _with_hint(rows: Iterator[Row]) -> Iterator[Row]:
@@ -273,13 +318,20 @@ async def _publish(
 
 
 def _of_payloads(
-    rows: Iterator[Row], keys: KeyField, _: StreamingEngine, topic: TopicDescription
+    rows: Iterator[Row],
+    keys: KeyField,
+    types: ColumnTypes,
+    _: StreamingEngine,
+    topic: TopicDescription,
 ) -> AsyncIterator[list[Row]]:
     """Chunks of rows whose values are messages, or plain payloads if there is no key field."""
     from aegis_cluster import Message
 
     def keyed(row: Row) -> Row:
-        _check(row, key := keys.of(row), topic)
+        key = keys.of(row)
+        if types:
+            row = types.convert(row)
+        _check(row, key, topic)
         return row if keys.field is None else row._replace(value=Message(key, row.value))
 
     return RowFeed(map(keyed, rows)).chunks()
