@@ -30,6 +30,7 @@ from typing import (
     TypeVar,
 )
 
+from aegis_cluster.client import uwsgi_master
 from aegis_cluster.client.delivery import Delivery, ItemIterator
 from aegis_cluster.client.portal_loop import PortalLoop, Repair
 from aegis_cluster.client.session import CALLER, IS_FAILING
@@ -119,6 +120,20 @@ class Portal:
         """Note that the object of this portal is closed."""
         self._close = None
         self._working.discard(self)
+
+    def suspend_before_fork(self) -> None:
+        """Let the engine reopen at its next use, if this process will fork without telling Python.
+        Background work keeps it open."""
+        loop = self.loop
+
+        def suspend() -> bool:
+            if any(portal.loop is loop for portal in list(Portal._working)):
+                return False
+            if not loop.is_closed:
+                loop.suspend()
+            return True
+
+        uwsgi_master.suspend_before_fork(suspend)
 
     def drop_test(self) -> Callable[[], bool]:
         """A function that tells whether the program has dropped the engine. If only background work
@@ -211,7 +226,7 @@ class Portal:
 
     @property
     def was_open_at_fork(self) -> bool:
-        return self.loop.is_inherited and not self.loop.is_closed
+        return self.loop.is_suspended or (self.loop.is_inherited and not self.loop.is_closed)
 
     @property
     def is_open(self) -> bool:

@@ -48,6 +48,7 @@ class PortalLoop:
         self.thread = LoopThread(name="aegis-sync")
         self.repair: Repair | None = None
         self.is_closed = False
+        self.is_suspended = False
         self.submitting = threading.Lock()
         """Held while a coroutine is submitted, so that none is submitted after the end."""
         self._close_engine: Close | None = None
@@ -67,8 +68,15 @@ class PortalLoop:
     @property
     def is_inherited(self) -> bool:
         """Whether this process was forked from the one that has the thread. Check this before
-        taking any lock, which another thread may have held at the fork."""
-        return self._process != os.getpid()
+        taking any lock, which another thread may have held at the fork. After `suspend`, that holds
+        in every process."""
+        return self._process != os.getpid() or self.is_suspended
+
+    def suspend(self) -> None:
+        """Close the engine and end the thread. Its objects are then renewed as after a fork."""
+        self.end_soon()
+        self.thread.join()
+        self.is_suspended = True
 
     def close(self) -> None:
         """End the thread, and cancel the coroutines that still run there."""

@@ -28,6 +28,7 @@ from aegis_cluster.engine.embedded import node_failure, tell_new_directory
 from aegis_cluster.errors import AegisError, CorruptLog, InvariantBroken, NotReady, StorageFailed
 from aegis_cluster.host import owners, system
 from aegis_cluster.host.loop_thread import in_thread
+from aegis_cluster.host.node_thread import NodeThread
 from aegis_cluster.node.directory.identity import (
     SHARED_NAME,
     has_data,
@@ -106,7 +107,7 @@ class SharedDirectory:
         self._failure = None
         self._has_server.clear()
         self._ends.clear()
-        self._thread = threading.Thread(target=self._run, name="aegis-standby", daemon=True)
+        self._thread = NodeThread(target=self._run, name="aegis-standby", daemon=True)
         self._thread.start()
         await in_thread(self._has_server.wait)
 

@@ -31,6 +31,7 @@ from aegis_cluster.cluster.controller import register_node
 from aegis_cluster.config import NodeAddress, control_endpoint
 from aegis_cluster.errors import ConfigError, CorruptLog, InvariantBroken, NotReady, StorageFailed
 from aegis_cluster.host import owners
+from aegis_cluster.host.node_thread import NodeThread
 from aegis_cluster.ids import METADATA_LOG, NodeId, ShardId
 from aegis_cluster.limits import RAFT_TICK_MS
 from aegis_cluster.node.directory.address_file import has_other_nodes
@@ -122,7 +123,7 @@ class InProcessNode:
             gives_files = is_guest(str(self._directory))
             config, identity = self._take_directory(gives_files=gives_files)
             prepare_node_dir(RealDisk(), str(config.data), config.shards)
-            thread = threading.Thread(
+            thread = NodeThread(
                 target=self._run, args=(config, identity), name="aegis-shard", daemon=True
             )
             self._thread = thread

@@ -327,6 +327,7 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
         self._present = portal
         if not inner.is_exclusive:
             self._again = functools.partial(_connected_again, inner)
+            portal.suspend_before_fork()
         return self
 
     def __exit__(self, *raised: Any) -> None:

@@ -27,6 +27,7 @@ from aegis_cluster.broker.network.sockets import ACCEPTS_NOTHING_MS_MAX, PART_BY
 from aegis_cluster.broker.network.transport import Listener, PeerKey
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host import system
+from aegis_cluster.host.node_thread import NodeThread
 from aegis_cluster.limits import READ_AHEAD_BYTES_TOTAL_MAX
 from aegis_cluster.network.dialer import CONNECTED
 from aegis_cluster.network.link_limits import HEARTBEAT_MS
@@ -158,7 +159,7 @@ class PlainSockets(Sockets):
         self._busy_since = math.inf
         """The time since when the loop does other things; infinite: it waits here."""
         self._is_closing = threading.Event()
-        self._pacemaker = threading.Thread(target=self._keep_pace, name="pacemaker", daemon=True)
+        self._pacemaker = NodeThread(target=self._keep_pace, name="pacemaker", daemon=True)
         self._pacemaker.start()
         try:
             for listener, endpoint in endpoints.items():

@@ -9,11 +9,11 @@ the process.
 from __future__ import annotations
 
 import queue
-import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.host.inbox import Inbox
+from aegis_cluster.host.node_thread import NodeThread
 
 if TYPE_CHECKING:
     Job = Callable[[], Any]
@@ -26,10 +26,10 @@ class Workers:
     def __init__(self, *names: str) -> None:
         self._results: Inbox[tuple[Done, Any, BaseException | None]] = Inbox()
         self._jobs: dict[str, queue.SimpleQueue[tuple[Job, Done] | None]] = {}
-        self._threads: list[threading.Thread] = []
+        self._threads: list[NodeThread] = []
         for name in names:
             jobs = self._jobs[name] = queue.SimpleQueue()
-            thread = threading.Thread(target=self._run, args=(jobs,), name=name, daemon=True)
+            thread = NodeThread(target=self._run, args=(jobs,), name=name, daemon=True)
             self._threads.append(thread)
             thread.start()
 
