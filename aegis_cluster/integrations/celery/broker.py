@@ -11,6 +11,7 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.integrations.celery.bindings import MAILBOXES, Binding, Bindings
 from aegis_cluster.integrations.celery.mailboxes import Mailbox, Mailboxes
 from aegis_cluster.integrations.celery.queues import Queue
+from aegis_cluster.integrations.celery.revocations import Revocations
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds
@@ -119,6 +120,8 @@ class Broker:
         self, exchange: str, key: str, envelope: Envelope, timeout: float | None = None
     ) -> None:
         """Returns when the message is on disk."""
+        if exchange.endswith(".pidbox") and not exchange.startswith("reply."):
+            await Revocations(self._engine, self._prefix).record(envelope)
         await self._mailbox(envelope.properties.get("reply_to") or "")
         names = await (
             self._bound_to(exchange, key, envelope, timeout)

@@ -15,6 +15,10 @@ if TYPE_CHECKING:
 HEADER: Final = "kombu"
 IN_LINE_HEADER: Final = "kombu-in-line"
 """Marks a task with an `eta` that first waits behind the tasks before it; see `queues`."""
+SENT_HEADER: Final = "kombu-sent"
+"""When a task with an `eta` was sent, in milliseconds since 1970; see `revocations`."""
+REVOKED: Final = "aegis_revoked"
+"""A property of a fetched task that was revoked while it waited."""
 REFERENCE_MARK: Final = b"\0aegis-chunks:"
 """Begins a body or result that is stored elsewhere; see `large_values`. No serializer writes it."""
 TRANSIENT: Final = 1

@@ -31,8 +31,11 @@ from aegis_cluster.integrations.celery.envelope import (
     HEADER,
     IN_LINE_HEADER,
     REFERENCE_MARK,
+    REVOKED,
+    SENT_HEADER,
     Envelope,
 )
+from aegis_cluster.integrations.celery.revocations import Revocations
 from aegis_cluster.integrations.topics import provide_topic, topic_exists
 from aegis_cluster.limits import LATER_DELAY_MS_MAX, MESSAGE_BYTES_MAX, SUBSCRIPTION_IN_FLIGHT_MAX
 
@@ -69,6 +72,7 @@ class Queue:
     ) -> None:
         self._engine = engine
         self._ack_timeout = ack_timeout
+        self._prefix = prefix
         self.topic = topic_of(prefix, name)
 
     async def exists(self, timeout: float | None = None) -> bool:
@@ -90,6 +94,7 @@ class Queue:
         body, headers = envelope.stored()
         options: dict[str, Any] = {"headers": headers, "timeout": timeout}
         if (due := _due_of(envelope)) is not None:
+            headers[SENT_HEADER] = str(now_ms())
             if not await self._has_priorities():
                 options["at"] = due
             elif await self._has_backlog():
@@ -140,27 +145,38 @@ class Queue:
         is to be acknowledged."""
         envelope = Envelope.of(message)
         if IN_LINE_HEADER in message.headers and (due := _due_of(envelope)) is not None:
+            kept = sorted({HEADER, SENT_HEADER} & message.headers.keys())
             # Celery's worker holds a task that cannot be delayed here.
             with suppress(Forbidden, MessageTooLarge):
                 await self._engine.enqueue(
                     self.topic,
                     envelope.body,
-                    headers={HEADER: message.headers[HEADER]},
+                    headers={name: message.headers[name] for name in kept},
                     id=f"due-{message.partition}-{message.offset}-{message.timestamp}",
                     at=due,
                     key=DUE_KEY,
                     priority="high",
                 )
                 return None
+        if await self._is_revoked(envelope, message):
+            envelope = envelope._replace(properties={**envelope.properties, REVOKED: True})
         body = await self._large.join(envelope.body)
         if body is None:
             log.error("The task %s is dropped: its arguments are gone.", envelope.headers.get("id"))
             return None
         return envelope if body is envelope.body else envelope._replace(body=body)
 
+    async def _is_revoked(self, envelope: Envelope, message: LeasedMessage) -> bool:
+        sent = str(message.headers.get(SENT_HEADER, ""))
+        task_id = envelope.headers.get("id")
+        if not (sent.isdecimal() and isinstance(task_id, str)):
+            return False
+        return await Revocations(self._engine, self._prefix).covers(task_id, int(sent))
+
     def needs_opening(self, message: LeasedMessage) -> bool:
         """Whether `open_message` sends requests for it."""
-        return IN_LINE_HEADER in message.headers or _is_reference(message)
+        headers = message.headers
+        return IN_LINE_HEADER in headers or SENT_HEADER in headers or _is_reference(message)
 
     async def discard_bodies(self, messages: Iterable[Message]) -> None:
         """Remove the chunks of large messages that are done."""

@@ -23,7 +23,7 @@ from aegis_cluster.client.subscriptions.lock_keeper import EVERY_S_MAX, TIMES_IN
 from aegis_cluster.client.subscriptions.persistent import give_back, session_of
 from aegis_cluster.client.subscriptions.session import FAILOVER_S
 from aegis_cluster.errors import AegisError, LockLost
-from aegis_cluster.integrations.celery.envelope import REDIS_STEP, Envelope
+from aegis_cluster.integrations.celery.envelope import REDIS_STEP, REVOKED, Envelope
 from aegis_cluster.wire.task_header import LOW, NORMAL
 
 if TYPE_CHECKING:
@@ -96,7 +96,14 @@ class Reader:
             return None
 
     def envelope_of(self, message: LeasedMessage) -> Envelope:
-        return self._opened.get(id(message)) or Envelope.of(message)
+        """Return a message for Celery. The worker learns here that its task was revoked, because
+        only its own thread may change that set."""
+        envelope = self._opened.get(id(message))
+        if envelope is not None and REVOKED in envelope.properties:
+            from celery.worker import state
+
+            state.revoked.add(envelope.headers["id"])
+        return envelope or Envelope.of(message)
 
     @property
     def next_rank(self) -> int | None:

@@ -28,16 +28,16 @@ def name_of(key: str) -> str:
 class Results:
     """Belongs to the engine's event loop. A `ttl_s` of None stands for ever."""
 
-    def __init__(self, engine: StreamingEngine, prefix: str) -> None:
+    def __init__(self, engine: StreamingEngine, prefix: str, name: str = "_results") -> None:
         from aegis_cluster.integrations.celery.large_values import LargeValues
 
         self._engine = engine
-        self._topic = f"{prefix}._results"
-        self._values = LargeValues(engine.session, self._topic)
+        self.topic = f"{prefix}.{name}"
+        self._values = LargeValues(engine.session, self.topic)
 
     async def values(self) -> LargeValues:
         """Their topic has no messages. It is created at its first use."""
-        await provide_topic(self._engine, self._topic, partitions=1)
+        await provide_topic(self._engine, self.topic, partitions=1)
         return self._values
 
     async def set(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from datetime import timedelta
 
 import pytest
@@ -279,6 +280,38 @@ def test_an_eta_waits_in_the_cluster_and_arrives_once(place, run):
     for days, names in (0, ["past"]), (29, []), (2, ["aware", "in line", "naive"]), (1, []):
         place.world.scheduler.skip(days * 86_400 * SECOND)
         assert run(arrived) == names
+
+
+def test_a_revocation_lasts_until_its_task_is_due(place, run, monkeypatch):
+    from celery.worker import state
+
+    def delayed(name):
+        return task(name, id=name, eta=(from_ms(now_ms()) + timedelta(days=30)).isoformat())
+
+    async def revoke(broker):
+        await send(broker, "backlog")  # so the others first wait in line
+        for name in ("revoked", "kept"):
+            await broker.publish("", "q", delayed(name))
+        command = {"method": "revoke", "arguments": {"task_id": ["revoked", "reused"]}}
+        await broker.publish(
+            "celery.pidbox", "", Envelope(json.dumps(command).encode(), None, None, {}, {})
+        )
+        await asyncio.sleep(1)
+        await broker.publish("", "q", delayed("reused"))
+
+    async def arrived(broker):
+        consumer = await Consumer(9).start(broker, "q")
+        await asyncio.sleep(10)
+        for name in consumer.seen:
+            consumer.settle(name)
+        await consumer.sources[0].close()
+        return sorted(consumer.seen)
+
+    monkeypatch.setattr(state, "revoked", set())
+    run(revoke)
+    assert (run(arrived), state.revoked) == (["backlog"], set())
+    place.world.scheduler.skip(31 * 86_400 * SECOND)
+    assert (run(arrived), state.revoked) == (["kept", "reused", "revoked"], {"revoked"})
 
 
 def test_a_purge_takes_delayed_tasks_and_spares_running_ones(run):
