@@ -7,11 +7,13 @@ from collections.abc import Mapping, Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.errors import AegisError, SubscriptionNotFound, TopicNotFound
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.share import queues
-from aegis_cluster.kafka.share.settings import RENEWS
+from aegis_cluster.kafka.share.settings import REJECTED, RENEWS
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
 
 GAP, ACCEPT, RELEASE, REJECT, RENEW = range(5)
 KINDS: Final = {GAP: "ack", ACCEPT: "ack", RELEASE: "nack", REJECT: "ack", RENEW: "extend"}
+FAIL: Final = "fail"
+"""Stands for a `nack` after which a record is parked, or becomes a dead letter."""
 
 
 def batches_of(topics: Sequence[ShareTopic]) -> dict[Partition, list[AcknowledgementBatch]]:
@@ -46,11 +50,13 @@ async def acknowledge(
     """
     codes: dict[Partition, ErrorCode] = {}
     by_topic: dict[bytes, dict[int, tuple[Route, Outcomes]]] = {}
-    if renews:
-        with contextlib.suppress(AegisError):  # the coordinator then takes no renewal either
+    rejects = any(REJECT in batch.acknowledge_types for some in batches.values() for batch in some)
+    if renews or rejects:
+        with contextlib.suppress(AegisError):  # the coordinator then takes no outcome either
             await session.current_configs()
+    kinds = KINDS | {REJECT: FAIL} if session.configs.get(REJECTED) == "keep" else KINDS
     for partition, route in (await session.routes(list(batches))).items():
-        outcomes = _outcomes(batches[partition], renews=renews)
+        outcomes = _outcomes(batches[partition], kinds, renews=renews)
         if isinstance(route, ErrorCode) or outcomes is None:
             codes[partition] = route if isinstance(route, ErrorCode) else ErrorCode.INVALID_REQUEST
         elif session.configs.get(RENEWS) == "false" and any(o[0] == "extend" for o in outcomes):
@@ -102,11 +108,17 @@ def _marks(holder: Holder, log: LogId, outcomes: Outcomes, position: int = 0) ->
         some = holder.marks(kind, log, max(first, position), end) if end > position else []
         if some is None:
             return None
-        marks += some
+        marks += map(_as_failure, some) if kind == FAIL else some
     return marks
 
 
-def _outcomes(batches: Sequence[AcknowledgementBatch], *, renews: bool) -> Outcomes | None:
+def _as_failure(mark: Mark) -> Mark:
+    return replace(mark, kind="nack", is_final=True, reason="A Kafka consumer has rejected it.")
+
+
+def _outcomes(
+    batches: Sequence[AcknowledgementBatch], kinds: Mapping[int, str], *, renews: bool
+) -> Outcomes | None:
     """Return None if the batches overlap, or make no sense."""
     outcomes: Outcomes = []
     end = 0
@@ -118,7 +130,7 @@ def _outcomes(batches: Sequence[AcknowledgementBatch], *, renews: bool) -> Outco
             return None
         if not all(GAP <= number <= (RENEW if renews else REJECT) for number in set(types)):
             return None
-        for kind, same in groupby(types, KINDS.__getitem__):
+        for kind, same in groupby(types, kinds.__getitem__):
             end = first + (count if len(types) == 1 else len(list(same)))
             outcomes.append((kind, first, end))
             first = end

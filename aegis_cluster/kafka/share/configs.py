@@ -12,7 +12,7 @@ from aegis_cluster.kafka.admin.config_values import checked
 from aegis_cluster.kafka.admin.topics import FROM_DEFAULT
 from aegis_cluster.kafka.messages.topics import DescribeConfigsResourceResult
 from aegis_cluster.kafka.share import queues
-from aegis_cluster.kafka.share.settings import CONFIGS, DEFAULTS, DELIVERIES, LOCK_MS
+from aegis_cluster.kafka.share.settings import CONFIGS, DEFAULTS, DELIVERIES, LOCK_MS, REJECTED
 from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire.messages.hosted import ChangeConfigs
 
@@ -36,6 +36,7 @@ async def described(gateway: Gateway, group: str) -> list[DescribeConfigsResourc
             config_type=CONFIGS[name].type,
         )
         for name, default in DEFAULTS.items()
+        if name != REJECTED or name in own
     ]
 
 

@@ -17,6 +17,8 @@ ISOLATION: Final = "share.isolation.level"
 LOCK_MS: Final = "share.record.lock.duration.ms"
 DELIVERIES: Final = "share.delivery.count.limit"
 RENEWS: Final = "share.renew.acknowledge.enable"
+REJECTED: Final = "aegis.share.rejected"
+"""Kafka has no such config, so only groups that set it list it."""
 DELIVERIES_MAX: Final = 2**15 - 1
 
 _DURATION: Final = re.compile(
@@ -37,6 +39,7 @@ CONFIGS: Final = WITHOUT_EFFECT | {
     LOCK_MS: Config(Type.INT, "30000", 1_000, ACK_TIMEOUT_MS_MAX),
     DELIVERIES: Config(Type.INT, "5", 1, DELIVERIES_MAX),
     RENEWS: Config(Type.BOOLEAN, "true", form=("true|false", "true or false")),
+    REJECTED: Config(Type.STRING, "discard", form=("discard|keep", "discard or keep")),
 }
 DEFAULTS: Final = {name: config.default for name, config in sorted(CONFIGS.items())}
 RULES: Final = Rules(int(DEFAULTS[LOCK_MS]), int(DEFAULTS[DELIVERIES]), "", "round_robin", False)

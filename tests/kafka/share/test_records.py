@@ -14,6 +14,7 @@ from aegis_cluster.kafka.messages import share as m
 from aegis_cluster.kafka.messages import topics as admin
 from aegis_cluster.kafka.share import sessions
 from aegis_cluster.kafka.share.acknowledging import ACCEPT, REJECT, RELEASE, RENEW
+from chaos.kafka.share_member import configure
 from tests.kafka.share.members import Member, offsets, prepare, rows_of, set_configs, write
 
 NOT_HELD = ErrorCode.INVALID_RECORD_STATE
@@ -39,6 +40,22 @@ def test_each_record_goes_to_one_member_until_it_is_accepted_or_rejected(broker,
     assert a.take(max_wait_ms=5_000) == {3: 2, 5: 2, 6: 2}
     assert a.say(ACCEPT, 3, share_session_epoch=-1) == 0
     assert a.take() == {5: 3, 6: 3}
+
+
+def test_a_group_can_keep_its_rejected_records(broker, wire):
+    prepare(wire)
+    assert wire.ask(configure("g", {"aegis.share.rejected": "keep"})).responses[0].error_code == 0
+    write(wire, b"good", b"bad")
+    member = Member(broker)
+    assert list(member.take()) == [0, 1]
+    assert (member.say(ACCEPT, 0), member.say(REJECT, 1)) == (0, 0)
+    assert member.take() == {}
+    queue = broker.engine.persistent_subscription("t", "g")
+    (parked,) = broker.call(queue.parked)
+    assert (parked.offset, parked.message.payload) == (1, b"bad")
+    assert "rejected" in parked.reason
+    broker.call(queue.replay_parked)
+    assert list(member.take(max_wait_ms=5_000)) == [1]
 
 
 def test_a_lock_ends_unless_it_is_renewed_and_the_last_delivery_is_alone(broker, wire):
