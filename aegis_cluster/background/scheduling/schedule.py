@@ -16,6 +16,7 @@ from aegis_cluster.background.block import Background
 from aegis_cluster.background.scheduling.store import ScheduleStore
 from aegis_cluster.background.scheduling.ticks import (
     NICKNAMES,
+    PROBE_MS,
     Policy,
     ScheduleState,
     Timing,
@@ -230,6 +231,7 @@ class Ticker(Work):
         self._started_ms = 0
         self._written: ScheduleState | None = None
         self._is_warned = False
+        self._is_superseded = False
         self._session = engine.session
         self.next_ms = 0
         """The next tick, as it was last read or written."""
@@ -285,8 +287,9 @@ class Ticker(Work):
         time_ms = min(local_ms, (stored.leader_ms or local_ms) + SKEW_MS)
         local_ms, time_ms = map(self._session.time_at, (local_ms, time_ms))
         started_ms = self._started_ms = self._started_ms or time_ms
+        timing = schedule._timing
         ticks, state = advance(
-            stored.state, schedule._timing, schedule._policy, started_ms=started_ms, now_ms=time_ms
+            stored.state, timing, schedule._policy, started_ms=started_ms, now_ms=time_ms
         )
         self._check_clock(local_ms, time_ms, state)
         if state != stored.state:
@@ -306,8 +309,19 @@ class Ticker(Work):
             if held:
                 why = f"because its task {held[max(held)]} is unfinished"
                 self._warn(f"skips the tick of {from_ms(max(held))}, {why}.")
+        if state.timing != timing:
+            return self._yield_to_newer_version(local_ms)
+        self._is_superseded = False
         self.next_ms = state.next_ms
         return local_ms + state.next_ms - time_ms + (0 if state == self._written else _standby_ms())
+
+    def _yield_to_newer_version(self, local_ms: int) -> int:
+        """Return when to see whether that version still runs."""
+        if not self._is_superseded:
+            self._is_superseded = True
+            self._warn("has a newer version with another timing, and is silent while that runs.")
+        self.next_ms = local_ms + PROBE_MS // 3
+        return self.next_ms
 
     async def _enqueue(self, ticks: list[int]) -> dict[int, str]:
         """Enqueue tasks, which their IDs keep from being doubled. Returns the ticks that are left

@@ -93,7 +93,10 @@ class ScheduleStore:
     ) -> None:
         """Store a state and publish messages atomically. Raises `WrongExpectedVersion` if another
         process was faster."""
-        events = {_stream(name): Event("Advanced", msgspec.to_builtins(state))}
+        fields = msgspec.to_builtins(state)
+        if not state.version_ms:  # few schedules ever have two versions
+            del fields["version_ms"], fields["probed_ms"]
+        events = {_stream(name): Event("Advanced", fields)}
         if before.state is None:
             await self._events.configure(_stream(name), max_count=1)
             events[NAMES] = Event("Declared", name)

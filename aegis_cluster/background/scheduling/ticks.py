@@ -9,6 +9,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim
 from msgspec import Struct
+from msgspec.structs import replace
 
 from aegis_cluster.client.message import from_ms, to_ms
 
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 
 TICKS_AT_ONCE: Final = 200
 DEPLOYMENT_MS: Final = 15 * 60_000
+PROBE_MS: Final = 90_000
+"""The time in which a running version answers a probe. It reads its state every minute."""
 NICKNAMES: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -74,6 +77,8 @@ class ScheduleState(Struct, frozen=True):
 
     through_ms: all ticks up to this time are published or skipped.
     next_ms, last_ms, skipped_ms: the next tick, the last published and the last skipped one.
+    version_ms: when the process was started that has last changed the timing; 0: none has.
+    probed_ms: when an older version has asked whether this one still runs; 0: it has answered.
     """
 
     timing: Timing
@@ -82,6 +87,8 @@ class ScheduleState(Struct, frozen=True):
     next_ms: int
     last_ms: int | None = None
     skipped_ms: int | None = None
+    version_ms: int = 0
+    probed_ms: int = 0
 
 
 class Advance(NamedTuple):
@@ -97,11 +104,20 @@ def advance(
     """Decide what is due.
 
     started_ms: when this process began to run the schedule.
+
+    Of two versions with different timings, the one that was started later ticks. The other one only
+    probes it, and takes over if no answer comes. Until then, the state keeps the newer timing.
     """
     if state is None:
         return Advance([], ScheduleState(timing, policy, now_ms, next(timing.after(now_ms))))
     through_ms = state.through_ms
+    version_ms = state.version_ms
     if timing != state.timing:
+        version_ms = started_ms
+        if started_ms < state.version_ms:
+            if not state.probed_ms or now_ms < state.probed_ms + PROBE_MS:
+                return Advance([], replace(state, probed_ms=state.probed_ms or now_ms))
+            started_ms = state.probed_ms  # earlier ticks were left to the newer version
         through_ms = max(through_ms, _start_of_changed(timing, state.next_ms, started_ms))
     skipped = None if policy.missed == "all" else _last_skipped(timing, policy, through_ms, now_ms)
     through_ms = skipped or through_ms
@@ -109,7 +125,7 @@ def advance(
     through_ms = max(ticks, default=through_ms)
     past = max(ticks, default=state.last_ms), skipped or state.skipped_ms
     next_ms = next(timing.after(through_ms))
-    return Advance(ticks, ScheduleState(timing, policy, through_ms, next_ms, *past))
+    return Advance(ticks, ScheduleState(timing, policy, through_ms, next_ms, *past, version_ms))
 
 
 def _start_of_changed(timing: Timing, due_ms: int, started_ms: int) -> int:

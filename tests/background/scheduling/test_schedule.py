@@ -4,11 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import json
-from itertools import islice, pairwise
+from itertools import groupby, islice, pairwise
 
 import pytest
 
-from aegis_cluster import AegisError, Misuse, Schedule, Scheduler, TopicNotFound, sync
+from aegis_cluster import (
+    AegisError,
+    Misuse,
+    Schedule,
+    Scheduler,
+    StreamingEngine,
+    TopicNotFound,
+    sync,
+)
 from aegis_cluster.background.scheduling.store import ScheduleStore
 from aegis_cluster.cli.app import run as aegis
 from aegis_cluster.testing import simulated
@@ -124,3 +132,22 @@ def test_a_rare_tick_leaves_nothing_for_retention_to_take_from_its_queue(run):
         assert (sum(state.lag.values()), state.lost) == (0, 0)
 
     run(work)
+
+
+@pytest.mark.slow
+def test_only_the_newer_of_two_versions_ticks_and_the_older_takes_over_after_it(caplog):
+    async def work():
+        async with StreamingEngine.connect() as engine:
+            await engine.create_topic("t")
+            async with Scheduler(engine, Schedule("t", "s", "old", every=7)):
+                await asyncio.sleep(15)
+                async with Scheduler(engine, Schedule("t", "s", "new", every=20)):
+                    await asyncio.sleep(130)
+                await asyncio.sleep(160)
+            return [tick.payload for tick in await engine.history("t", 999)]
+
+    with simulated(nodes=1) as world:
+        ticks = world.run(work())
+    assert [version for version, _ in groupby(ticks)] == ["old", "new", "old"]
+    assert ticks.count("new") in (6, 7)
+    assert caplog.text.count("has a newer version") == 1
