@@ -19,6 +19,7 @@ from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.quantities import duration_ms
 from aegis_cluster.client.fixed_arguments import fixes
+from aegis_cluster.client.outputs import note_output
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.client.user_functions import as_is, as_nothing, call_plain
 from aegis_cluster.errors import (
@@ -170,6 +171,7 @@ class EventStore(EventLog):
             by_stream, versions = {stream: events}, {stream: expected_version}
             done = await self.append_many(by_stream, versions, publish=publish, timeout=timeout)
             return done[stream]
+        note_output(self.topic)
         deadline = self._engine.deadline(timeout)
         queue = self._queue
         info = await queue.enter(partial(self._info, writes=True), deadline)
@@ -197,6 +199,7 @@ class EventStore(EventLog):
 
         Raises the errors of `append`.
         """
+        note_output(self.topic)
         deadline = self._engine.deadline(timeout)
         queue = self._queue
         info = await queue.enter(partial(self._info, writes=True), deadline)

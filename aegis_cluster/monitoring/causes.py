@@ -41,7 +41,7 @@ _DOWN: Final = ("stuck", "failed", "stopped")
 
 
 def explain_consumer(consumer: ConsumerSummary, others: Sequence[ConsumerSummary]) -> Explanation:
-    findings = [_state(consumer), *_given_up(consumer), *remarks(consumer, others)]
+    findings = [_state(consumer), *given_up(consumer), *remarks(consumer, others)]
     if consumer.unknown and consumer.state != "unknown":
         findings.append(Finding("lag_unknown", f"Its lag is not fully known. {consumer.unknown}"))
     if consumer.lag == 0:
@@ -142,7 +142,7 @@ def _queue_command(consumer: ConsumerSummary, verb: str) -> str:
     return shlex.join(["aegis", "queue", verb, topic, name])
 
 
-def _given_up(consumer: ConsumerSummary) -> Iterator[Finding]:
+def given_up(consumer: ConsumerSummary) -> Iterator[Finding]:
     if (tasks := consumer.tasks) and (tasks.parked or tasks.dead):
         yield Finding(
             "given_up",

@@ -155,6 +155,8 @@ def _with_state(
 ) -> dict[str, Any]:
     if consumer is not None and consumer.state != "unknown":
         state = [causes.summary(consumer)] if consumer.lag or consumer.needs_attention else []
+        if all(finding.code != "parked" for finding in explained.findings):
+            state += causes.given_up(consumer)
         findings = (*explained.findings, *state, *causes.remarks(consumer, others))
         explained = replace(explained, findings=findings)
     return explained.as_json() | {"consumer": msgspec.to_builtins(consumer)}

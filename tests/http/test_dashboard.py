@@ -107,6 +107,10 @@ def test_the_topic_of_a_view_is_queried_as_that_view():
         await site.engine.create_topic("web.page.view")
         listed = await until(admin, "/topics?q=.view", lambda it: it["total"] == 2)
         assert [row["table"] for row in listed["topics"]] == ["web.page.view", "app.best"]
+        await create_internal(site.engine, "app.changelog", TopicConfig(1))
+        await until(admin, "/topics?q=app.", lambda it: it["total"] == 2)
+        tables = await ask(admin, "/topics?q=app.&kind=table")
+        assert [row["table"] for row in tables["topics"]] == ["app.best"]
 
     look(test)
 

@@ -237,6 +237,7 @@ def test_the_topics_that_handlers_publish_to_are_their_outputs(cluster):
 
         async def send(job):
             await engine.publish("mails", job.payload)
+            await EventStore(engine, "sent").append("mail-1", Event("Sent"))
 
         async with Background(engine, bill, Worker("bills", "send", send)):
             await engine.publish("orders", 1)
@@ -249,7 +250,7 @@ def test_the_topics_that_handlers_publish_to_are_their_outputs(cluster):
     cluster.sleep(3)
     assert {name: (it.reads, it.writes) for name, it in look(cluster).items()} == {
         "billing": (["orders"], ["bills"]),
-        "bills/send": (["bills"], ["mails"]),
+        "bills/send": (["bills"], ["mails", "sent"]),
     }
 
 

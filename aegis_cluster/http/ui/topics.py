@@ -33,7 +33,7 @@ SKIPPED_MAX: Final = 100
 
 async def listed(watch: Watch, call: Call) -> shapes.Topics:
     order = call.choice("sort", "name", "messages", "bytes", "rate")
-    kind = call.choice("kind", "", "topic", "events", "cdc")
+    kind = call.choice("kind", "", "topic", "events", "cdc", "table")
     text = wanted(call)
     sees = visibility(call)
     survey = await watch.survey()
@@ -41,10 +41,12 @@ async def listed(watch: Watch, call: Call) -> shapes.Topics:
         _row(watch, survey, name)
         for name, info in sorted(survey.infos.items())
         if text in name.casefold()
-        and kind in ("", "events" if info.settings.holds_events else info.settings.kind)
+        and kind in ("", "table", "events" if info.settings.holds_events else info.settings.kind)
         and not is_internal_topic(name)
         and sees(name)
     ]
+    if kind == "table":  # users' topics and views, for SQL
+        rows = [r for r in rows if survey.infos[r.name].role.is_listed or r.table != r.name]
     rows.sort(key=lambda row: not survey.infos[row.name].role.is_listed)
     if order != "name":
         rows.sort(key=lambda row: -(getattr(row, order) or 0))

@@ -9,8 +9,8 @@ const EVERY_MS = 3000;
 /** The sentences have commands between backticks. */
 const prose = (text) => (text ?? "").split("`").map((piece, index) => (index % 2 ? command(piece) : piece));
 
-function draw({ kind, name, blocked, summary, findings }) {
-  const tone = blocked ? "bad" : findings.some((finding) => finding.do || finding.code === "lag_unknown") ? "warn" : "good";
+function draw({ kind, name, blocked, summary, findings, consumer }) {
+  const tone = blocked ? "bad" : consumer?.needs_attention || findings.some((finding) => finding.do || finding.code === "lag_unknown") ? "warn" : "good";
   return h(`section.card.explanation.${tone}`,
     h("header", h("h2", `Explain ${kind === "subscription" ? "queue" : kind} ${name}`), badge({ bad: "Stalled", warn: "Needs attention", good: "Fine" }[tone], tone)),
     h("p", prose(summary)),

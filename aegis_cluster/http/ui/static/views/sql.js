@@ -101,7 +101,7 @@ export function sql(page) {
   return [
     heading("SQL", { about: "Topics, event stores, feeds and views are tables. SHOW TABLES lists them, and DESCRIBE shows the columns of one." }),
     h("section.card.editor", editor, types, h("footer",
-      live(page, withQuery(api`/topics`, { sort: "messages", limit: TABLES_MAX }), tables),
+      live(page, withQuery(api`/topics`, { kind: "table", sort: "messages", limit: TABLES_MAX }), tables),
       button(["Run", h("kbd", "Ctrl ↵")], run, "primary"))),
     status,
     output,
