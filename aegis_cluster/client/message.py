@@ -26,6 +26,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.basics.options import Kind
 from aegis_cluster.basics.payload_types import PayloadT
+from aegis_cluster.basics.text.attribute_hints import MistakenAttribute
 from aegis_cluster.client import tracing
 from aegis_cluster.errors import Misuse
 from aegis_cluster.wire.codec import codec
@@ -184,6 +185,9 @@ class ReceivedMessage(Message, Generic[PayloadT]):
     # slow.
     __setattr__ = object.__setattr__
     __delattr__ = object.__delattr__
+
+    if not TYPE_CHECKING:
+        value = MistakenAttribute("payload")
 
     def __init__(
         self,

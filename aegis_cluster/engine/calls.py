@@ -707,7 +707,7 @@ class EngineCalls:
         if filter is not None:
             hint = "give an EventFilter(…), for example EventFilter(where=your_function)"
             arguments.instance(filter, EventFilter, "filter", hint)
-        return Subscriber(
+        subscriber: Subscriber[ModelT] = Subscriber(
             self.session,
             names,
             config,
@@ -716,6 +716,8 @@ class EngineCalls:
             event_filter=filter,
             typed=typed_reader(self.session, type, filter),
         )
+        subscriber.consumer.is_start_chosen = "start" in options
+        return subscriber
 
     def history(
         self, topic: str, count: int, *, type: TypeOf[ModelT] = NO_TYPE, timeout: Timeout = None

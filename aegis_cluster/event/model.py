@@ -11,6 +11,7 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics.arguments import is_unicode
+from aegis_cluster.basics.text.attribute_hints import MistakenAttribute
 from aegis_cluster.client.message import from_ms
 from aegis_cluster.errors import Misuse
 from aegis_cluster.wire.copies import copy_value
@@ -73,6 +74,10 @@ class Event:
     )  # fmt: skip
     _upcast_from: tuple[str, ...]
     """The types whose upcasters have made it. It is set only if there are any."""
+
+    if not TYPE_CHECKING:
+        type = MistakenAttribute("event_type")
+        payload = MistakenAttribute("data")
 
     def __init__(
         self,

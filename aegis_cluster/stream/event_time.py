@@ -114,7 +114,12 @@ def milliseconds(moment: Any, what: str) -> int:
     if isinstance(moment, _NUMBERS) and type(moment) is not bool:
         time_ms = moment * 1000
         if not TIME_MS_MIN <= time_ms <= TIME_MS_MAX:  # also true for NaN
-            raise Misuse(f"{what} is {moment!r} seconds, which is not in the years 1 to 9999.")
+            hint = (
+                " If these are milliseconds, divide them by 1000." if moment <= TIME_MS_MAX else ""
+            )
+            raise Misuse(
+                f"{what} is {moment!r} seconds, which is not in the years 1 to 9999.{hint}"
+            )
         return round(time_ms)
     if isinstance(moment, str):
         try:

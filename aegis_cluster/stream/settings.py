@@ -52,6 +52,7 @@ class ProcessorOptions(TypedDict, total=False):
     commit_interval: Seconds
     idle_timeout: Seconds
     close_after_idle: Seconds | None
+    stall_timeout: Seconds | None
     standby_replicas: int
     state_dir: str | Path | None
     max_ahead: Seconds | None
@@ -75,6 +76,8 @@ class ProcessorSettings(Options):
         holds event time back.
     close_after_idle: once the sources have got no record for this time, close the windows and fire
         the timers that are due by the clock minus this time. None: they wait for later records.
+    stall_timeout: a worker that takes longer than this for one batch and its commit gives up its
+        partitions, and stays out of the group for as long. None: it keeps them while it is alive.
     standby_replicas: the number of other workers that keep a copy of each task's state up to date,
         so that the task can move without a long restore.
     state_dir: the directory for the state of tasks, which can be rebuilt from the changelogs.
@@ -104,6 +107,7 @@ class ProcessorSettings(Options):
     partial: tuple[str, ...] = option(STEPS, ())
     view_memory: int | str | None = option(ANY_SIZE)
     close_after_idle: Seconds | None = option(span(1))
+    stall_timeout: Seconds | None = option(span(1_000))
 
     def __post_init__(self) -> None:
         Options.__post_init__(self)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shlex
 import sys
 import uuid
 from collections.abc import (
@@ -63,6 +64,12 @@ if TYPE_CHECKING:
 _CALLBACK: Final[ContextVar[object]] = ContextVar("callback")
 """Set while `on_assigned` or `on_revoked` runs, to recognise calls from these functions."""
 _SIGNALLED: Final = (KeyboardInterrupt, SystemExit)
+UNACKNOWLEDGED_S: Final = 30.0
+"""A running member that has acknowledged nothing for this time has probably not meant to."""
+_OBJECTS_ARE_MANUAL: Final = (
+    " Unlike group=, a SubscribeConfig defaults to manual acknowledgement; the setting"
+    " `auto_commit = true` makes both automatic."
+)
 
 log = logging.getLogger("aegis_cluster.client.read.subscriber")
 
@@ -101,6 +108,11 @@ class TopicConsumer:
         self._starting = asyncio.Lock()
         self.is_closed = False
         self.acks_by_asking = False
+        self.is_start_chosen = False
+        """Whether the program has named its `start`, and so knows what a new group skips."""
+        self.may_stay: Callable[[], bool] = lambda: True
+        """See `GroupSession`."""
+        self._unacknowledged_since: float | None = None
         self._polled: list[MessageBatch] = []
         """The last result of `poll_batch`, if there is one."""
         self._callback: object = None
@@ -518,9 +530,23 @@ class TopicConsumer:
         count = 0 if self.membership is None else self.membership.positions.unacknowledged
         if count:
             what = "1 message was" if count == 1 else f"{count} messages were"
+            is_default = self.config.ack_mode is None
+            is_surprising = is_default and self.session.settings.consumer.auto_commit is None
             self._warn(
                 f"{what} delivered here and none was acknowledged, so they will be"
                 " delivered again. Call ack() on each message, or use ack_mode=AckMode.AUTO."
+                + (_OBJECTS_ARE_MANUAL if is_surprising else "")
+            )
+
+    def _warn_of_skipped(self, topic: str, count: int) -> None:
+        if not self.is_start_chosen:
+            group = self.config.group_id or ""
+            log.warning(
+                "Group %s starts at the end of %s, and skips up to %s. To read them, stop it and"
+                " run `aegis group reset %s --topic %s --to earliest`. Give new groups"
+                ' start="earliest", or "latest" to skip without this warning.',
+                *(group, topic, "1 message" if count == 1 else f"{count:,} messages"),
+                *(shlex.quote(group), topic),
             )
 
     def _warn(self, what: str) -> None:
@@ -610,8 +636,20 @@ class TopicConsumer:
             on_assigned=self._call_assigned,
             on_revoked=self._call_revoked,
             on_failure=self.failure.report,
+            on_skipped=self._warn_of_skipped,
+            may_stay=self._before_heartbeat,
         )
         await membership.join(deadline)
+
+    def _before_heartbeat(self) -> bool:
+        """Look at the program's progress, in the background thread. Returns `may_stay()`."""
+        is_default = self.config.ack_mode is None and not self._has_warned
+        if is_default and self.membership is not None and self.membership.positions.unacknowledged:
+            if self._unacknowledged_since is None:
+                self._unacknowledged_since = self._now()
+            elif self._now() - self._unacknowledged_since >= UNACKNOWLEDGED_S:
+                self._warn_of_missing_acks()
+        return self.may_stay()
 
     async def _call_assigned(self, partitions: list[TopicPartition]) -> None:
         self.buffer.coming = frozenset(partitions)

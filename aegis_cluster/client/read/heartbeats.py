@@ -26,7 +26,14 @@ from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.connection.failures import better, is_answer, is_transient
 from aegis_cluster.client.connection.in_flight import stop_counting
-from aegis_cluster.errors import AegisError, Misuse, NotLeader, OutcomeUnknown, Throttled
+from aegis_cluster.errors import (
+    AegisError,
+    MemberFenced,
+    Misuse,
+    NotLeader,
+    OutcomeUnknown,
+    Throttled,
+)
 from aegis_cluster.wire.messages.groups import (
     Assignment,
     Beat,
@@ -90,6 +97,7 @@ class GroupSession:
     it calls `on_news`.
 
     unacknowledged: see `Membership`; called in the background thread.
+    may_stay: called there before each heartbeat. If it returns False, the member leaves the group.
     """
 
     def __init__(
@@ -98,6 +106,7 @@ class GroupSession:
         config: MemberConfig,
         on_news: Callable[[News], None],
         unacknowledged: Callable[[], int] = lambda: 0,
+        may_stay: Callable[[], bool] = lambda: True,
     ) -> None:
         self.config = config
         self.trouble: AegisError | None = None
@@ -107,6 +116,7 @@ class GroupSession:
         self._loop = asyncio.get_running_loop()
         self._on_news = on_news
         self._unacknowledged = unacknowledged
+        self._may_stay = may_stay
         self._client = f"{socket.gethostname()}:{os.getpid()}"[:255]
         self._session = ""
         self._owned: frozenset[TopicPartition] = frozenset()
@@ -164,6 +174,10 @@ class GroupSession:
         heard = 0
         while True:
             changed.clear()
+            if not self._may_stay():
+                await self._leave()
+                self._report(session, MemberFenced("This member has left, because it is stalled."))
+                return
             reply = await self._ask_unless_changed(session, changed)
             if isinstance(reply, AegisError):
                 self._report(session, reply)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -90,11 +91,16 @@ class Membership:
         on_assigned: Callback,
         on_revoked: Callback,
         on_failure: Callable[[AegisError], None] = lambda _: None,
+        on_skipped: Callable[[str, int], None] = lambda _topic, _count: None,
+        may_stay: Callable[[], bool] = lambda: True,
     ) -> None:
         """Prepare to `join`.
 
         on_failure: gets an error that ends the membership, unless `join` raises it.
+        on_skipped: gets a topic in which the group starts at the end, and the offsets before that.
+        may_stay: see `GroupSession`.
         """
+        self._on_skipped = on_skipped
         self._on_failure = on_failure
         self._on_assigned = on_assigned
         self._on_revoked = on_revoked
@@ -111,7 +117,7 @@ class Membership:
         self.commits = MemberCommits(cluster, config, self.positions, timeout, self._lost)
         self.transactions = MemberTransactions(cluster, config.group, self.positions, self.commits)
         self._session = GroupSession(
-            background, config, self._hear, lambda: self.positions.unacknowledged
+            background, config, self._hear, lambda: self.positions.unacknowledged, may_stay
         )
         self._heard = asyncio.Event()
         self._joined = asyncio.Event()
@@ -391,6 +397,7 @@ class Membership:
     ) -> dict[TopicPartition, int]:
         """The first offset to read in partitions without a position of the group."""
         starts = {}
+        skipped: Counter[str] = Counter()
         topics = sorted({partition.topic for partition in partitions})
         answers = await together(
             lambda topic: offsets_at(self._cluster, topic, deadline, time_ms=start.time_ms), topics
@@ -402,6 +409,10 @@ class Membership:
             starts[partition] = offset_in(offsets, start, offsets.last_stable_offset)
             if starts[partition] > offsets.high_watermark:
                 self.positions.sought[partition] = starts[partition]
+            if start == Offset.LATEST and self._keeps_positions:
+                skipped[partition.topic] += starts[partition] - offsets.log_start
+        for topic, count in (+skipped).items():
+            self._on_skipped(topic, count)
         return starts
 
 

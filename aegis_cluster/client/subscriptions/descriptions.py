@@ -74,6 +74,8 @@ class PersistentConfig(Options):
         (`OffsetOutOfRange`, again and again until they are skipped) or `"skip"`, with a warning.
     on_mismatch: what to do if the subscription exists with other options than the given ones:
         `"raise"` (`ConfigError`) or `"update"`, which changes them.
+    skip_cancelled: if another queue keeps the states of the topic's tasks, ask for the state
+        of each task when it is fetched, and leave out cancelled ones.
 
     These are stored with the subscription, and are the same for all of its consumers:
 
@@ -117,6 +119,7 @@ class PersistentConfig(Options):
     rate_limit_per_key: str | None = option(RATE)
     result_ttl: Seconds | None = option(duration(1, TASK_KEPT_MS_MAX), "1d")
     keep_unfinished: bool | str = option(KEEPING, default=False)
+    skip_cancelled: bool = option(BOOLEAN, default=False)
 
     @property
     def ack_timeout_ms(self) -> int:
@@ -164,6 +167,7 @@ class PersistentOptions(PersistentChanges, total=False):
     start: StartAt
     lost: Literal["raise", "skip"]
     on_mismatch: Literal["raise", "update"]
+    skip_cancelled: bool
 
 
 _OPTION_RULES: Final = [name for name in Rules.__struct_fields__ if name != "paused"]

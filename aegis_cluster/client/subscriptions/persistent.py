@@ -12,6 +12,7 @@ import uuid
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import aclosing, closing
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, Unpack
 
 from aegis_cluster import versions
@@ -57,7 +58,11 @@ from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters
 from aegis_cluster.client.subscriptions.runner import RunConfig, Runner
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import ACK, EXTEND, Decision, Result, most_at_once
-from aegis_cluster.client.subscriptions.task_runs import name_of_handler, succeed_if_renamed
+from aegis_cluster.client.subscriptions.task_runs import (
+    cancelled_offsets,
+    name_of_handler,
+    succeed_if_renamed,
+)
 from aegis_cluster.client.tasks.calls import require_tasks
 from aegis_cluster.client.tasks.results import encode_value
 from aegis_cluster.client.topics import TOPIC_KIND, TopicConfig, create_topic
@@ -416,6 +421,7 @@ class PersistentSubscription(Generic[ModelT]):
             opened = await self._open(deadline)
         self._check_open()
         config = self._config or self.default_config
+        find_cancelled = partial(cancelled_offsets, self._session, self.topic)
         consumer = SubscriptionSession(
             self.calls,
             opened,
@@ -425,6 +431,7 @@ class PersistentSubscription(Generic[ModelT]):
             typed=self._typed,
             write_dead_letters=write_dead_letters,
             time_at=self._session.time_at,
+            find_cancelled=find_cancelled if config.skip_cancelled else None,
         )
         self.failure.clear()
         consumer.on_failure = self._broke_down

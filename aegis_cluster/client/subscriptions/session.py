@@ -16,7 +16,7 @@ import asyncio
 import contextlib
 import uuid
 from collections import deque
-from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -133,7 +133,10 @@ class SubscriptionSession:
         ],
         typed: Typed | None = None,
         time_at: Callable[[int], int] = lambda real_ms: real_ms,
+        find_cancelled: Callable[[LogId, Sequence[Record]], Awaitable[set[int]]] | None = None,
     ) -> None:
+        self._find_cancelled = find_cancelled
+        """Returns the offsets to leave out, while another queue keeps the states of the tasks."""
         self._time_at = time_at
         self.calls = calls
         self.opened = opened
@@ -642,6 +645,9 @@ class SubscriptionSession:
                 await self._typed.prepare(self.calls.topic, records, deadline)
             if self.has_tasks and self.opened.rules.keep_unfinished:
                 await renew_names(self.calls, self.key, run.log, records, deadline)
+            cancelled: set[int] = set()
+            if self._find_cancelled is not None and not self.has_tasks:
+                cancelled = await self._find_cancelled(run.log, records)
         except FINAL:
             raise
         except AegisError as error:
@@ -652,6 +658,13 @@ class SubscriptionSession:
         self._unreadable.pop(run.log, None)
         records = meant_for(self.calls, records)
         usable = self._without_keys(run, records) if run.lacks_keys else records
+        if cancelled:
+            skipped = _locks(
+                run, (record.offset for record in usable if record.offset in cancelled)
+            )
+            self._held.settled(skipped, self._loop.time())
+            self.settle_soon(EXPIRE, skipped)
+            usable = [record for record in usable if record.offset not in cancelled]
         locks = _locks(run, (record.offset for record in usable))
         try:
             messages = list(map(self._make, repeat(partition), locks, usable))

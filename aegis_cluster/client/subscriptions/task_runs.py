@@ -13,6 +13,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
+from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection.coordinators import exists
 from aegis_cluster.client.tasks.calls import TaskCalls
 from aegis_cluster.client.tasks.ids import id_at, id_named
@@ -21,6 +22,7 @@ from aegis_cluster.ids import LATER_TOPIC
 from aegis_cluster.wire.task_header import TaskHeader, header_in
 
 if TYPE_CHECKING:
+    from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.records import Record, RecordColumns
@@ -60,6 +62,17 @@ def headers_in(batches: Sequence[RecordColumns]) -> list[TaskHeader | None]:
         else:
             found += map(header_in, headers)
     return found if any(found) else []
+
+
+async def cancelled_offsets(
+    session: Session, topic: str, log: LogId, records: Sequence[Record]
+) -> set[int]:
+    """Return the offsets of the cancelled tasks among these records."""
+    from aegis_cluster.client.tasks.task import Task
+
+    runs = {record.offset: run for record in records if (run := TaskRun.of(topic, log, record))}
+    statuses = await together(lambda run: Task(session, run.id).status(), runs.values())
+    return {at for at, status in zip(runs, statuses, strict=True) if status.state == "cancelled"}
 
 
 def name_of_handler(handler: object) -> str:
@@ -130,7 +143,8 @@ class Binding:
                 log.warning(
                     "The queue %s keeps the states of the tasks of %s, so %s gets them as plain"
                     " messages: it stores no results, and ignores priorities and cancellations. If"
-                    " it should run them instead, delete the other queue.",
+                    " it should run them instead, delete the other queue. With skip_cancelled=True,"
+                    " it leaves out cancelled tasks.",
                     *(holder, topic, name),
                 )
         self._again_at[has_seen_tasks] = cluster.now() + (ASK_AGAIN_S if has_seen_tasks else 1.0)

@@ -15,6 +15,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from aegis_cluster import versions
+from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.basics.concurrency.failure import Failure
 from aegis_cluster.config import ConsumerSettings
@@ -27,6 +28,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.stream.runtime.needed_fields import needed_fields
 from aegis_cluster.stream.runtime.shared_time import LAG_S
+from aegis_cluster.stream.runtime.stalls import StallDetector
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import Subscriber
@@ -63,6 +65,10 @@ class Membership:
         self.subscriber: Subscriber | None = None
         self._patience: asyncio.Timeout | None = None
         """The timeout of the current wait, which `stop` ends early."""
+        timeout = tasks.settings.stall_timeout
+        self.stall = StallDetector(
+            self._group, None if timeout is None else arguments.seconds(timeout)
+        )
         self.started = asyncio.Event()
         self.is_stopping = False
         self.broken: AegisError | None = None
@@ -85,6 +91,7 @@ class Membership:
                 if self._committer.count > commits:
                     pauses.reset()
                 await self.until_stopped(pauses.wait(error))
+                await self.until_stopped(self.stall.stand_back())
 
     def stop(self) -> None:
         self.is_stopping = True
@@ -138,6 +145,7 @@ class Membership:
         )  # `run` handles it
         subscriber.consumer.buffer.fields = needed_fields(topology)
         subscriber.consumer.delivery.is_watched = False
+        subscriber.consumer.may_stay = self._may_stay
         subscriber.on_assigned = self._assigned
         subscriber.on_revoked = self._revoked
         producer = self._committer.connect(subscriber)
@@ -150,6 +158,7 @@ class Membership:
                 await work(subscriber)
         finally:
             self.subscriber = None
+            self.stall.stop()
             subscriber.on_revoked = None  # processed records were committed above, or must not be
             with suppress(AegisError):
                 await subscriber.close()
@@ -158,6 +167,15 @@ class Membership:
             tasks.drop(list(tasks))
             tasks.begin_cycle()
             self.broken = None
+
+    def _may_stay(self) -> bool:
+        """Whether this worker makes progress. The thread of the heartbeats calls this."""
+        if self._tasks.files.restoring:
+            self.stall.extend()
+        if not self.stall.is_stalled():
+            return True
+        self.broken = MemberFenced("It has exceeded its stall_timeout, and has left its group.")
+        return False
 
     def _session_timeout(self) -> str | None:
         """Return the session timeout; None for the one that the application has configured."""

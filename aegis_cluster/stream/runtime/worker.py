@@ -335,6 +335,7 @@ class StreamWorker(Work):
         last_round = now()
         tick_at = now() + TICK_S
         while not member.is_stopping:
+            member.stall.note_progress()
             # Records count for the next commit once they are read, so the lock covers their poll.
             async with self._tasks.lock:
                 if member.broken is not None:
@@ -362,6 +363,7 @@ class StreamWorker(Work):
                     await committer.commit_or_go_back()
             last_round = now()
             await asyncio.sleep(0)  # lets other tasks run, even if batches are always ready
+        member.stall.stop()
 
     async def _write_tables(self) -> bool:
         """Returns False during an outage of a database, which does not count as a slow commit."""
