@@ -81,8 +81,12 @@ def test_the_programs_and_commands_of_a_page_work(page, is_whole, directory):
     text = moved(page.read_text("utf-8"), free_base_port())
     sessions = [one for one in blocks(text) if not is_whole and STARTS_NODES.search(one.text)]
     run_page(text, directory, LEFT_OUT | {typed for one in sessions for typed, _ in commands(one)})
+    # Others may need a cluster, as those of the quickstart do once their directory has become one.
+    own_directory = re.compile(
+        r"Engine\.open\(" + ("" if page.stem == "quickstart" else "|default=")
+    )
     for program in sorted(directory.glob("*.py")):
-        if is_whole and "Engine.open(" in program.read_text("utf-8"):  # others may need a cluster
+        if is_whole and own_directory.search(program.read_text("utf-8")):
             run([sys.executable, program.name], directory, "when it runs again")
 
 
