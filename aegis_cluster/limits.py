@@ -408,12 +408,10 @@ STREAM_BATCH_TERMS_MAX: Final = 500_000
 """The same within one batch, whose records may each be in thousands of hopping windows."""
 STREAM_PAGE_ROWS: Final = 1_000
 """Rows of a live table that a step reads or passes on at once."""
-STREAM_VIEW_PAGE_ROWS: Final = 10_000
-"""Rows that a view gives to DuckDB at once."""
 STREAM_VIEW_BEHIND_BYTES: Final = 32 * MIB
 """Committed rows that wait to be written to the file of a task, in a processor with views."""
 STREAM_VIEW_BYTES_MIN: Final = 64 * MIB
-"""The least memory that DuckDB needs for one view."""
+"""The least memory that DuckDB needs for the views of one task."""
 STREAM_MERGED_CHANGES_MAX: Final = 50_000
 """Changes after which a view that is behind shows its next consistent result."""
 STREAM_RELEASE_RECORDS: Final = 2_000

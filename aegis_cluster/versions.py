@@ -573,6 +573,9 @@ TASK_DEPARTURES: Final = Addition(
     6,
     True,
 )
+VIEW_PAGES: Final = Addition(
+    "a processor's state and repartition topics", "the inputs of views, as pages of columns", 6
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

@@ -9,6 +9,7 @@ import click
 
 from aegis_cluster.cli.connection import Output, as_seconds, on_cluster
 from aegis_cluster.cli.output.tables import show
+from aegis_cluster.cli.output.terminal import say
 from aegis_cluster.cli.runner.command import Launch, LongRunning, long_running
 
 if TYPE_CHECKING:
@@ -91,7 +92,7 @@ def run(
 @click.argument("names", nargs=-1, metavar="[VIEW]...")
 @on_cluster()
 async def status(engine: StreamingEngine, names: tuple[str, ...]) -> Output:
-    """Show the source commit and the lag of some views, or of all.
+    """Show the source commit and the lag of some views, or of all, and why any has failed.
 
     VIEW is a name, or APPLICATION.NAME.
 
@@ -108,8 +109,13 @@ async def status(engine: StreamingEngine, names: tuple[str, ...]) -> Output:
     found = [it for it in map(view_in, topics) if it and Topology(it[0], ()).shown_topic in topics]
     chosen = names or sorted(map(".".join, found))
     views = [_as_json(name, await MaterializedView(engine, name).freshness()) for name in chosen]
-    header = "view", "lag", "records behind", "source commit"
-    return views, (lambda: show(header, map(_as_row, views))) if views else "There is no view."
+    return views, (lambda: _show_status(views)) if views else "There is no view."
+
+
+def _show_status(views: list[dict[str, Any]]) -> None:
+    show(("view", "lag", "records behind", "source commit"), map(_as_row, views))
+    for error in filter(None, (view["error"] for view in views)):
+        say(error)
 
 
 def _as_json(name: str, freshness: Freshness) -> dict[str, Any]:
@@ -128,6 +134,7 @@ def _as_json(name: str, freshness: Freshness) -> dict[str, Any]:
         "lag_seconds": freshness.lag,
         "lag_records": freshness.lag_records,
         "commits": commits,
+        "error": freshness.error or None,
     }
 
 
@@ -136,6 +143,8 @@ def _as_row(view: dict[str, Any]) -> tuple[str, ...]:
         f"{it['lsn']} of {feed}, at {it['timestamp']}" for feed, it in view["commits"].items()
     ]
     shown = "; ".join(commits) if view["is_loaded"] else "none: it is loading"
+    if view["error"]:
+        shown = f"{shown}; it has failed" if view["is_loaded"] else "none: it has failed"
     return view["view"], f"{view['lag_seconds']:.1f} s", f"{view['lag_records']:,}", shown
 
 

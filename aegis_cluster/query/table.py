@@ -284,6 +284,11 @@ class TopicTable:
         if ranges == self.ranges and bounds.first_ms is bounds.end_ms is None:
             self._confirmed = version
 
+    @property
+    def knowledge(self) -> str:
+        """A text that changes whenever it learns something."""
+        return repr((self._fields.shapes, self._fields.lack_something, self._fields.version))
+
     def learn_from(self, part: Part) -> None:
         """Widen the columns for records that the caller has read."""
         for _ in self._checked([part], None, Losses(), in_turn):

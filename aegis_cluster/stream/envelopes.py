@@ -6,7 +6,8 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, Final
+from functools import partial
+from typing import Any, ClassVar, Final
 
 import msgspec
 
@@ -38,22 +39,43 @@ class Envelope(msgspec.Struct, gc=False):
     incomplete: Any = None
 
 
+class RawTags(msgspec.Struct, frozen=True, gc=False):
+    """The field `types`."""
+
+    after: msgspec.Raw = msgspec.field(default_factory=lambda: msgspec.Raw(b"null"))
+
+
+class RawEnvelope(msgspec.Struct, gc=False):
+    """One change for a view, whose row stays JSON."""
+
+    op: str
+    source: Origin
+    after: msgspec.Raw
+    types: RawTags = RawTags()
+    incomplete: Any = None
+
+
+ENVELOPES: Final = (Envelope, RawEnvelope)
+
+
 class Changes(MessageBatch[Any]):
     """Records of a feed. A value is an `Envelope`, None for a tombstone, or the error that says why
     it is no change."""
 
     __slots__ = ()
+    _decoder: ClassVar[Any] = msgspec.json.Decoder(Envelope)
 
     @classmethod
     def of(cls, batch: Any) -> Changes:
         """Decode stored records, whatever has become of their values."""
-        if isinstance(batch, cls):
+        if type(batch) is cls:
             return batch
         stored = batch.columns
+        read = cls._decoder.decode
         try:
-            values = [value and _READ(value) for value in stored.values]
+            values = [value and read(value) for value in stored.values]
         except (ValueError, RecursionError):
-            values = [*map(_envelope, stored.values, stored.headers)]
+            values = [*map(partial(_envelope, cls._decoder), stored.values, stored.headers)]
         return cls(
             batch.topic,
             batch.partition,
@@ -65,13 +87,17 @@ class Changes(MessageBatch[Any]):
         )
 
 
-_READ: Final = msgspec.json.Decoder(Envelope).decode
+class RawChanges(Changes):
+    """The same with a `RawEnvelope` for each change."""
+
+    __slots__ = ()
+    _decoder = msgspec.json.Decoder(RawEnvelope)
 
 
-def _envelope(value: bytes | None, headers: Any) -> Envelope | Exception | None:
+def _envelope(decoder: Any, value: bytes | None, headers: Any) -> Any:
     with suppress(ValueError, RecursionError):
-        return None if value is None else _READ(value)
+        return None if value is None else decoder.decode(value)
     try:
-        return msgspec.convert(decode_payload(value, headers), Envelope)
+        return msgspec.convert(decode_payload(value, headers), decoder.type)
     except (Corruption, ValueError) as error:
         return error

@@ -13,7 +13,7 @@ from msgspec import structs
 from aegis_cluster.errors import TopologyChanged
 from aegis_cluster.stream.deployments.deployment import StoredStep, stored_steps
 from aegis_cluster.stream.stores.state import SAVED
-from aegis_cluster.stream.tables.rebuild import GUARD
+from aegis_cluster.stream.tables.rebuild import GUARDS
 from aegis_cluster.wire.values import unpack
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ async def _saved_steps(app: Application, topic: str) -> list[StoredStep]:
         (int(number), label)
         for saved in await app.saved(topic, SAVED)
         for number, label in unpack(saved)[3].items()
-        if number not in GUARD
+        if number not in GUARDS
     }
     parts = (label.partition(": ") for _, label in sorted(labels))
     return [StoredStep(name, shape, topic) for name, _, shape in parts]

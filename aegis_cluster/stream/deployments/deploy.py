@@ -119,7 +119,6 @@ async def _deployed(
 ) -> Layout:
     app = Application(engine, topology.application_id)
     await _require_views(engine, topology, is_preview=False)
-    memory_of_each(topology, settings)
     catalogs = await check_catalogs(engine, topology)
     for warning in catalogs.warnings:
         LOG.warning("%s: %s", app.id, warning)
@@ -155,6 +154,7 @@ async def _deploy(
                 ", like another application_id, processes what the sources still have once more."
             )
         raise TopologyChanged(f"The topology of {app.id} does not fit its state. {text}")
+    memory_of_each(comparison.topology, settings)
     for warning in comparison.plan.warnings:
         LOG.warning("%s: %s", app.id, warning)
     if not stored.number:

@@ -25,8 +25,10 @@ from aegis_cluster.stream.stores.state import (
     time_bytes,
     time_of,
 )
+from aegis_cluster.stream.tables import logged
+from aegis_cluster.stream.tables.base import entries
 from aegis_cluster.stream.tables.consistency import was_at_point
-from aegis_cluster.stream.tables.rebuild import GUARD, Progress
+from aegis_cluster.stream.tables.rebuild import GUARDS, Progress
 from aegis_cluster.stream.tables.specs import (
     CapturedTable,
     GroupBy,
@@ -72,7 +74,7 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
     progress = Progress.of(state)
     saved = state.get(SAVED)
     position, watermark, writers, labels, *more = unpack(saved or pack([0, NO_TIME, {}, {}]))
-    labels = {number: label for number, label in labels.items() if number not in GUARD}
+    labels = {number: label for number, label in labels.items() if number not in GUARDS}
     if is_reset := deployment.reset > generation:  # it has left the state of outputs
         delete_steps(state, range(COPIES.stop, 0x10000))
         position = 0
@@ -88,6 +90,8 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
         is_gone = deployment.dropped.get(name_in(label), 0) > generation
         is_gone |= is_reset and not (node and isinstance(node.spec, TableOutput))
         is_gone |= deployment.rebuilt > generation and _is_rebuilt(topology, label, node)
+        if node is not None and isinstance(node.spec, CapturedTable) and not is_gone:
+            is_gone = not _fit_log(state, topology, node, int(number))
         if is_gone and is_rebuilt:
             progress.stale.append(int(number))
         elif is_gone:
@@ -128,6 +132,18 @@ def _old_results(
         elif name in progress.intact or (not progress.is_active and was_at_point(state)):
             found[name] = int(number)
     return found
+
+
+def _fit_log(state: TaskState, topology: Topology, table: Node, number: int) -> bool:
+    """Delete the log of a captured table that no view reads any more. Returns False if the table
+    has its rows only there, while other steps need them."""
+    if state.get(prefix_of(number, logged.LOG_ONLY)) is not None:
+        return logged.is_only_for_views(topology, table)
+    if not logged.views_of(topology, table):
+        for prefix in (prefix_of(number, tag) for tag in (logged.LOG_HEADER, logged.LOG_PAGES)):
+            for name, _ in entries(state, prefix):
+                state.delete(prefix + name)
+    return True
 
 
 def _is_rebuilt(topology: Topology, label: str, node: Node | None) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -131,9 +131,15 @@ class Context:
     in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] = _at_once
     """Runs long work of a library, so that the worker stays in its group meanwhile."""
     now_ms: Callable[[], int] = int
-    """The worker's clock, which only views with a refresh interval read."""
+    """The worker's clock, which only views read."""
     catalogs: Mapping[str, Catalog] | None = None
     """For views, those of all feeds, once they are known."""
+    refusals: Mapping[str, str] = field(default_factory=dict)
+    """By the name of a view, why it does not fit these catalogs."""
+    awaiting_views: dict[int, Collection[int]] = field(default_factory=dict)
+    """For each view without a result, the later steps that wait for one."""
+    has_pages: bool = False
+    """Whether the inputs of views are kept as pages, which release 0.5 cannot read."""
     workspace: Workspace | None = None
     rebuild: Rebuild = field(init=False)
     consistency: Consistency = field(init=False)

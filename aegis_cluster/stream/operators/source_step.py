@@ -64,6 +64,31 @@ class SourceStep(Step):
         self._is_timeless = is_table or is_aside
         """Whether the other sources of its topic decide on event time alone."""
 
+    @property
+    def decodes(self) -> bool:
+        """Whether its records have to be decoded, unlike those that only views read."""
+        followers = self.next.get(0, ())
+        return not followers or any(step.needs_rows for step, _ in followers)
+
+    async def pass_on(self, records: Records, before: int, now_ms: int, *, copies: bool) -> None:
+        """Give records to the steps that follow; see `read`.
+
+        copies: other sources get the same values.
+        """
+        whole = [step for step, _ in self.next.get(0, ()) if step.needs_records]
+        for step in whole:
+            await step.prepare()
+        if self.decodes:
+            batch = await self.read(records, before, now_ms)
+            await self.emit(batch.copied() if copies else batch)
+        elif not self._is_timeless:
+            newest = max(records.timestamps)
+            self._marks(
+                [newest] if newest <= self.context.time.latest else records.timestamps, before
+            )
+        for step in whole:
+            await step.take_records(records)
+
     async def read(self, records: Records, before: int, now_ms: int) -> Columns:
         """Return the source's records, and move event time.
 

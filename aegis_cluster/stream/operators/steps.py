@@ -51,6 +51,11 @@ class Step:
     """The most milliseconds by which its results may be behind its own watermark."""
     counts_states = False
     """Whether `Output.states` has all the states that it changes."""
+    needs_rows = True
+    needs_records = False
+    """Whether it gets decoded rows by `process`, and stored records by `take_records`."""
+    row_weight = 1
+    """The number of rows for which each of `rows_from` counts."""
 
     def __init__(self, node: Node, context: Context) -> None:
         self.node = node
@@ -67,6 +72,13 @@ class Step:
 
     async def process(self, batch: Columns, index: int) -> None:
         """Process records of input `index`."""
+        raise NotImplementedError
+
+    async def prepare(self) -> None:
+        """Get ready for `take_records`, before the same records come as rows."""
+
+    async def take_records(self, records: Any) -> None:
+        """Process the `Records` of its source, as they are stored."""
         raise NotImplementedError
 
     async def finish(self, mark: int) -> None:

@@ -6,8 +6,9 @@ import asyncio
 from bisect import bisect_left
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster import versions
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.read.checkpoint import Point
 from aegis_cluster.errors import Corruption, MemberFenced
@@ -38,6 +39,12 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.stores.state_files import StateFiles
     from aegis_cluster.stream.stores.state_queries import Query
 
+GATHERED_RECORDS_MIN: Final = 1_000
+GATHER_MS: Final = 2_000
+QUIET_S: Final = 0.1
+"""Views that are so many records behind wait up to this long after their last result, unless no
+record has come for this time."""
+
 
 class ActiveTasks(dict[TopicPartition, Task]):
     """The tasks of one worker, by the partition that they read."""
@@ -61,7 +68,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         self.catalogs = Catalogs(self.engine, self.layout.topology)
         memory_bytes = memory_of_each(self.layout.topology, settings)
         self._workspace = Workspace(files.folder.path / "views", memory_bytes, self.engine.session)
-        self._workspace.empty()
+        self._workspace.tidy(self.layout.topology)
         self.cycle = Cycle(self.layout)
         self._key_checks = KeyChecks(self.layout)
         self.lock = asyncio.Lock()
@@ -110,6 +117,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
             ordered=self.layout.ordered,
             deployment=self.layout.deployment,
             key_checks=self._key_checks,
+            may_page=versions.may_write(versions.VIEW_PAGES, self.engine.cluster.metadata.release),
         )
         written = self.offsets.written.get(partition, {})
         writer = FencedWriter(self.database_sinks, self.member, partition, written)
@@ -143,7 +151,8 @@ class ActiveTasks(dict[TopicPartition, Task]):
 
     async def _spill(self, partition: TopicPartition) -> None:
         task = self[partition]
-        if task.context.output.results + len(task.state.changes) >= STREAM_STORE_ROWS_WAITING:
+        waiting = task.context.output.results + len(task.state.changes) + task.state.weight
+        if waiting >= STREAM_STORE_ROWS_WAITING:
             self.cycle.spill(task, self.files.folder.path)
         await asyncio.sleep(0)
 
@@ -226,12 +235,38 @@ class ActiveTasks(dict[TopicPartition, Task]):
         self.touch(partition)
         self.read_at[partition] = self.active_at[partition]
         await self.catalogs.give_for(task, new.offsets[-1] + 1, fetched)
-        task.context.consistency.has_more = has_more
+        task.context.consistency.has_more = has_more or self.is_gathering(task, new.offsets[-1])
         await task.process(new, self.now_ms(), new.columns.appended_ms)
         task.last = Point(task.position, batch.columns.fingerprint)
         self.cycle.absorbed += task.absorbed(len(new))
         self.cycle.add(task, new)
         self.cycle.records += max(len(new), len(task.held.taken) if task.held else 0)
+
+    def is_gathering(self, task: Task, offset: int) -> bool:
+        """Whether the views of a task wait for more changes, because many keep coming. Each batch
+        costs a pass over their tables, however few changes it has.
+
+        offset: up to which the task has records.
+        """
+        if task.task_views is None or task.shown is None:
+            return False
+        is_flowing = asyncio.get_running_loop().time() < self.read_at.get(task.source, 0) + QUIET_S
+        is_recent = self.now_ms() < task.task_views.updated_ms + GATHER_MS
+        return offset - task.shown[0] >= GATHERED_RECORDS_MIN and is_flowing and is_recent
+
+    async def maintain_views(self, *, is_last: bool = False) -> None:
+        """Let the tasks that have committed everything save the databases of their views."""
+        for source, task in [*self.items()]:
+            is_committed = source not in self.cycle.changed and not task.state.changes
+            if task.views and task.task_views and is_committed and not isinstance(task, FillTask):
+                await task.task_views.maintain(is_last=is_last)
+                if task.state.changes:
+                    self.cycle.add(task)
+
+    @property
+    def view_failures(self) -> dict[str, str]:
+        """Why views show an earlier result, by their names."""
+        return {name: it for task in self.values() for name, it in task.view_failures.items()}
 
     def _require_all_partitions(self, topic: str) -> None:
         """Raise `ConfigError` if keys have left the partitions that have their state."""
@@ -288,6 +323,8 @@ class ActiveTasks(dict[TopicPartition, Task]):
 
 def _can_answer(task: Task, step: str | None) -> bool:
     """Whether a task's state is whole. A query is repeated until all tasks have answered."""
+    if task.task_views is not None and task.task_views.is_busy:
+        return False
     if task.rebuild.is_active:
         return task.has_old_result(step)
     consistency = task.context.consistency

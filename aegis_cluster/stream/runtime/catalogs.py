@@ -110,6 +110,11 @@ class Catalogs:
         ]
         return [*unreadable, *of_views, *self._shapes.refusals]
 
+    @property
+    def _common_refusals(self) -> list[Refusal]:
+        """Those that stop a running worker. The others stay with their views."""
+        return [refusal for refusal in self.refusals if not refusal.views]
+
     def _remedy(self, feed: str) -> str:
         if not (user := self._cluster.metadata.user):
             return (
@@ -243,7 +248,7 @@ class Catalogs:
             for warning in sorted({*warnings} - self._told):
                 LOG.warning("%s: %s", name, warning)  # the start has told the first ones
         self._told = {*warnings}
-        if not (refusals := self.refusals):
+        if not (refusals := self._common_refusals):
             self._refused_at = None
         elif self._refused_at is None:
             self._refused_at = now
@@ -277,9 +282,10 @@ class Catalogs:
         for sink in task.table_sinks:
             sink.shape = self._shapes.of_input(sink.node)
         consistency = task.context.consistency
-        consistency.is_refused = bool((task.captured or task.views) and self.refusals)
+        consistency.is_refused = bool((task.captured or task.views) and self._common_refusals)
         if task.views:
             task.context.catalogs = {**self._catalogs}
+            task.context.refusals = {view: it.text for it in self.refusals for view in it.views}
             consistency.is_settled = False
         if feed not in self._readers:
             return False

@@ -46,6 +46,7 @@ class FeedEnds:
         """Look after each task that waits. Call it before a task gets its first batch."""
         now = self._cluster.now()
         is_time = now >= self._ask_at
+        is_gathering = False
         for source, task in self._tasks.items():
             consistency = task.context.consistency
             may_lag = task.rebuild.may_lag and not isinstance(task, FillTask)
@@ -57,10 +58,12 @@ class FeedEnds:
                 consistency.is_settled = False
             if consistency.is_settled or isinstance(task, FillTask):
                 self._warn_at.pop(source, None)
+            elif self._tasks.is_gathering(task, task.position):
+                is_gathering = True
             elif is_time and not subscriber.consumer.transactional.must_go_back:
                 await self._settle(task, subscriber.consumer.buffer.positions().get(source, -1))
                 self._warn(task, now)
-        if is_time:
+        if is_time and not is_gathering:
             # A slow view must leave time for the records that wait.
             took_s = self._cluster.now() - now if subscriber.consumer.buffer.has_more else 0.0
             self._ask_at = self._cluster.now() + max(ASK_EVERY_S, took_s)

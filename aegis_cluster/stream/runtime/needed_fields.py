@@ -9,6 +9,7 @@ from aegis_cluster.client.read.message_batch import UNDECODED
 from aegis_cluster.stream.bytecode import keys_looked_up
 from aegis_cluster.stream.operators.terms import folding_of
 from aegis_cluster.stream.runtime.columns import Columns
+from aegis_cluster.stream.tables.logged import reads_messages
 from aegis_cluster.stream.topology import (
     Call,
     FlatMap,
@@ -30,7 +31,7 @@ def needed_fields(topology: Topology) -> dict[str, frozenset[str]]:
     found = {}
     for topic in topology.source_topics:
         needs = joined_fields(_of_source(topology, root) for root in topology.roots(topic))
-        if topology.is_read_as_changes(topic):
+        if topology.is_read_as_changes(topic) or all(map(reads_messages, topology.roots(topic))):
             found[topic] = UNDECODED
         elif needs is not None:
             found[topic] = needs

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from aegis_cluster.limits import STREAM_PAGE_ROWS
-from aegis_cluster.stream.envelopes import Changes
 from aegis_cluster.stream.operators.source_step import SourceStep
 from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.stores.state import after, prefix_of, split_key
@@ -40,7 +39,8 @@ async def send_rows(task: Task) -> int:
     base = task.step(progress.bases[0])
     base.flush()
     is_read = bool(base.next)  # views load its rows by themselves
-    page = await base.rows_from(progress.cursor, STREAM_PAGE_ROWS) if is_read else []
+    count = max(1, STREAM_PAGE_ROWS // base.row_weight)
+    page = await base.rows_from(progress.cursor, count) if is_read else []
     batch = Columns.empty()
     mark = context.watermark - base.delay
     for name, row in page:
@@ -50,17 +50,19 @@ async def send_rows(task: Task) -> int:
         if len(batch) and is_derived(step.node.spec):  # these do not change their rows in place
             await step.process(batch, side)
     await task.settle()
-    if len(page) == STREAM_PAGE_ROWS:
+    if len(page) == count:
         progress.cursor = page[-1][0] + b"\0"
     else:
         progress.bases = progress.bases[1:]
         progress.cursor = b""
-    return len(page)
+    return len(page) * base.row_weight
 
 
 async def has_fewer_rows(task: Task, count: int) -> bool:
     """Whether the captured tables together have fewer rows than this."""
     for step in task.captured:
+        if (count := count - step.logged_rows) <= 0:
+            return False
         prefix = task.state.prefix_of(step.node.number, RESULTS)
         for _ in entries(task.state, prefix):
             if (count := count - 1) <= 0:
@@ -96,10 +98,10 @@ async def begin_load(task: Task, load: Load, since: int, position: int) -> None:
 async def read_behind(task: Task, load: Load, records: Records) -> None:
     """Give records that the task had passed to the tables that are being loaded."""
     sources = {step.node.inputs[0].node for step in loading(task, load)}
-    records = Changes.of(records)
+    records = task.decoded(records)
     for root in task.roots:
         if isinstance(root, SourceStep) and root.node.number in sources:
-            await root.emit(await root.read(records, task.time.watermark, 0))
+            await root.pass_on(records, task.time.watermark, 0, copies=False)
     await task.settle()
 
 

@@ -9,16 +9,19 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
 
 import msgspec
+from msgspec.structs import replace
 
 from aegis_cluster.client.message import Message
 from aegis_cluster.errors import AegisError
+from aegis_cluster.ids import TopicPartition
+from aegis_cluster.stream.runtime.reading import last_values
 from aegis_cluster.stream.sinks.table_sinks import Databases
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import Subscriber
-    from aegis_cluster.ids import TopicPartition
     from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
     from aegis_cluster.stream.runtime.task import Task
     from aegis_cluster.stream.topology import Node, Topology
@@ -29,18 +32,37 @@ message of a replaced worker does not stay."""
 RETRY_S: Final = 1.0
 
 
-class Shown(msgspec.Struct, frozen=True):
+class Shown(msgspec.Struct, frozen=True, omit_defaults=True):
     """How far one task has come.
 
     log: that of its partition, which is another one if its topic is created again.
     commit: see `Consistency`.
     generation: that of its worker's deployment.
+    held: for each view that shows an earlier result, how far that has come.
+    others: how far the other views have come then. The task's own fields are those of the view that
+        is furthest behind, since release 0.5 reads no others.
+    error: why a held view has failed; empty if it is just behind.
+    failed_at, failed_in: the offset up to which it is known to fail, and the generation.
     """
 
     log: int
     offset: int
     commit: list[Any] | None = None
     generation: int = 0
+    held: dict[str, Shown] = {}
+    others: Shown | None = None
+    error: str = ""
+    failed_at: int = -1
+    failed_in: int = 0
+
+    def of_view(self, name: str) -> Shown:
+        return self.held.get(name) or self.others or self
+
+
+def decoded(value: Any) -> Shown | None:
+    with suppress(msgspec.DecodeError, TypeError):  # any client may write there
+        return msgspec.json.decode(value, type=Shown)
+    return None
 
 
 def key_of_task(partition: TopicPartition) -> str:
@@ -64,8 +86,9 @@ class ShownOffsets:
         self._unsent: dict[str, Any] = {}
         self._has_news = asyncio.Event()
         self._repeat_at = 0.0
+        self._last: WeakKeyDictionary[Task, Shown] = WeakKeyDictionary()
 
-    def note(self, subscriber: Subscriber) -> None:
+    async def note(self, subscriber: Subscriber) -> None:
         """Call it between a commit's write to the table sinks and the next records."""
         tasks = self._tasks
         if not self._routes or subscriber.consumer.transactional.must_go_back:
@@ -74,9 +97,10 @@ class ShownOffsets:
             self._repeat_at = now + REPEAT_S
             self._known = {}
         found: dict[str, Any] = {**self._routes}
-        for source, task in tasks.items():
+        for source, task in [*tasks.items()]:
             if shown := self._shown(task, subscriber.consumer.buffer.position(source)):
-                found[key_of_task(source)] = shown
+                with suppress(AegisError):  # the next round retries
+                    found[key_of_task(source)] = await self._with_held_views(task, shown)
         if news := {key: value for key, value in found.items() if self._known.get(key) != value}:
             self._known |= news
             self._unsent |= news
@@ -95,6 +119,30 @@ class ShownOffsets:
         generation = self._tasks.layout.deployment.generation
         return Shown(task.log, max(offset, read) if is_idle else offset, commit, generation)
 
+    async def _with_held_views(self, task: Task, shown: Shown) -> Shown:
+        """Let each view that has failed stay where it was last said to be."""
+        if failures := task.view_failures:
+            last = self._last.get(task) or await self._published(task, shown.log)
+            outdated = {view.node.name for view in task.views if view.is_outdated}
+            held = {}
+            for name, error in failures.items():
+                before = last.of_view(name)
+                failed_at = before.failed_at if name in outdated else shown.offset
+                held[name] = replace(
+                    before, error=error, failed_at=failed_at, failed_in=shown.generation
+                )
+            first = min(held.values(), key=lambda it: (it.generation, it.offset))
+            shown = Shown(shown.log, first.offset, first.commit, first.generation, held, shown)
+        self._last[task] = shown
+        return shown
+
+    async def _published(self, task: Task, log: int) -> Shown:
+        """Return what an earlier worker has said of a task."""
+        key = key_of_task(task.source).encode()
+        partition = TopicPartition(self._topology.shown_topic, 0)
+        last = decoded((await last_values(self._tasks.engine, partition, [key])).get(key))
+        return last if last is not None and last.log == log else Shown(log, 0, generation=-1)
+
     async def publish(self) -> None:
         """Run until cancelled."""
         while await self._has_news.wait():
@@ -105,7 +153,7 @@ class ShownOffsets:
 
     async def finish(self, subscriber: Subscriber) -> None:
         """Publish the last offsets before a stop."""
-        self.note(subscriber)
+        await self.note(subscriber)
         with suppress(AegisError):  # the next worker does it
             await self._send()
 

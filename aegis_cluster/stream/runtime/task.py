@@ -15,14 +15,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_RELEASE_RECORDS
 from aegis_cluster.stream import topology as spec
 from aegis_cluster.stream.deployments.deployment import superseded
 from aegis_cluster.stream.deployments.migration import migrate
-from aegis_cluster.stream.envelopes import Changes
+from aegis_cluster.stream.envelopes import Changes, RawChanges
 from aegis_cluster.stream.event_time import PROCESSING_TIME
 from aegis_cluster.stream.operators import join_steps
 from aegis_cluster.stream.operators import steps as stateless
@@ -53,14 +53,14 @@ from aegis_cluster.stream.stores.state import (
     labels_of,
     numbers_of,
 )
-from aegis_cluster.stream.tables import routing, snapshots, specs
+from aegis_cluster.stream.tables import logged, routing, snapshots, specs
 from aegis_cluster.stream.tables.base import QueriedStep
 from aegis_cluster.stream.tables.captured import CapturedStep
 from aegis_cluster.stream.tables.consistency import last_point, was_at_point
 from aegis_cluster.stream.tables.groups import GroupStep
 from aegis_cluster.stream.tables.join import JoinStep
 from aegis_cluster.stream.tables.output import OutputStep
-from aegis_cluster.stream.tables.rebuild import GUARD
+from aegis_cluster.stream.tables.rebuild import GUARD, GUARDS
 from aegis_cluster.wire.values import pack, unpack, unpack_all
 
 if TYPE_CHECKING:
@@ -70,10 +70,10 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.deployments.deployment import Deployment
     from aegis_cluster.stream.runtime.key_checks import KeyChecks
     from aegis_cluster.stream.stores.state import Store
-    from aegis_cluster.stream.tables.base import WatchedStep
     from aegis_cluster.stream.tables.captured import Reading
     from aegis_cluster.stream.topology import Node, SpecialTopic, Topology
     from aegis_cluster.stream.views.step import ViewStep
+    from aegis_cluster.stream.views.task_views import TaskViews
 
 _STEPS: Final[dict[type[Any], Callable[[Any, Any], Step]]] = {
     spec.Call: stateless.CallStep,
@@ -99,7 +99,6 @@ _STEPS: Final[dict[type[Any], Callable[[Any, Any], Step]]] = {
     specs.TableOutput: OutputStep,
     specs.Route: routing.RouteStep,
     specs.Collect: routing.CollectStep,
-    specs.ViewInput: routing.ViewInputStep,
     specs.AwaitTable: snapshots.AwaitTableStep,
     specs.SeenKeys: snapshots.SeenKeysStep,
 }
@@ -114,6 +113,7 @@ class Task:
     max_ahead_ms: None: every record moves event time.
     ordered, deployment: see `Layout`.
     key_checks: those of its worker.
+    may_page: whether the cluster's release allows `Context.has_pages`.
 
     Raises `TopologyChanged` if the state in the store is from another topology.
     """
@@ -133,6 +133,7 @@ class Task:
         deployment: Deployment | None = None,
         schemas: Schemas | None = None,
         key_checks: KeyChecks | None = None,
+        may_page: bool = False,
     ) -> None:
         self.source = TopicPartition(topic, partition)
         self.position = 0
@@ -142,7 +143,8 @@ class Task:
         self.processed = 0
         self.shown: tuple[int, list[Any] | None] | None = None
         """The offset up to which its steps have sent all results, and the source's commit there."""
-        self.views: list[ViewStep] = []
+        self.task_views: TaskViews | None = None
+        """Its views and their inputs, if it has any."""
         self.is_behind_repartition = topic in topology.repartitions
         self._reads_changes = topology.is_read_as_changes(topic)
         self.state = state = TaskState(store)
@@ -158,6 +160,7 @@ class Task:
         if deployment is not None:
             migrate(state, topology, topic, deployment)
         self.context = Context(topology, self.source, state, self.time, on_error)
+        self.context.has_pages = may_page or state.get(logged.HAS_PAGES) is not None
         self.rebuild = self.context.rebuild
         self._load()
         self._labels = labels_of(topology, topic, state.numbers)
@@ -175,7 +178,21 @@ class Task:
         """Its steps, in the order of the topology."""
         return self._steps.values()
 
+    @property
+    def views(self) -> list[ViewStep]:
+        return self.task_views.steps if self.task_views else []
+
+    @property
+    def view_failures(self) -> dict[str, str]:
+        """Why views show an earlier result, by their names."""
+        return {view.node.name: view.error for view in self.views if view.error}
+
     # ---- records
+
+    def decoded(self, records: Records) -> Changes:
+        """Decode the records of a feed, as far as its steps need that."""
+        needs_rows = any(isinstance(root, SourceStep) and root.decodes for root in self.roots)
+        return (Changes if needs_rows else RawChanges).of(records)
 
     async def process(
         self, records: Records, now_ms: int = 0, appended_ms: int | None = None
@@ -194,7 +211,7 @@ class Task:
             self.time.stored_ms = max(self.time.stored_ms, appended_ms)
             self._bound(now_ms, appended_ms)
         if self._reads_changes and records.columns is not None:
-            records = Changes.of(records)  # once for all sources
+            records = self.decoded(records)  # once for all sources
         if not self.context.consistency.tables:
             self.context.consistency.merge(records.offsets[-1] + 1)
         if self.context.consistency.tables:
@@ -222,10 +239,10 @@ class Task:
                 await table.truncate()
         if records.columns is None:  # in the test driver, each batch is a transaction
             consistency.noted = records.offsets[-1] + 1
-        elif 0 < (point := last_point(Changes.of(records).values)) < count:
+        elif 0 < (point := last_point(self.decoded(records).values)) < count:
             parts = [part_of(records, 0, point), part_of(records, point, count)]
         for part in parts:
-            changes = () if part.columns is None else Changes.of(part).values
+            changes = () if part.columns is None else self.decoded(part).values
             consistency.take(changes, part.offsets[-1] + 1)
             consistency.merge(part.offsets[-1] + 1)
             await self._process_sources(part, now_ms, appended_ms)
@@ -279,12 +296,10 @@ class Task:
         if self.ends.ordered:
             self.reach(appended_ms)
             self._wanted = self.context.stamp + 1
+        copies = len(self.roots) > max(1, len(self.captured))
         for root in self.roots:
             assert isinstance(root, SourceStep)
-            batch = await root.read(records, before, now_ms)
-            await root.emit(
-                batch.copied() if len(self.roots) > max(1, len(self.captured)) else batch
-            )
+            await root.pass_on(records, before, now_ms, copies=copies)
         await self._finish()
 
     async def _process_repartitioned(self, offsets: list[int], values: list[bytes]) -> None:
@@ -483,6 +498,7 @@ class Task:
         is_unsettled = not feed.is_settled and (feed.captured or not feed.tables)
         is_busy = self.rebuild.is_active or (self.held and self.held.has_due)
         is_waiting = feed.is_reading or any(output.keys.is_waiting for output in self.outputs)
+        is_waiting |= any(view.is_outdated for view in self.views)
         return bool(is_waiting or is_unsettled or is_busy)
 
     @property
@@ -503,12 +519,16 @@ class Task:
         position, watermark, stored_ms = self._progress()
         self.rebuild.progress.save(self.state)
         labels = self._labels | (GUARD if self.rebuild.progress.is_active else {})
+        if self.task_views and self.context.has_pages:
+            labels |= logged.PAGES_GUARD
+            self.state.replace(logged.HAS_PAGES, b"1")
         saved = [position, watermark, self.time.writers, labels, self.log]
         if self._labels:
             self.state.put(SAVED, pack(saved))
             self.state.put(STORED, pack(stored_ms))
         changes = self.state.changes
         self.state.changes = {}
+        self.state.weight = 0
         return changes
 
     def _progress(self) -> tuple[int, int, int]:
@@ -542,7 +562,7 @@ class Task:
         data = self.state.get(SAVED)
         topology = self.context.topology
         position, watermark, writers, labels, *more = unpack(data or pack([0, NO_TIME, {}, {}]))
-        labels = {number: label for number, label in labels.items() if number not in GUARD}
+        labels = {number: label for number, label in labels.items() if number not in GUARDS}
         progress = self.rebuild.progress
         self.state.numbers = numbers_of(topology, self.source.topic, labels, progress.numbers)
         if data is None:
@@ -556,20 +576,19 @@ class Task:
         self.time.writers |= {name: at for name, at in writers.items() if self.time.is_writer(name)}
 
     def drop_databases(self) -> None:
-        """Free what its views hold in memory and in files."""
-        for view in self.views:
-            view.drop_database()
+        """Free what its views hold in memory."""
+        if self.task_views is not None:
+            self.task_views.close()
 
     def _build(self) -> None:
         self.drop_databases()
+        self.task_views = None
         self._steps = steps = self._wired()
         self.roots = [steps[root.number] for root in self.context.topology.roots(self.source.topic)]
         ends = [s for s in steps.values() if s.shifts and isinstance(s.node.spec, spec.Repartition)]
         self.ends = Repartitions(self.context, ends, self._ordered)
         self.table_sinks = [step for step in steps.values() if isinstance(step, WriteTableStep)]
         self.captured = [step for step in steps.values() if isinstance(step, CapturedStep)]
-        views = [step for step in steps.values() if isinstance(step.node.spec, specs.View)]
-        self.views = cast("list[ViewStep]", views)
         self.outputs = [step for step in steps.values() if isinstance(step, OutputStep)]
         self._waiting = [s for s in steps.values() if isinstance(s, snapshots.AwaitTableStep)]
         counting = {step.counts_states for step in steps.values() if step.node.is_stateful}
@@ -593,17 +612,17 @@ class Task:
             step.delay = max(delays.values())
             step.shifts = [step.delay - delays.get(i, step.delay) for i in range(len(node.inputs))]
             entry = self._key_checks.before(step) if self._key_checks else step
-            for index, port in () if isinstance(node.spec, specs.View) else inputs:  # it watches
+            for index, port in inputs if step.needs_rows or step.needs_records else ():
                 steps[port.node].next.setdefault(port.output, []).append((entry, index))
         return steps
 
     def _step_for(self, node: Node, earlier: Mapping[int, Step]) -> Step:
         context = self.context
-        if isinstance(node.spec, specs.View):
-            from aegis_cluster.stream.views.step import ViewStep  # it needs the extra `sql`
+        if logged.is_of_views(context.topology, node, has_pages=context.has_pages):
+            from aegis_cluster.stream.views.task_views import TaskViews  # it needs the extra `sql`
 
-            tables = [earlier[port.node] for port in node.inputs]
-            return ViewStep(node, context, cast("list[WatchedStep]", tables))
+            self.task_views = self.task_views or TaskViews(context)
+            return self.task_views.step_for(node, earlier)
         is_end = isinstance(node.spec, spec.Repartition)
         if is_end and context.topology.repartition_topic(node) in self._ordered:
             return stateless.SendInOrderStep(node, context)

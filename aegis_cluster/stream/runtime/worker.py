@@ -21,7 +21,7 @@ from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.idle import is_caught_up
 from aegis_cluster.client.running_code import running_code
 from aegis_cluster.client.session import Work
-from aegis_cluster.errors import AegisError, Corruption, Misuse, OffsetOutOfRange
+from aegis_cluster.errors import AegisError, Corruption, Misuse, OffsetOutOfRange, ProcessingFailed
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.fill import FillTask
@@ -184,6 +184,8 @@ class StreamWorker(Work):
             return replace(self._links, state="waiting", trouble=f"A sink is down: {outage.why}")
         if self._paused:
             return replace(self._links, trouble="Its program has called pause().")
+        if failures := self._tasks.view_failures:
+            return replace(self._links, state="running", trouble=" ".join(failures.values()))
         return replace(
             self._links, state="starting" if self.restoring or self._is_filling else "running"
         )
@@ -312,6 +314,10 @@ class StreamWorker(Work):
                     await self._tasks.look_for_lost_rows(is_last=True)
                     await self._rebuilds.lift_guard()
                     await self._shown.finish(subscriber)
+                    await self._tasks.maintain_views(is_last=True)
+                    if self._end is not None:
+                        for name, error in self._tasks.view_failures.items():
+                            raise ProcessingFailed(error, step=name)
 
     def _other_work(self, subscriber: Subscriber) -> Iterator[Coroutine[Any, Any, None]]:
         """Yield the coroutines that run in parallel to the processing."""
@@ -344,7 +350,9 @@ class StreamWorker(Work):
                 if not (self._paused or subscriber.consumer.transactional.must_go_back):
                     await self._tasks.follow_catalogs()
                 is_paused = not await self._write_tables() or self._paused
-                self._shown.note(subscriber)
+                await self._shown.note(subscriber)
+                if not (is_paused or subscriber.consumer.transactional.must_go_back):
+                    await self._tasks.maintain_views()
                 is_joining = bool(self._tasks.layout.ordered) and not is_paused
                 await (asyncio.sleep(POLL_S) if is_paused else self._process(subscriber))
                 if is_tick := now() >= tick_at and not member.is_stopping:

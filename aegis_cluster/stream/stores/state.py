@@ -125,12 +125,14 @@ class TaskState:
     changes: new values by key since the last commit; None for deleted keys.
     numbers: the number under which each step's state is stored, by node. A missing node is stored
         under its own number.
+    weight: large values among the changes count as so many more.
     """
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self.numbers: Mapping[int, int] = {}
         self.changes: dict[bytes, bytes | None] = {}
+        self.weight = 0
         self.get = store.get
         self.scan = store.scan
 

@@ -7,7 +7,7 @@ again at the next consistent point.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.user_functions import as_condition, as_value, call
@@ -25,7 +25,7 @@ from aegis_cluster.stream.stores.state import (
 )
 from aegis_cluster.stream.tables.ordering import canonical
 from aegis_cluster.wire.copies import copy_value
-from aegis_cluster.wire.values import pack_record, pack_rows, unpack
+from aegis_cluster.wire.values import pack_record, unpack
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
@@ -37,9 +37,6 @@ RESULTS: Final = b"t"
 """The tag of the entries that queries read. It comes after all others of a group."""
 _RESULT: Final = 2
 """Takes the place of an input's number for a result that has failed."""
-
-Replaced = tuple[bytes, bytes | None, Any]
-"""The encoded key of a row, the stored form of the row that it has had, and its new row."""
 
 
 def entries(state: TaskState, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -281,40 +278,3 @@ class QueriedStep(LiveStep):
             if high is None or key_order(key) <= key_order(high)
             if (row := self._shown(unpack(data))) is not None
         }
-
-
-class WatchedStep(QueriedStep):
-    """A step that stores rows by their keys.
-
-    watchers: those of the views that read it. Unlike other steps, they get the replaced rows too.
-    """
-
-    def __init__(self, node: Node, context: Context) -> None:
-        super().__init__(node, context)
-        self.watchers: list[Callable[[list[Replaced]], Awaitable[None]]] = []
-        self._replaced: list[Replaced] = []
-
-    def _replace(self, names: Sequence[bytes], rows: Sequence[Any]) -> list[Replaced | None]:
-        """Store decoded rows, or delete them with None. Returns each change, or None for a row that
-        was so already. Raises `UnsupportedPayload` before it stores any."""
-        packed = pack_rows(rows)
-        olds = self._state.replace_many([self._rows + name for name in names], packed)
-        changes = [
-            None if old == data else (name, old, row)
-            for name, old, row, data in zip(names, olds, rows, packed, strict=True)
-        ]
-        if self.watchers:
-            self._replaced += filter(None, changes)
-        return changes
-
-    async def _send(self) -> None:
-        replaced = self._replaced
-        self._replaced = []
-        if replaced:
-            for watcher in self.watchers:
-                await watcher(replaced)
-        await super()._send()
-
-    def stored_from(self, low: bytes, count: int) -> list[tuple[bytes, bytes]]:
-        """Return the next encoded keys, each with the stored form of its row."""
-        return page_of(self._state, self._rows, low, count)

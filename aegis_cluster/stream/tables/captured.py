@@ -8,18 +8,19 @@ step also stores each row's *origin*, which is its part and the key of its recor
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
 from aegis_cluster.errors import ProcessingFailed, SourceError, UnsupportedPayload
 from aegis_cluster.stream.stores.state import NEVER, key_bytes, split_key
-from aegis_cluster.stream.tables.base import WatchedStep, entries, has_entries
+from aegis_cluster.stream.tables.base import QueriedStep, entries, has_entries
 from aegis_cluster.stream.tables.consistency import is_among
 from aegis_cluster.stream.tables.declared import text_types, with_types
 from aegis_cluster.stream.tables.ordering import canonical
 from aegis_cluster.wire.types import UNCHANGED, Unchanged
-from aegis_cluster.wire.values import pack, pack_record, unpack
+from aegis_cluster.wire.values import pack, pack_record, pack_rows, unpack
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Catalog, CatalogTable
@@ -52,7 +53,7 @@ class Reading(NamedTuple):
         )
 
 
-class CapturedStep(WatchedStep):
+class CapturedStep(QueriedStep):
     """Applies the changes of one table. A row that a snapshot repeats changes nothing."""
 
     def __init__(self, node: Node, context: Context) -> None:
@@ -103,6 +104,11 @@ class CapturedStep(WatchedStep):
     def parts(self) -> tuple[str, ...]:
         """See `Reading`; none without a catalog."""
         return self._reading.parts if self._reading else ()
+
+    @property
+    def logged_rows(self) -> int:
+        """At most so many rows are only in the log that views read."""
+        return 0
 
     @property
     def _is_indirect(self) -> bool:
@@ -191,12 +197,21 @@ class CapturedStep(WatchedStep):
             for key, row in zip(keys, rows, strict=True):
                 await self._store_one(self.table, key, row, is_insert=False)
             return
-        old = changes[-1] and changes[-1][1]
+        old = changes[-1] and changes[-1][0]
         self._deleted = unpack(old) if old and rows[-1] is None else None
         if self.next:
             for key, row, change in zip(keys, rows, changes, strict=True):
                 if change is not None:
                     self._send_row(key, row)
+
+    def _replace(
+        self, names: Sequence[bytes], rows: Sequence[Any]
+    ) -> list[tuple[bytes | None, bytes | None] | None]:
+        """Store rows, or delete them with None. Returns the old and the new stored form of each, or
+        None for a row that was so already. Raises `UnsupportedPayload` before it stores any."""
+        packed = pack_rows(rows)
+        olds = self._state.replace_many([self._rows + name for name in names], packed)
+        return [None if old == new else (old, new) for old, new in zip(olds, packed, strict=True)]
 
     async def _store_one(self, part: str, record_key: Any, row: Any, *, is_insert: bool) -> None:
         """Store a row, with the long values that its change has left out."""

@@ -11,7 +11,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.limits import STREAM_MERGED_CHANGES_MAX
-from aegis_cluster.stream.envelopes import Envelope
+from aegis_cluster.stream.envelopes import ENVELOPES, Envelope
 from aegis_cluster.stream.stores.state import NEVER
 from aegis_cluster.stream.tables.specs import AwaitTable, CapturedTable, TableSpec, View
 from aegis_cluster.wire.values import pack, unpack
@@ -97,7 +97,7 @@ class Consistency:
         values: those of `Changes`.
         end: the offset after them.
         """
-        changes = [value for value in values if type(value) is Envelope]
+        changes = [value for value in values if type(value) in ENVELOPES]
         self.is_settled = self.is_postponed = self.is_merging = False
         self.read_to = end
         self.has_snapshot_rows = "r" in map(attrgetter("op"), changes)
@@ -172,7 +172,7 @@ def last_point(values: Sequence[Any]) -> int:
     """Return the number of records before the last point that is marked among them, or 0."""
     end = len(values)
     for index in reversed(range(end)):
-        if type(values[index]) is Envelope:
+        if type(values[index]) in ENVELOPES:
             if _mark_of(values[index]) is not None:
                 return end
             end = index

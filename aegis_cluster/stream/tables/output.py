@@ -132,6 +132,7 @@ class OutputStep(LiveStep):
 
     async def _settle(self) -> None:
         is_held = self._is_final and self.context.rebuild.is_active
+        is_held |= any(self.node.number in later for later in self.context.awaiting_views.values())
         if is_held or self.node.name in self.context.consistency.filling:
             return
         if self.keys.is_moving:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from aegis_cluster.stream.tables.logged import PAGES_GUARD
 from aegis_cluster.wire.values import unpack
 
 if TYPE_CHECKING:
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 PROGRESS: Final = b"\xff\xffrebuild"
 GUARD: Final = {"rebuild": "a rebuild of release 0.5: unfinished"}
 """Joins the labels of a task during a rebuild, so that release 0.4 refuses its state."""
+GUARDS: Final = {*GUARD, *PAGES_GUARD}
+"""The numbers among a task's labels that are no steps."""
 
 
 class Load(msgspec.Struct):

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.stream.stores.state import key_bytes, split_key
-from aegis_cluster.stream.tables.base import LiveStep, WatchedStep
+from aegis_cluster.stream.tables.base import LiveStep
 from aegis_cluster.stream.tables.join import partner_name
 
 if TYPE_CHECKING:
@@ -73,13 +73,3 @@ class CollectStep(LiveStep):
         for key, (partner, row) in joined:
             if self._state.get(self._partners + key_bytes(key)) == b"=" + partner:
                 self._add(key, row)
-
-
-class ViewInputStep(WatchedStep):
-    """Stores the rows that come to a view from a topic, or from other tasks."""
-
-    def _shown(self, stored: Any) -> Any:
-        return stored
-
-    async def process(self, batch: Columns, index: int) -> None:
-        self._replace([*map(key_bytes, batch.keys)], batch.values)

@@ -14,7 +14,7 @@ from aegis_cluster.errors import ConfigError
 from aegis_cluster.schemas.catalog import POSTGRES, SQLITE, Column
 from aegis_cluster.stream.aggregates import Avg, Count, Max, Min, Sum, Together
 from aegis_cluster.stream.sinks.table_sink import check_name
-from aegis_cluster.stream.tables import column_types, specs
+from aegis_cluster.stream.tables import column_types, logged, specs
 from aegis_cluster.stream.tables.column_types import Field
 from aegis_cluster.stream.tables.declared import MOMENT
 from aegis_cluster.stream.topology import Port, Repartition, Source, WriteTable
@@ -55,10 +55,12 @@ class Refusal(NamedTuple):
 
     feed: the one that lacks a name, which its connector may not have seen yet; empty for other
         reasons.
+    views: the only steps that it concerns; none: all.
     """
 
     text: str
     feed: str = ""
+    views: tuple[str, ...] = ()
 
 
 class Shapes:
@@ -139,19 +141,21 @@ class Shapes:
         may_lack = node.spec.missing_ok
         if (catalog := self._catalogs.get(feed)) is None:
             return Shape()
+        views: tuple[str, ...] = ()
+        if logged.is_only_for_views(self._topology, node):
+            views = tuple(view.name for view in logged.views_of(self._topology, node))
         if len(found := catalog.named(name)) < 2:
             self.tables[node.number] = found[0] if found else None
         if not found:
             there = (it.full_name if "." in name else it.name for it in catalog.tables)
-            text = (
-                f"Feed {feed} has no table {name!r}; {listed(name, there)} If a later migration"
-                " creates it, read it with table(…, missing_ok=True)."
-            )
+            text = f"Feed {feed} has no table {name!r}; {listed(name, there)}"
+            if not views:
+                text += " If a later migration creates it, read it with table(…, missing_ok=True)."
             if not may_lack:
-                self.refusals += [Refusal(text, feed)]
+                self.refusals += [Refusal(text, feed, views)]
             return Shape()
         if problem := next(self._problems(feed, catalog, found), None):
-            self.refusals.append(Refusal(f"Table {name} of feed {feed} {problem}.", feed))
+            self.refusals.append(Refusal(f"Table {name} of feed {feed} {problem}.", feed, views))
             return Shape()
         table = found[0]
         fields = {it.name: Field(it, catalog.connector, table.full_name) for it in table.columns}
@@ -281,7 +285,8 @@ class Shapes:
         try:
             results, way = database.bound(view, tuple(table.columns for table in tables))
         except database.ViewError as error:
-            self.refusals.append(Refusal(f"View {node.name} is wrong. {error}.", view.feeds[0]))
+            text = f"View {node.name} is wrong. {error}."
+            self.refusals.append(Refusal(text, view.feeds[0], (node.name,)))
             return Shape()
         self.ways[node.name] = way
         fields = {it.name: Field(Column(it.name, it.declared), POSTGRES) for it in results}

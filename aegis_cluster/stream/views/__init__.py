@@ -1,7 +1,8 @@
 """Materialized views in SQL, as steps of live tables. DuckDB parses, binds and evaluates them.
 
-`compiler` splits a query into `relations`, each of which follows the changes of its inputs by a few
-statements. These run in the view's own `database`, which is only a cache: `step` fills it from the
-stored tables and `messages` at each start, and `results` keeps its rows in the task's state.
+The inputs of a task's views are logs of column pages in its state (`input_log`, `input_steps`).
+`task_views` applies them to one durable `database`, which has each table once (`sources`). There,
+`compiler` splits each query into `relations`, which follow the changes of their inputs by a few
+statements (`query_plan`). `step` passes the difference to `results`, and keeps a view's failures.
 `freshness` is for the programs that read views.
 """

@@ -9,11 +9,10 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.stream.other_sources import stored_messages
 from aegis_cluster.stream.runtime.reading import read_some, stored_offsets
 from aegis_cluster.stream.views.database import ViewError, bound
 from aegis_cluster.stream.views.inputs import TableInput
-from aegis_cluster.stream.views.messages import TopicInput
+from aegis_cluster.stream.views.messages import TopicInput, of_records
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
@@ -57,8 +56,7 @@ async def _learn(engine: StreamingEngine, topic: TopicInput, most: int | None) -
         left = left if most is None else left[-most:]
         while left:
             batches, left = await read_some(engine, partition, left)
-            rows = [row for batch in batches for row in stored_messages(number, batch)]
-            if rows := [*filter(topic.is_row, rows)]:
-                await topic.prepare(rows)
-                await in_thread_to_end(partial(topic.learn, rows))
+            for messages in (of_records(number, batch) for batch in batches):
+                await topic.prepare(messages)
+                await in_thread_to_end(partial(topic.learn, messages))
     topic.settle()

@@ -44,7 +44,7 @@ class Compiler:
         name = f"{label}#{self.tables.new_name()}"
         self._sources[name] = source
         rows = renamed(source.relation.name, source.columns)
-        self.tables.run(f"CREATE VIEW {quoted(name)} AS {rows}")
+        self.tables.run(f"CREATE TEMPORARY VIEW {quoted(name)} AS {rows}")
         return name
 
     def checked(self, relation: Relation) -> Relation:

@@ -1,75 +1,53 @@
-"""Holds the tables of one view in DuckDB: takes changes of its inputs, and gives those of the
-result. Its methods block; one caller at a time may use them."""
+"""Holds the tables of a task's views in one file of DuckDB.
+
+DuckDB writes no log for this file, so it changes only by a checkpoint, which is atomic. `save`
+takes one, with the positions of all inputs in it. After a crash the file is as it was last saved.
+
+Its methods block; one caller at a time may use them.
+"""
 
 from __future__ import annotations
 
-import logging
-import re
 import shutil
-import weakref
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import closing, suppress
 from functools import lru_cache
-from pathlib import Path
-from tempfile import mkdtemp
+from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from weakref import WeakValueDictionary
 
 import duckdb
-import pyarrow as pa
+import msgspec
 
-from aegis_cluster.basics.text.hints import listed
-from aegis_cluster.errors import StorageFailed
+from aegis_cluster import versions
 from aegis_cluster.host import owners
-from aegis_cluster.limits import STREAM_PAGE_ROWS
-from aegis_cluster.query.trees import SETTINGS, nodes_in, sentence_of
-from aegis_cluster.stream.event_time import moment_of
-from aegis_cluster.stream.stores.state import split_key
-from aegis_cluster.stream.tables.specs import ROW
-from aegis_cluster.stream.views import clock, syntax
-from aegis_cluster.stream.views.compiler import Compiler, point_to
+from aegis_cluster.query.trees import SETTINGS
+from aegis_cluster.stream.views.failures import FileFailed, explained
+from aegis_cluster.stream.views.failures import ViewError as ViewError
 from aegis_cluster.stream.views.inputs import TableInput
-from aegis_cluster.stream.views.relations import Relation, Tables, in_order
-from aegis_cluster.stream.views.scopes import Source
-from aegis_cluster.stream.views.sources import SourceRows
-from aegis_cluster.stream.views.values import Incoming, Outgoing
-from aegis_cluster.wire.values import pack, unpack
-from aegis_cluster.wire.view_topics import header_of
+from aegis_cluster.stream.views.query_plan import PlanState, QueryPlan
+from aegis_cluster.stream.views.relations import GROUP_ROWS, Relation, Tables
+from aegis_cluster.stream.views.sources import SharedTable, TableState
+from aegis_cluster.stream.views.values import Incoming, Outgoing, literal
 
 if TYPE_CHECKING:
-    from aegis_cluster.stream.tables.base import Replaced
+    from pathlib import Path
+
     from aegis_cluster.stream.tables.specs import View
+    from aegis_cluster.stream.views.input_log import LogPosition
     from aegis_cluster.stream.views.inputs import Input
 
-LOG = logging.getLogger(__name__)
-GROUP_ROWS: Final = 16_384
-"""The rows of a row group. A lookup reads one group for each key. DuckDB keeps 256 KiB in memory
-for each group with deleted rows."""
 LISTED_KEYS: Final = 500
 """Up to so many keys of a join skip row groups one by one, and more only by their range."""
 _SLOW_OPTIMIZERS: Final = "statistics_propagation,compressed_materialization,common_subplan"
 """They take a quarter of the time of a small change."""
-_OWN_NAME: Final = re.compile(r"#r\d+|\.#messages")
-_OF_THE_MACHINE: Final = (duckdb.OutOfMemoryException, duckdb.IOException)
-_CLOCK: Final = TableInput((Incoming(clock.COLUMN, "TIMESTAMPTZ"),))
+_WRITER: Final = f"aegis-cluster {versions.PROGRAM}, DuckDB {duckdb.__version__}"
+_BY_PATH: Final[WeakValueDictionary[Path, ViewDatabase]] = WeakValueDictionary()
+"""A process can open a file only once. Since a worker locks its folder, an earlier database of the
+same path belongs to one that was abandoned."""
 
-
-class Result(NamedTuple):
-    """A row of a view.
-
-    weight: -1 if it is removed, 1 if it is added.
-    texts: its value for the view's topic.
-    """
-
-    weight: int
-    row: dict[str, Any]
-    texts: bytes
-
-
-Page = list[Result]
-
-
-class ViewError(Exception):
-    """A query does not fit its tables, or fails at their values."""
+Examples = dict[str, list[tuple[int, int]]]
+"""Those of each `TopicInput`, by a name."""
 
 
 class Bound(NamedTuple):
@@ -88,248 +66,181 @@ def bound(view: View, columns: tuple[tuple[Incoming, ...], ...]) -> Bound:
 
     columns: those of each input.
     """
-    database = ViewDatabase(view, [*map(TableInput, columns)])
-    try:
-        return Bound(database.results, "; ".join(database.notes) or "incremental")
-    finally:
-        database.close()
+    with closing(ViewDatabase()) as database:
+        inputs = [(database.table(str(at), TableInput(it)), it) for at, it in enumerate(columns)]
+        plan = database.plan(view, inputs)
+        return Bound(plan.results, "; ".join(plan.notes) or "incremental")
+
+
+class _Saved(msgspec.Struct):
+    """What a file says of its tables, by the prefixes of their names.
+
+    writer: another one may compile or hash in another way.
+    next_id: for the rows of relations.
+    """
+
+    writer: str = _WRITER
+    next_id: int = 1
+    tables: dict[str, TableState] = {}
+    plans: dict[str, PlanState] = {}
+    examples: Examples = {}
 
 
 class ViewDatabase:
-    """The tables of a view. Its methods raise `ViewError`; after that it can only be closed.
+    """The tables of some views. Its methods raise the errors of `explained`.
 
-    parent: where it makes the folder for its files; None: among the temporary files.
-    memory_bytes: the limit for DuckDB, which keeps the rest in these files.
+    path: that of its file, which it replaces if that is of no use; None: it stays in memory.
+    memory_bytes: the limit for DuckDB, which keeps the rest in files.
     """
 
-    def __init__(
-        self,
-        view: View,
-        inputs: Sequence[Input],
-        parent: Path | None = None,
-        memory_bytes: int | None = None,
-    ) -> None:
-        self._view = view
-        self._inputs = [*inputs, _CLOCK] if view.refresh_ms else inputs
-        self._time: bytes | None = None
-        self._is_filled = False
-        self._has_failed = False
-        """Whether a part has failed at a value, so that the query runs as a whole."""
-        with _explained():
-            self._open(parent, memory_bytes)
-        try:
-            with _explained():
-                self._tables = Tables(self._connection)
-                kinds = ([column.kind for column in it.columns] for it in self._inputs)
-                self._sources = [SourceRows(self._tables, each) for each in kinds]
-                self._compile()
-            self._check_key()
-        except BaseException:
-            self.close()
-            raise
+    def __init__(self, path: Path | None = None, memory_bytes: int | None = None) -> None:
+        self._path = path
+        self._memory_bytes = memory_bytes
+        self._tables: dict[str, SharedTable] = {}
+        self._plans: dict[str, QueryPlan] = {}
+        self._connection: Any = None
+        if path is not None:
+            if earlier := _BY_PATH.get(path):
+                earlier.close()
+            _BY_PATH[path] = self
+        saved = None
+        if path is not None and path.exists():
+            with suppress(FileFailed, ViewError), explained():
+                saved = self._open()
+        self.is_restored = saved is not None
+        self._saved = saved or _Saved()
+        with explained():
+            if saved is None:
+                self.destroy()
+                self._open()
+            self._prepare()
 
-    def _open(self, parent: Path | None, memory_bytes: int | None) -> None:
-        if parent is not None:
-            owners.make_folders(parent)
-        self.folder = Path(mkdtemp(prefix="aegis-view-", dir=parent))
-        self._remove_files = weakref.finalize(self, shutil.rmtree, self.folder, ignore_errors=True)
-        owners.give(self.folder)
-        settings = {**SETTINGS, "threads": 1, "temp_directory": str(self.folder / "spill")}
-        if memory_bytes is not None:
-            settings["memory_limit"] = f"{memory_bytes} bytes"
+    def _open(self) -> _Saved | None:
+        settings = {**SETTINGS, "threads": 1, "temp_directory": ""}
+        if self._memory_bytes is not None:
+            settings["memory_limit"] = f"{self._memory_bytes} bytes"
+        if self._path is not None:
+            owners.make_folders(self._path.parent)
+            shutil.rmtree(self._spill, ignore_errors=True)
+            settings["temp_directory"] = str(self._spill)
         self._connection = duckdb.connect(config=settings)
-        if parent is not None:
-            path = str(self.folder / "tables.duckdb").replace("'", "''")
-            self._connection.execute(
-                f"ATTACH '{path}' (ROW_GROUP_SIZE {GROUP_ROWS}, RECOVERY_MODE 'no_wal_writes');"
-                " USE tables; PRAGMA disable_checkpoint_on_shutdown"
+        self._own = Tables(self._connection, "")
+        if self._path is not None:
+            options = f"ROW_GROUP_SIZE {GROUP_ROWS}, RECOVERY_MODE 'no_wal_writes'"
+            self._own.run(
+                "PRAGMA disable_checkpoint_on_shutdown; SET checkpoint_threshold = '1000TB';"
+                f" ATTACH {literal(str(self._path))} AS tables ({options}); USE tables"
             )
-        self._connection.execute(
+            owners.give(self._path)
+        self._own.run("CREATE TABLE IF NOT EXISTS saved (state BLOB)")
+        for (data,) in self._own.ask("FROM saved"):
+            saved = msgspec.msgpack.decode(data, type=_Saved)
+            return saved if saved.writer == _WRITER else None
+        return None
+
+    def _prepare(self) -> None:
+        self._own.run(
             f"SET dynamic_or_filter_threshold = {LISTED_KEYS}; SET TimeZone = 'UTC';"
             f" SET disabled_optimizers = '{_SLOW_OPTIMIZERS}'; SET enable_progress_bar = false;"
-            " SET enable_external_access = false"
+            " SET enable_external_access = false;"
+            f" CREATE TEMPORARY SEQUENCE ids START {self._saved.next_id}"
         )
-
-    def _check_key(self) -> None:
-        names = [column.name for column in self.results]
-        for name in self._view.key:
-            if name not in names:
-                others = listed(name, names).removesuffix(".")
-                raise ViewError(f"It has no column {name!r} for its key; {others}")
-        if not self._view.key and ROW in names:
-            raise ViewError(f"Its key is called {ROW}; rename that column, or give it as key=")
-
-    def close(self) -> None:
-        self._connection.close()
-        self._remove_files()
+        self._forget_state()
 
     @property
-    def notes(self) -> list[str]:
-        return [*dict.fromkeys(it.note for it in self._relations if it.note)]
+    def _spill(self) -> Path:
+        assert self._path is not None
+        return self._path.with_suffix(".spill")
 
-    def _compile(self) -> None:
-        queries = {name: syntax.query_of(text) for name, text in self._view.queries}
-        reason = ""
-        if self._has_failed:
-            reason = "a value that fails"
-        elif any(it.get("class") == "COLLATE" for it in nodes_in([*queries.values()])):
-            reason = "COLLATE"  # it holds across the parts of a query, but not across tables
-        compiler = Compiler(self._tables, only_whole=reason)
-        paths = [*(source.path for source in self._view.sources), [clock.TABLE]]
-        for path, rows, given in zip(paths, self._sources, self._inputs, strict=False):
-            names = [column.name or "#none" for column in given.columns]
-            name = compiler.define(".".join(path), Source(rows, names))
-            for query in queries.values():
-                point_to(query, path, name)
-        for view in [*queries]:
-            source = compiler.source(queries.pop(view))
-            name = compiler.define(view, source)
-            for query in queries.values():
-                point_to(query, [view], name)
-        self._result = source.relation
-        self._relations = [it for it in in_order(self._result) if it not in self._sources]
-        needed = {each for it in self._relations for each in it.inputs if it.needs_table(each)}
-        for relation in self._relations:
-            if relation not in needed:
-                relation.give_up_table()
-        types = self._tables.types(
-            f"SELECT {', '.join(self._result.columns)} FROM {self._result.name}"
-        )
-        spelled = {name.lower(): name for name in self._view.key}
-        names = [spelled.get(name.lower(), name) for name in source.columns]
-        self.results = [*map(Outgoing.of, names, types)]
-        self.header = header_of([*zip(names, map(str, types), strict=True)])
+    def close(self) -> None:
+        """Give up all changes since the last `save`."""
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
 
-    # ---- changes
+    def destroy(self) -> None:
+        """Close it, and delete its file."""
+        self.close()
+        if self._path is not None:
+            self._path.unlink(missing_ok=True)
 
-    def load(self, side: int, rows: Mapping[bytes, Any]) -> None:
-        """Add rows of an input by their encoded keys, before the first `refresh`."""
-        if rows:
-            with self._naming_bad_row(side, rows):
-                self._load(side, rows)
+    # ---- what it holds
 
-    def _load(self, side: int, rows: Mapping[bytes, Any]) -> None:
-        with _explained():
-            arrays = self._inputs[side].arrays([*rows.values()])
-            self._sources[side].load([*arrays, pa.array(rows, pa.binary())])
+    @property
+    def examples(self) -> Examples:
+        """Those that were saved, until `keep_only`."""
+        return self._saved.examples
 
-    def add(self, side: int, changes: Sequence[Replaced]) -> None:
-        """Collect changes of an input."""
-        given = self._inputs[side]
-        stored = {name: old for name, old, _ in reversed(changes)}
-        removed = {}
-        added = {}
-        for name, new in {name: new for name, _, new in changes}.items():
-            old = None if (data := stored[name]) is None else unpack(data)
-            if old is None or new is None or given.differs(old, new):
-                if old is not None:
-                    removed[name] = old
-                if new is not None:
-                    added[name] = new
-        if removed or added:
-            with self._naming_bad_row(side, added), _explained():
-                arrays = given.arrays([*removed.values(), *added.values()])
-                arrays.append(pa.array([*removed, *added], pa.binary()))
-                arrays.append(pa.array([-1] * len(removed) + [1] * len(added), pa.int32()))
-                self._sources[side].add(arrays)
+    def table(self, name: str, given: Input) -> SharedTable:
+        """Return the table with the columns of an input; an empty one if there is none."""
+        prefix = _prefix("t", name, given.columns)
+        if prefix not in self._tables:
+            with explained():
+                tables = Tables(self._connection, prefix)
+                self._tables[prefix] = SharedTable(tables, given, self._saved.tables.get(prefix))
+        self._tables[prefix].input = given
+        return self._tables[prefix]
 
-    @contextmanager
-    def _naming_bad_row(self, side: int, rows: Mapping[bytes, Any]) -> Iterator[None]:
-        """DuckDB converts whole columns, so its errors name no row of a captured table."""
-        try:
-            yield
-        except ViewError:
-            if rows and isinstance(self._inputs[side], TableInput):
-                self._fail_at_bad_row(side, [*rows.items()])
-            raise
+    def plan(
+        self, view: View, inputs: Sequence[tuple[SharedTable, Sequence[Incoming]]]
+    ) -> QueryPlan:
+        """Return the plan of a view over some columns of its tables."""
+        read = [(table.name, columns) for table, columns in inputs]
+        prefix = _prefix("v", view.queries, view.sources, view.key, bool(view.refresh_ms), read)
+        if prefix not in self._plans:
+            state = self._saved.plans.get(prefix)
+            if state is None:
+                with explained():
+                    Tables(self._connection, prefix).drop_all()
+            self._plans[prefix] = QueryPlan(self._connection, prefix, view, inputs, state)
+        return self._plans[prefix]
 
-    def _fail_at_bad_row(self, side: int, rows: Sequence[tuple[bytes, Any]]) -> None:
-        """Bisect. What this loads does no harm, since the database is closed after an error."""
-        try:
-            self._load(side, dict(rows))
-        except ViewError as error:
-            if len(rows) == 1:
-                key, _ = split_key(rows[0][0])
-                table = ".".join(self._view.sources[side].path)
-                raise ViewError(f"{error}, in row {key!r:.80} of {table}") from error
-            middle = len(rows) // 2
-            self._fail_at_bad_row(side, rows[:middle])
-            self._fail_at_bad_row(side, rows[middle:])
+    def keep_only(self, tables: Collection[SharedTable], plans: Collection[QueryPlan]) -> None:
+        """Drop all other tables, also those of earlier runs."""
+        self._tables = {name: it for name, it in self._tables.items() if it in tables}
+        self._plans = {name: it for name, it in self._plans.items() if it in plans}
+        self._saved = _Saved()
+        with explained():
+            self._own.drop_all(but=["saved", *self._tables, *self._plans])
 
-    def set_time(self, now_ms: int) -> None:
-        """Collect a change of the clock, for a view that uses it."""
-        row = {clock.COLUMN: moment_of(now_ms)}
-        self.add(len(self._view.sources), [(b"", self._time, row)])
-        self._time = pack(row)
+    # ---- its file
 
-    def refresh(self) -> tuple[bool, Iterator[Page]]:
-        """Bring the result up to date. Returns whether these are all of its rows, or else how they
-        have changed: in the order of their keys, and with the removed ones first."""
-        with _explained():
-            changed = self._take_changes()
-            try:
-                is_whole = self._follow(changed)
-            except duckdb.Error as error:
-                # The query itself may never look at the value at which a part has failed.
-                if self._has_failed or isinstance(error, _OF_THE_MACHINE):
-                    raise
-                self._has_failed = True
-                self._is_filled = False
-                self._compile()
-                is_whole = self._follow(changed)
-                text = "View %s is recomputed at each change until its next start. %s"
-                LOG.warning(text, self._view.queries[-1][0], sentence_of(error))
-        if is_whole:
-            return True, self._pages(self._result.delta)
-        if self._result not in changed:
-            return False, iter(())
-        names = [result.name for result in self.results]
-        order = [*(f"c{names.index(name)}" for name in self._view.key), "w"]
-        return False, self._pages(f"{self._result.delta} ORDER BY {', '.join(order)}")
+    def _relations(self) -> list[Relation]:
+        plans = (plan for plan in self._plans.values() if plan.checksum is not None)
+        return [*self._tables.values(), *(it for plan in plans for it in plan.relations)]
 
-    def _take_changes(self) -> set[Relation]:
-        if self._is_filled:
-            return {source for source in self._sources if source.refresh(())}
-        for source in self._sources:
-            source.fill()
-        return set()
+    @property
+    def needs_sorting(self) -> bool:
+        return any(relation.needs_sorting for relation in self._relations())
 
-    def _follow(self, changed: set[Relation]) -> bool:
-        """Add the relations that change to the set. Returns whether all were computed anew; then
-        the result's delta has all rows."""
-        if self._is_filled:
-            for relation in self._relations:
-                if not changed.isdisjoint(relation.inputs) and relation.refresh(changed):
-                    changed.add(relation)
-            return False
-        for relation in self._relations:
-            relation.fill()
-        self._tables.store(self._result.delta, f"SELECT *, 1 AS w FROM {self._result.rows()}")
-        self._is_filled = True
-        return True
+    def save(self, positions: Mapping[SharedTable, LogPosition], examples: Examples) -> None:
+        """Write its tables to its file, and sort those that need it.
 
-    def _pages(self, source: str) -> Iterator[Page]:
-        names = [result.name for result in self.results]
-        columns = self._result.columns
-        selected = ", ".join(map(Outgoing.selected, self.results, columns))
-        texts = f"encode(to_json([{', '.join(f'{it}::VARCHAR' for it in columns)}])::VARCHAR)"
-        with _explained():
-            query = self._connection.sql(f"SELECT w, {texts}, {selected} FROM {source}")
-            for batch in query.to_arrow_reader(STREAM_PAGE_ROWS):
-                weights, values, *arrays = batch.columns
-                rows = zip(*map(Outgoing.values, self.results, arrays), strict=True)
-                named = (dict(zip(names, row, strict=True)) for row in rows)
-                yield [*map(Result, weights.to_pylist(), named, values.to_pylist())]
+        positions: for each table, that of its last change, which has to be committed.
+        """
+        with explained():
+            if self.needs_sorting:
+                self._note_state(positions, examples)  # sorting takes checkpoints, too
+                for relation in self._relations():
+                    if relation.needs_sorting:
+                        relation.sort()
+            self._note_state(positions, examples)
+            self._own.run("CHECKPOINT")
+            self._forget_state()
+        for table, position in positions.items():
+            table.saved = position
+
+    def _note_state(self, positions: Mapping[SharedTable, LogPosition], examples: Examples) -> None:
+        saved = _Saved(next_id=self._own.run("SELECT nextval('ids')"), examples=examples)
+        saved.tables = {name: it.state_at(positions[it]) for name, it in self._tables.items()}
+        saved.plans = {name: state for name, it in self._plans.items() if (state := it.state())}
+        self._forget_state()
+        self._connection.execute("INSERT INTO saved VALUES (?)", [msgspec.msgpack.encode(saved)])
+
+    def _forget_state(self) -> None:
+        """Let a checkpoint that DuckDB might take by itself leave a file that is of no use."""
+        self._own.run("CREATE OR REPLACE TABLE saved (state BLOB)")
 
 
-@contextmanager
-def _explained() -> Iterator[None]:
-    """Raises `ViewError`, and `StorageFailed` for what no other row or query would mend."""
-    try:
-        yield
-    except duckdb.OutOfMemoryException as error:
-        raise StorageFailed("A view needs more memory than it has. Raise view_memory.") from error
-    except (duckdb.IOException, OSError) as error:
-        raise StorageFailed(f"The files of a view cannot be used: {sentence_of(error)}") from error
-    except (duckdb.Error, ValueError, OverflowError, RecursionError, pa.ArrowException) as error:
-        raise ViewError(_OWN_NAME.sub("", sentence_of(error)).rstrip(".!")) from error
+def _prefix(kind: str, *parts: object) -> str:
+    return f"{kind}{blake2b(repr(parts).encode(), digest_size=8).hexdigest()}_"

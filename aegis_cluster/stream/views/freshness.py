@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -11,11 +10,11 @@ import msgspec
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import Offset, from_ms, now_ms
-from aegis_cluster.errors import RequestTimeout, SourceUnavailable, TopicNotFound
+from aegis_cluster.errors import ProcessingFailed, RequestTimeout, SourceUnavailable, TopicNotFound
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.runtime.reading import last_values, read_some, stored_offsets
-from aegis_cluster.stream.runtime.shown import Shown, key_of_task, key_of_view
+from aegis_cluster.stream.runtime.shown import Shown, decoded, key_of_task, key_of_view
 from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.view_topics import find_view, view_in
 
@@ -51,12 +50,15 @@ class Freshness:
         none. That includes what a connector reports, and the time since one has fallen silent.
     lag_records: how many offsets of its sources it has yet to show.
     is_loaded: False until it has shown a whole result of its present query.
+    error: why it has failed and keeps an earlier result, with the row if that is known; empty if it
+        has not failed.
     """
 
     commits: Mapping[str, SourceCommit]
     lag: float
     lag_records: int
     is_loaded: bool
+    error: str = ""
 
 
 class _Place(NamedTuple):
@@ -94,12 +96,14 @@ class MaterializedView:
         commits: dict[str, SourceCommit] = {}
         lags = [0.0]
         lag_records = 0
+        error = ""
         is_loaded = bool(topics)
         for topic in topics:
             logs = await self._logs(topic)
             shown = await self._shown(place, logs)
             is_loaded &= shown.keys() == logs.keys()
             is_loaded &= all(it.generation >= place.rebuilt for it in shown.values())
+            error = max([error, *(it.error for it in shown.values())])
             for partition in logs:
                 offset = shown[partition].offset if partition in shown else 0
                 count, age_s = await self._backlog(partition, offset)
@@ -109,7 +113,7 @@ class MaterializedView:
                 commits[topic] = _commit_of(max(found, key=lambda commit: commit[:2]))
             if self._is_feed(topic):
                 lags.append(await _connector_lag(self._engine, topic))
-        return Freshness(commits, max(lags), lag_records, is_loaded)
+        return Freshness(commits, max(lags), lag_records, is_loaded, error)
 
     async def wait(self, *, timeout: Timeout = None) -> None:
         """Wait until the view and its table sinks include all that was committed to its databases
@@ -118,7 +122,7 @@ class MaterializedView:
         timeout: None: the engine's `request_timeout`.
 
         Raises `RequestTimeout`, which says who is behind, and `SourceUnavailable` if a feed has no
-        connector.
+        connector, and `ProcessingFailed` if the view fails at these changes.
         """
         engine = self._engine
         seconds = engine.request_timeout if timeout is None else arguments.seconds(timeout)
@@ -148,7 +152,7 @@ class MaterializedView:
                 ends = await self._ends(topic, seconds)
                 awaited.append(f"the worker that reads {topic}")
                 shown = await self._shown(place, logs)
-                await _until_shown(news, logs, ends, shown, place.rebuilt)
+                await _until_shown(news, logs, ends, shown, place)
 
     async def _ends(self, topic: str, seconds: float) -> dict[TopicPartition, int]:
         """Return the offsets before which a topic has all that is committed now."""
@@ -193,8 +197,9 @@ class MaterializedView:
     ) -> dict[TopicPartition, Shown]:
         partitions = {key_of_task(partition).encode(): partition for partition in logs}
         found = await last_values(self._engine, place.partition, partitions)
-        shown = {partitions[key]: _decoded(value) for key, value in found.items()}
-        return {at: it for at, it in shown.items() if it is not None and it.log == logs[at]}
+        shown = {partitions[key]: decoded(value) for key, value in found.items()}
+        current = {at: it for at, it in shown.items() if it is not None and it.log == logs[at]}
+        return {at: it.of_view(place.name) for at, it in current.items()}
 
     async def _backlog(self, partition: TopicPartition, offset: int) -> tuple[int, float]:
         """Return the offsets from one on, and the age of the first record there."""
@@ -214,23 +219,20 @@ async def _until_shown(
     logs: Mapping[TopicPartition, int],
     ends: Mapping[TopicPartition, int],
     shown: dict[TopicPartition, Shown],
-    rebuilt: int,
+    place: _Place,
 ) -> None:
     partitions = {key_of_task(partition): partition for partition in logs}
     while any(
-        it not in shown or shown[it].offset < ends[it] or shown[it].generation < rebuilt
+        it not in shown or shown[it].offset < ends[it] or shown[it].generation < place.rebuilt
         for it in logs
     ):
+        for failed in (it for at, it in shown.items() if it.error and it.failed_at >= ends[at]):
+            if failed.failed_in >= place.rebuilt:
+                raise ProcessingFailed(failed.error, step=place.name)
         message = await anext(news)
         partition = partitions.get(str(message.key))
-        if partition and (found := _decoded(message.payload)) and found.log == logs[partition]:
-            shown[partition] = found
-
-
-def _decoded(value: Any) -> Shown | None:
-    with suppress(msgspec.DecodeError, TypeError):  # any client may write there
-        return msgspec.json.decode(value, type=Shown)
-    return None
+        if partition and (found := decoded(message.payload)) and found.log == logs[partition]:
+            shown[partition] = found.of_view(place.name)
 
 
 def _commit_of(stored: list[Any]) -> SourceCommit:

@@ -1,29 +1,30 @@
-"""Turns the stored rows of a view's inputs into Arrow's arrays."""
+"""Converts the pages of a captured table's log to the columns that views read."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from aegis_cluster.stream.views.values import Incoming
+from aegis_cluster.stream.views.values import JSON_STRING, Incoming, literal
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Catalog
     from aegis_cluster.stream.tables.specs import View, ViewSource
 
+_WHOLE_KEY: Final = r"""TRY_CAST(regexp_extract(key, '^\{"[^"]*":(-?\d+)\}$', 1) AS BIGINT)"""
+_KEY_VALUES: Final = rf"regexp_replace(key, '{JSON_STRING}:({JSON_STRING}|[^,]*)', '\1', 'g')"
+_NAME: Final = f"CASE WHEN whole IS NULL THEN {_KEY_VALUES} END"
+_NUMBER: Final = "coalesce(whole, (hash(name) >> 1)::BIGINT)"
+
 
 class Input(Protocol):
-    """A table or a topic, as far as a view reads it."""
+    """A table or a topic, as far as views read it."""
 
     @property
-    def columns(self) -> tuple[Incoming, ...]:
-        """At least one."""
+    def columns(self) -> tuple[Incoming, ...]: ...
 
-    def arrays(self, rows: Sequence[Any]) -> list[Any]:
-        """Return the columns of stored rows, in forms that DuckDB casts to their types."""
-
-    def differs(self, old: Any, new: Any) -> bool:
-        """Whether two rows may differ in these columns."""
+    def converted(self, connection: Any, changes: Any) -> Any:
+        """Return DuckDB's relation for changes of its log, as `SharedTable` stages them."""
 
 
 class TableInput(NamedTuple):
@@ -47,12 +48,29 @@ class TableInput(NamedTuple):
         needed = tuple(column for column in self.columns if column.name.lower() in names)
         return TableInput(needed or (Incoming("", "BIGINT"),))
 
-    def arrays(self, rows: Sequence[Any]) -> list[Any]:
-        return [it.array([row.get(it.name) for row in rows]) for it in self.columns]
+    def converted(self, connection: Any, changes: Any) -> Any:
+        # With a slash in front, a path is a JSON pointer, which can name any column.
+        names = (it.name.replace("~", "~0").replace("/", "~1") for it in self.columns)
+        paths = ", ".join(literal(f"/{name}") for name in names)
+        texts = f"json_extract_string(row, [{paths}])" if paths else "NULL"
+        rows = identified(connection.from_arrow(changes), f"{texts} AS texts", "types", "sequence")
+        pairs = [(column, f"texts[{at + 1}]") for at, column in enumerate(self.columns)]
+        values = [column.value(text) for column, text in pairs]
+        misfits = [column.misfit(text, "types") for column, text in pairs]
+        report = "NULL"
+        if misfits:
+            has_misfit = f"coalesce({', '.join(misfits)}) IS NOT NULL"
+            report = f"CASE WHEN {has_misfit} THEN to_json([{', '.join(misfits)}]) END"
+        return rows.select(", ".join([*values, report, "sequence, part, number, name, is_deleted"]))
 
-    def differs(self, old: Any, new: Any) -> bool:
-        for column in self.columns:
-            if old.get(column.name) != new.get(column.name):
-                return True
-        # Python takes 1, 1.0 and True for equal.
-        return any(repr(old.get(it.name)) != repr(new.get(it.name)) for it in self.columns)
+
+def identified(changes: Any, *more: str) -> Any:
+    """Select what identifies the rows of a relation of changes, and further expressions.
+
+    Most keys are one whole number, by which DuckDB finds a row quickly. Any other has its values as
+    the `name`, and their hash as the `number`. Names of columns do not count, since a migration
+    may change them.
+    """
+    first = ", ".join([f"{_WHOLE_KEY} AS whole, key, part, row IS NULL AS is_deleted", *more])
+    named = changes.select(first).select(f"* EXCLUDE (key), {_NAME} AS name")
+    return named.select(f"* EXCLUDE (part, whole), hash(part) AS part, {_NUMBER} AS number")

@@ -1,48 +1,100 @@
-"""Gives a view the messages of a topic, with the columns that a query of that topic has.
+"""Gives views the messages of a topic, with the columns that a query of that topic has.
 
-These columns follow from all messages. One that does not fit them raises `Mismatch`, and the view
-is then loaded again.
+These columns follow from all messages. One that does not fit them raises `Mismatch`, and the
+topic's table is then loaded again.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from itertools import groupby
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+import msgspec
+import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from aegis_cluster.query.records import Part, Records
 from aegis_cluster.query.remarks import Losses
-from aegis_cluster.query.rows import Rows
+from aegis_cluster.query.rows import Binaries, Rows
+from aegis_cluster.query.shapes import Mismatch
 from aegis_cluster.query.table import OF_RECORDS, TopicTable
 from aegis_cluster.query.wanted import Wanted, types_by_topic
 from aegis_cluster.schemas.payloads import Payloads
-from aegis_cluster.stream.other_sources import StoredMessage
+from aegis_cluster.stream.other_sources import StoredMessage, stored_messages
 from aegis_cluster.stream.views import syntax
+from aegis_cluster.stream.views.input_log import Page
 from aegis_cluster.stream.views.values import Incoming
 from aegis_cluster.wire.descriptions import FEED_KIND
-from aegis_cluster.wire.payload import RESERVED_HEADERS
-from aegis_cluster.wire.records import Record, RecordColumns
+from aegis_cluster.wire.payload import RESERVED_HEADERS, TYPES_HEADER
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.stream.tables.specs import View
     from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.records import RecordColumns
 
 LOG = logging.getLogger(__name__)
+_HEADERS: Final = pa.list_(pa.struct([("name", pa.string()), ("value", pa.binary())]))
+SCHEMA: Final = pa.schema(
+    {
+        "partition": pa.int32(),
+        "offset": pa.int64(),
+        "time": pa.int64(),
+        "key": pa.binary(),
+        "value": pa.binary(),
+        "headers": _HEADERS,
+        "event": pa.binary(),
+    }
+)
+"""The columns of a topic's log; see `StoredMessage`."""
+
+
+def of_records(partition: int, batch: RecordColumns) -> Any:
+    """Return records in the form of `SCHEMA`."""
+    if batch.annotation:  # they may be events
+        return of_rows([*stored_messages(partition, batch)])
+    count = len(batch)
+    headers = batch.headers
+    if headers.count(headers[0]) == count:
+        headers = pa.array(headers[:1], _HEADERS).take(np.zeros(count, np.int32))
+    numbers = np.full(count, partition, np.int32), batch.offsets, batch.timestamps
+    return pa.table([*numbers, batch.keys, batch.values, headers, [None] * count], SCHEMA)
+
+
+def of_rows(rows: Sequence[Any]) -> Any:
+    """Return what `stored_messages` has yielded, or encoded pages, in the form of `SCHEMA`."""
+    tables = [SCHEMA.empty_table()]
+    for kind, run in groupby(filter(None, rows), type):
+        if kind is bytes:
+            tables += [Page.decoded(page).changes().drop_columns("sequence") for page in run]
+            continue
+        messages = [*map(StoredMessage._make, run)]
+        headers = [[*map(tuple, it.headers)] for it in messages]
+        events = [msgspec.msgpack.encode(it.event) if it.event else None for it in messages]
+        plain = [*map(list, zip(*messages, strict=True))][:-2]
+        tables.append(pa.table([*plain, headers, events], SCHEMA))
+    return pa.concat_tables(tables)
 
 
 class TopicInput:
-    """The messages of one topic; see `inputs.Input`. Call `prepare` before each use of rows.
+    """The messages of one topic for one view. Call `prepare` before each use of messages.
 
     is_empty: whether it has learned from no message.
+    is_outdated: whether it has yet to learn from all messages.
+    examples: the first and the last sequence number of all messages that have taught it something.
+        Learning from just these gives the same columns.
     """
 
     def __init__(self, view: View, info: TopicInfo, registry: Payloads) -> None:
         self.topic = info.name
         self.is_empty = True
+        self.is_outdated = True
+        self.examples: list[tuple[int, int]] = []
         self._view = view
         self._is_feed = info.settings.kind == FEED_KIND
         self._registry = registry
@@ -60,19 +112,32 @@ class TopicInput:
         await registry.load_if_visible()
         return cls(view, await session.cluster.topic(topic, session.deadline(None)), registry)
 
-    async def prepare(self, rows: Sequence[Any]) -> None:
-        """Read the schemas that these rows name."""
-        messages = map(StoredMessage._make, rows)
-        await self._registry.load_for(part for it in messages for part in (it.key, it.value))
+    async def prepare(self, messages: Any) -> None:
+        """Read the schemas that these messages name."""
+        for column in (messages["key"], messages["value"]):
+            framed = column.filter(pc.starts_with(column, b"\0"))
+            await self._registry.load_for(framed.to_pylist())
 
-    def is_row(self, row: Any) -> bool:
+    def rows_among(self, messages: Any) -> Any:
         """The tombstone after a delete is no change of a feed."""
-        return not (self._is_feed and StoredMessage._make(row).value is None)
+        return messages.filter(messages["value"].is_valid()) if self._is_feed else messages
 
-    def learn(self, rows: Sequence[Any]) -> None:
-        """Widen the columns for these rows. That counts from the next `settle` on."""
-        self.is_empty = False
-        self._table.learn_from(_part_of(rows))
+    def learn(self, messages: Any) -> None:
+        """Widen the columns for these messages. That counts from the next `settle` on."""
+        if len(messages := self.rows_among(messages)):
+            self.is_empty = False
+            with self._noting_example(messages):
+                self._table.learn_from(_part_of(messages, with_headers=False))
+
+    @contextmanager
+    def _noting_example(self, messages: Any) -> Iterator[None]:
+        known = self._table.knowledge
+        try:
+            yield
+        finally:
+            if self._table.knowledge != known and "sequence" in messages.column_names:
+                numbers = messages["sequence"]
+                self.examples.append((numbers[0].as_py(), numbers[-1].as_py()))
 
     def settle(self) -> None:
         self._table.begin()
@@ -89,18 +154,40 @@ class TopicInput:
         types = syntax.parser().from_arrow(self._schema.empty_table()).types
         self.columns = tuple(map(Incoming, self._schema.names, map(str, types)))
 
-    def arrays(self, rows: Sequence[Any]) -> list[Any]:
-        batch = self._table.converted(_part_of(rows), self._schema, self._losses)
-        arrays = dict(zip(self._schema.names, batch.columns, strict=True))
-        if "partition" in arrays:
-            arrays["partition"] = pa.array([StoredMessage._make(row).partition for row in rows])
+    def arrays(self, messages: Any) -> dict[Incoming, Any]:
+        """Return its columns. Raises `Mismatch`."""
+        part = _part_of(messages, with_headers="headers" in self._schema.names)
+        try:
+            with self._noting_example(messages):
+                batch = self._table.converted(part, self._schema, self._losses)
+        except Mismatch:
+            self.is_outdated = True
+            raise
         if not self._has_warned and (remark := next(self._losses.remarks(self.topic), None)):
             self._has_warned = True
             LOG.warning("View %s: %s", self._view.queries[-1][0], remark)
-        return [*arrays.values()]
+        return {
+            column: messages["partition"] if column.name == "partition" else array
+            for column, array in zip(self.columns, batch.columns, strict=True)
+        }
 
-    def differs(self, old: Any, new: Any) -> bool:
-        return bool(old != new)
+
+class SharedTopic(NamedTuple):
+    """A topic for all views of a task; see `inputs.Input`."""
+
+    readers: Sequence[TopicInput]
+    columns: tuple[Incoming, ...]
+
+    def converted(self, connection: Any, messages: Any) -> Any:
+        messages = self.readers[0].rows_among(messages) if self.readers else messages
+        arrays: dict[Incoming, Any] = {}
+        for reader in self.readers if len(messages) else ():
+            arrays |= reader.arrays(messages)
+        nothing = pa.nulls(len(messages))
+        columns = [*(arrays.get(column, nothing) for column in self.columns), nothing]
+        columns += [messages["sequence"], messages["partition"], messages["offset"], nothing]
+        columns.append(pa.repeat(False, len(messages)))
+        return connection.from_arrow(pa.table(columns, [*map(str, range(len(columns)))]))
 
 
 class _Described:
@@ -126,12 +213,16 @@ class _Described:
         return iter(())
 
 
-def _part_of(rows: Sequence[Any]) -> Part:
-    records = []
-    more = []
-    for message in map(StoredMessage._make, rows):
-        headers = [(name, value) for name, value in message.headers]
-        records.append(Record(message.offset, message.time_ms, message.key, message.value, headers))
-        shown = {name: value for name, value in headers if name not in RESERVED_HEADERS}
-        more.append({**message.event, "headers": shown})
-    return Part(0, Rows.of(RecordColumns.of(records)), more)
+def _part_of(messages: Any, *, with_headers: bool) -> Part:
+    names, values = pc.list_flatten(messages["headers"]).flatten()
+    types = values.filter(pc.equal(names, TYPES_HEADER)).unique().to_pylist()
+    keys, payloads = (Binaries(pa.concat_arrays(messages[it].chunks)) for it in ("key", "value"))
+    numbers = messages["offset"].to_numpy(), messages["time"].to_numpy()
+    more: list[dict[str, Any]] = []
+    if with_headers or messages["event"].null_count < len(messages):
+        for each in messages.select(["headers", "event"]).to_pylist():
+            pairs = ((header["name"], header["value"]) for header in each["headers"])
+            shown = {name: value for name, value in pairs if name not in RESERVED_HEADERS}
+            event = msgspec.msgpack.decode(each["event"]) if each["event"] else {}
+            more.append({**event, "headers": shown})
+    return Part(0, Rows(*numbers, keys, payloads, [*filter(None, types)]), more)

@@ -18,25 +18,48 @@ from typing import Any, Final, NamedTuple
 
 from aegis_cluster.stream.views.syntax import quoted
 
-UNSORTED_ROWS: Final = 100_000
+GROUP_ROWS: Final = 16_384
+"""The rows of a row group. A lookup reads one group for each key. DuckDB keeps 256 KiB in memory
+for each group with deleted rows."""
+UNSORTED_ROWS: Final = 8_000
 """A table is sorted again once it has changed by this many rows and half its size. That also frees
 the space of deleted rows."""
 
 
 class Tables:
-    """Runs statements on the connection of one view, and describes queries without running them."""
+    """Runs the statements of one view, and describes queries without running them.
 
-    def __init__(self, connection: Any) -> None:
+    prefix: is in the names of all its tables.
+    """
+
+    def __init__(self, connection: Any, prefix: str) -> None:
         self.connection = connection
+        self._prefix = prefix
         self._numbers = count()
-        self.run("CREATE TEMPORARY SEQUENCE ids")
 
     def new_name(self) -> str:
-        return f"r{next(self._numbers)}"
+        return f"{self._prefix}r{next(self._numbers)}"
+
+    def drop_all(self, *, but: Collection[str] = ()) -> None:
+        """Drop its tables and views.
+
+        but: the prefixes of those to keep.
+        """
+        found = self.ask(
+            "SELECT 'VIEW', view_name FROM duckdb_views() WHERE NOT internal"
+            " UNION ALL SELECT 'TABLE', table_name FROM duckdb_tables()"
+        )
+        for kind, name in found:
+            if self._prefix in name and not any(prefix in name for prefix in but):
+                self.run(f"DROP {kind} {quoted(name)}")
+        self._numbers = count()
+
+    def ask(self, query: str) -> list[Any]:
+        return [*self.connection.execute(query).fetchall()]
 
     def run(self, statement: str) -> int:
-        """Return the number of rows that a statement has written."""
-        rows = self.connection.execute(statement).fetchall()
+        """Return the number of rows that a statement has written, or the one that it selects."""
+        rows = self.ask(statement)
         return rows[0][0] if rows else 0
 
     def store(self, name: str, query: str) -> int:
@@ -79,7 +102,7 @@ class Relation(ABC):
         self.width = width
         self.inputs = [*inputs]
         self._comparable: dict[str, list[str]] = {}
-        self._size = 0
+        self.size = 0
         self._unsorted = 0
 
     @abstractmethod
@@ -111,9 +134,10 @@ class Relation(ABC):
         return numbered("c", self.width)
 
     def create(self) -> None:
-        """Create its tables without rows, and bind the statements for a change of all inputs."""
-        self.tables.run(f"CREATE TABLE {self.name} AS {self._with_ids()} LIMIT 0")
-        self.tables.store(self.delta, f"SELECT *, 1 AS w FROM {self.name}")
+        """Create its tables, and bind the statements for a change of all inputs. The rows of an
+        earlier run stay."""
+        self.tables.run(f"CREATE TABLE IF NOT EXISTS {self.name} AS {self._with_ids()} LIMIT 0")
+        self.tables.store(self.delta, f"SELECT *, 1 AS w FROM {self.name} LIMIT 0")
         stored = f"SELECT * EXCLUDE (id) FROM {self.name}"
         for name, kind in zip(self.tables.names(stored), self.tables.types(stored), strict=True):
             # One month equals 30 days, and yet they are different results.
@@ -123,7 +147,15 @@ class Relation(ABC):
 
     def fill(self) -> None:
         """Compute all rows from those of the inputs."""
-        self._size = self._insert(self._with_ids())
+        self._replace(self._sorted(self._with_ids()))
+        self._unsorted = 0
+
+    def counts(self) -> list[int]:
+        """Return what it needs beside its table, to continue after a restart."""
+        return [self.size, self._unsorted]
+
+    def restore(self, counts: Sequence[int]) -> None:
+        self.size, self._unsorted = counts[:2]
 
     def _with_ids(self) -> str:
         return f"SELECT *, nextval('ids') AS id FROM ({self.everything()})"
@@ -155,30 +187,30 @@ class Relation(ABC):
         if column := self.sorted_by:
             same += f" AND own.{column} IS NOT DISTINCT FROM other.{column}"
         removed = self.tables.run(f"DELETE FROM {self.name} own USING {delta} other WHERE {same}")
-        added = self._insert(f"SELECT * EXCLUDE (w) FROM {delta} WHERE w > 0")
-        self._size += added - removed
+        rows = self._sorted(f"SELECT * EXCLUDE (w) FROM {delta} WHERE w > 0")
+        added = self.tables.run(f"INSERT INTO {self.name} {rows}")
+        self.size += added - removed
         self._unsorted += max(added, removed)
-        if self._unsorted > self._size // 2 + UNSORTED_ROWS:
-            self._sort()
-
-    def _insert(self, query: str) -> int:
-        return self.tables.run(f"INSERT INTO {self.name} {self._sorted(query)}")
 
     def _sorted(self, query: str) -> str:
         return f"FROM ({query}) ORDER BY {self.sorted_by}" if self.sorted_by else query
 
-    def _sort(self) -> None:
+    @property
+    def needs_sorting(self) -> bool:
+        return self._unsorted > self.size // 2 + UNSORTED_ROWS
+
+    def sort(self) -> None:
+        """Sort its table again. This takes checkpoints."""
         rows = f"FROM {self.name}"
-        if self.sorted_by and self._unsorted:
-            # DuckDB cannot spill its marks of deleted rows, yet a sort counts on their memory.
-            # A plain copy needs little, and frees them.
-            self._rewrite(rows)
-        self._rewrite(self._sorted(rows))
+        # DuckDB cannot spill its marks of deleted rows, yet a sort counts on their memory.
+        # A plain copy needs little, and frees them.
+        for query in dict.fromkeys([rows, self._sorted(rows)]):
+            self._replace(query)
+            self.tables.run("CHECKPOINT")
         self._unsorted = 0
 
-    def _rewrite(self, query: str) -> None:
-        self._size = self.tables.run(f"CREATE OR REPLACE TABLE {self.name} AS {query}")
-        self.tables.run("CHECKPOINT")
+    def _replace(self, query: str) -> None:
+        self.size = self.tables.run(f"CREATE OR REPLACE TABLE {self.name} AS {query}")
 
 
 class Whole(Relation):

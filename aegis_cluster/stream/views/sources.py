@@ -1,95 +1,299 @@
-"""Keeps the rows that a view reads, as the first of its relations.
+"""Keeps the rows that views read: each table once, and for each view the columns that it names.
 
-A change comes with the row that it replaces, so its delta needs no look at the table. It waits in a
-log until another relation reads that table, which many changes never make necessary.
+Changes are *staged*, and then paired with the rows that they replace. These pairs give each view
+its delta. They are written to the table when it is next read, which is often after the commit.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Any, Final
+from math import isqrt
+from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 import pyarrow as pa
 
-from aegis_cluster.stream.views.relations import Relation, Tables
+from aegis_cluster.stream.event_time import moment_of
+from aegis_cluster.stream.views.input_log import LogPosition
+from aegis_cluster.stream.views.inputs import identified
+from aegis_cluster.stream.views.relations import GROUP_ROWS, Relation, Tables
+from aegis_cluster.stream.views.values import literal
 
-WAITING_ROWS: Final = 100_000
-"""A log is also applied once it has this many rows, and an eighth as many as the table."""
+if TYPE_CHECKING:
+    from aegis_cluster.stream.views.inputs import Input
+    from aegis_cluster.stream.views.values import Incoming
+
+_OWN_COLUMNS: Final = "misfits VARCHAR, sequence BIGINT, part UBIGINT, number BIGINT, name VARCHAR"
+"""The last three identify a row; see `identified`."""
+_SAME_ROW: Final = (
+    "own.number = other.number AND own.part = other.part"
+    " AND own.name IS NOT DISTINCT FROM other.name"
+)
 
 
-class SourceRows(Relation):
-    """The rows of a captured table or a topic. Their ids are their encoded keys.
+class TableState(msgspec.Struct):
+    """What is saved of a `SharedTable`."""
 
-    types: those of its columns.
+    position: LogPosition
+    version: int
+    misfit_rows: int
+    counts: list[int]
+
+
+class SharedTable(Relation):
+    """The rows of a captured table or a topic.
+
+    Each has the `sequence` number of its last change, and that of its first as its `id`. `misfits`
+    lists for each column the text that does not fit its type, if any does not.
+
+    end: the sequence number of the next change to stage.
+    saved: the position that the file has.
+    is_written: whether the table has its last delta.
+    version: rises by 1 with each delta, and by more with any other change.
     """
 
-    def __init__(self, tables: Tables, types: Sequence[str]) -> None:
-        super().__init__(tables, len(types), ())
-        self._log = f"{self.name}_log"
-        self._logged = 0
-        self._pages = 0
-        self._first_page = 0
-        """The number of the log's first page that no delta has had."""
-        columns = [f"{name} {kind}" for name, kind in zip(self.columns, types, strict=True)]
-        tables.run(f"CREATE TABLE {self.name} ({', '.join(columns)}, id BLOB)")
-        tables.store(self.delta, f"SELECT *, 1 AS w FROM {self.name}")
-        tables.store(self._log, f"SELECT *, 0::BIGINT AS page FROM {self.delta}")
+    def __init__(self, tables: Tables, given: Input, state: TableState | None) -> None:
+        super().__init__(tables, len(given.columns), ())
+        self.input = given
+        self.pairs = f"{self.name}_pairs"
+        self._staged = f"{self.name}_staged"
+        self.staged_rows = 0
+        self.is_written = True
+        self._added = 0
+        self._removed = 0
+        self.saved = LogPosition()
+        self.end = 0
+        self.version = 0
+        self.misfit_rows = 0
+        kinds = (column.kind for column in given.columns)
+        typed = [f"{name} {kind}" for name, kind in zip(self.columns, kinds, strict=True)]
+        definition = ", ".join([*typed, _OWN_COLUMNS])
+        tables.run(f"CREATE TABLE IF NOT EXISTS {self.name} ({definition}, id BIGINT)")
+        tables.run(f"CREATE OR REPLACE TEMP TABLE {self._staged} ({definition}, is_deleted BOOL)")
+        if state is not None:
+            self.saved = state.position
+            self.end = state.position.sequence
+            self.version = state.version
+            self.misfit_rows = state.misfit_rows
+            self.restore(state.counts)
+
+    def state_at(self, position: LogPosition) -> TableState:
+        assert position.sequence == self.end
+        self.rows()
+        return TableState(position, self.version, self.misfit_rows, self.counts())
 
     def everything(self) -> str:
         return f"SELECT * EXCLUDE (id) FROM {self.rows()}"
 
-    def load(self, arrays: Sequence[Any]) -> None:
-        """Add rows before `fill`.
+    # ---- changes
 
-        arrays: the columns, and the ids.
+    def clear(self) -> None:
+        """Delete all rows, to follow the log from its start."""
+        self._keep_only("false")
+        self._empty_stage()
+        self.saved = LogPosition()
+        self.end = 0
+
+    def stage(self, changes: Any) -> None:
+        """Collect the next changes of its log."""
+        truncated = {}
+        if "part" in changes.column_names and changes["key"].null_count:
+            truncates = changes.filter(changes["key"].is_null()).to_pylist()
+            truncated = {literal(it["part"]): it["sequence"] for it in truncates}
+            changes = changes.filter(changes["key"].is_valid())
+        self.input.converted(self.tables.connection, changes).insert_into(self._staged)
+        self.staged_rows += len(changes)
+        if truncated:
+            void = (f"(part = hash({part}) AND sequence < {at})" for part, at in truncated.items())
+            self.tables.run(f"DELETE FROM {self._staged} WHERE {' OR '.join(void)}")
+            self._keep_only(" AND ".join(f"part <> hash({part})" for part in truncated))
+
+    def _keep_only(self, condition: str) -> None:
+        """Views are computed again after this, so it needs no delta."""
+        self._replace(f"FROM {self.rows()} WHERE {condition}")
+        self.misfit_rows = self.tables.run(f"SELECT count(misfits) FROM {self.name}")
+        self.version += 2
+
+    def apply(self, end: int) -> None:
+        """Make a delta of the staged changes.
+
+        end: the sequence number after them.
         """
-        self._append(self.name, arrays)
+        self.end = end
+        if not self.staged_rows:
+            return
+        latest = self._staged
+        if self.staged_rows > 1:
+            repeated = (
+                f"SELECT part, number, name, max(sequence) AS last FROM {self._staged}"
+                " GROUP BY ALL HAVING count(*) > 1"
+            )
+            is_replaced = f"{_SAME_ROW} AND own.sequence < other.last"
+            latest = f"(FROM {self._staged} own ANTI JOIN ({repeated}) other ON {is_replaced})"
+        stored = f"SELECT own.rowid AS place, own.* FROM {self.rows()} own"
+        old = "".join(f", other.{name} AS old_{name}" for name in (*self.columns, "misfits"))
+        self.tables.store(
+            self.pairs,
+            f"SELECT own.*, coalesce(other.id, own.sequence) AS id, other.place{old}"
+            f" FROM {latest} own LEFT JOIN"
+            f" ({stored} SEMI JOIN {self._staged} other ON {_SAME_ROW}) other ON {_SAME_ROW}",
+        )
+        ((self._removed, self._added, misfits),) = self.tables.ask(
+            "SELECT count(place), count(*) FILTER (NOT is_deleted),"
+            f" count(misfits) - count(old_misfits) FROM {self.pairs}"
+        )
+        self.size += self._added - self._removed
+        self._unsorted += max(self._added, self._removed)
+        self.misfit_rows += misfits
+        self.version += 1
+        self.is_written = False
 
-    def fill(self) -> None:
-        self.rows()
-        self._sort()
-
-    def add(self, arrays: Sequence[Any]) -> None:
-        """Collect changes, with at most one removed and one added row for each id.
-
-        arrays: the columns, the ids, and the weights.
-        """
-        self._append(self._log, [*arrays, pa.repeat(self._pages, len(arrays[0]))])
-        self._logged += len(arrays[0])
-        self._pages += 1
-
-    def _append(self, table: str, arrays: Sequence[Any]) -> None:
-        names = [*map(str, range(len(arrays)))]
-        self.tables.connection.from_arrow(pa.table(arrays, names)).insert_into(table)
-
-    def refresh(self, changed: Collection[Relation]) -> bool:
-        first = self._first_page
-        self._first_page = self._pages
-        if first == self._pages:
-            return False
-        has_changed = bool(self.tables.store(self.delta, self._difference(first)))
-        if self._logged > self._size // 8 + WAITING_ROWS:
-            self.rows()
-        return has_changed
+    def _empty_stage(self) -> None:
+        self.tables.store(self._staged, f"FROM {self._staged} LIMIT 0")
+        self.staged_rows = 0
 
     def rows(self) -> str:
-        if self._logged:
-            net = f"{self.name}_net"
-            self.tables.store(net, self._difference(0))
-            self.tables.store(self._log, f"FROM {self._log} LIMIT 0")
-            self._logged = self._pages = self._first_page = 0
-            self._apply(net)
+        if not self.is_written:
+            self.is_written = True
+            self._empty_stage()
+            if self._removed:
+                places = f"SELECT place FROM {self.pairs} WHERE place IS NOT NULL"
+                self.tables.run(f"DELETE FROM {self.name} WHERE rowid IN ({places})")
+            if self._added:
+                names = ", ".join([*self.columns, "misfits, sequence, part, number, name, id"])
+                rows = f"SELECT {names} FROM {self.pairs} WHERE NOT is_deleted"
+                order = f" ORDER BY {self.sorted_by or 'number'}" * (self._added > GROUP_ROWS)
+                self.tables.run(f"INSERT INTO {self.name} {rows}{order}")
         return self.name
 
-    def _difference(self, first: int) -> str:
-        """Return a query for the delta from a page of the log to its end. Of the changes of one id,
-        only the first can remove a row that was there before, and only the last add one."""
-        changes = f"FROM {self._log} WHERE page >= {first}"
-        if first + 1 == self._pages:
-            return f"SELECT * EXCLUDE (page) {changes}"
-        place = "2 * page + (w > 0)::INTEGER"
-        ends = f"SELECT id, min({place}) AS first, max({place}) AS last {changes} GROUP BY id"
-        return (
-            f"SELECT own.* EXCLUDE (page) FROM ({changes}) own JOIN ({ends}) USING (id)"
-            f" WHERE {place} = CASE WHEN w < 0 THEN first ELSE last END"
+    def _sorted(self, query: str) -> str:
+        """Rows are looked up both by their keys and by a column. So each range of keys is sorted by
+        that column, and either lookup reads about the square root of all row groups."""
+        if not self.sorted_by:
+            return f"FROM ({query}) ORDER BY number"
+        span = f"SELECT coalesce(max(number)::HUGEINT - min(number), 0) FROM {self.name}"
+        width = self.tables.run(span) // (isqrt(self.size // GROUP_ROWS) or 1)
+        return f"FROM ({query}) ORDER BY number >> {min(width.bit_length(), 62)}, {self.sorted_by}"
+
+    # ---- single rows
+
+    def versions(self, keys: Collection[tuple[str, str]]) -> list[int]:
+        """Return the sequence numbers of the last rows with these parts and keys, also of those
+        that a staged change deletes."""
+        wanted = pa.Table.from_pylist([{"part": part, "key": key} for part, key in keys])
+        if not len(wanted):
+            return []
+        changes = self.tables.connection.from_arrow(wanted.append_column("row", wanted["key"]))
+        self.tables.store(
+            f"{self.name}_wanted", f"SELECT part, number, name FROM {self.rows()} LIMIT 0"
         )
+        identified(changes).select("part, number, name").insert_into(f"{self.name}_wanted")
+        rows = (
+            f"SELECT part, number, name, sequence FROM {source} own"
+            f" SEMI JOIN {self.name}_wanted other ON {_SAME_ROW}"
+            for source in (self.name, f"(FROM {self._staged} WHERE NOT is_deleted)")
+        )
+        query = (
+            f"SELECT max(sequence) FROM ({' UNION ALL '.join(rows)}) GROUP BY part, number, name"
+        )
+        return [number for (number,) in self.tables.ask(query)]
+
+    def live(self, start: int, end: int) -> Any:
+        """Return an array with those of these sequence numbers that its rows have."""
+        query = f"SELECT sequence FROM {self.rows()} WHERE sequence >= {start} AND sequence < {end}"
+        return self.tables.connection.sql(query).to_arrow_table()["sequence"].combine_chunks()
+
+    def misfit(self, columns: Sequence[Incoming]) -> tuple[int, Incoming, str] | None:
+        """Return the sequence number, the column and the text of a value that does not fit."""
+        for column in columns if self.misfit_rows else ():
+            text = f"json_extract_string(misfits, {self.input.columns.index(column)})"
+            for number, found in self.tables.ask(
+                f"SELECT sequence, {text} FROM {self.rows()}"
+                f" WHERE misfits IS NOT NULL AND {text} IS NOT NULL LIMIT 1"
+            ):
+                return number, column, found
+        return None
+
+
+class SourceRows(Relation):
+    """Some columns of a shared table, as the first relation of a view.
+
+    version: that of the table which the view has followed.
+    """
+
+    def __init__(self, tables: Tables, table: SharedTable, wanted: Sequence[Incoming]) -> None:
+        super().__init__(tables, len(wanted), ())
+        self.table = table
+        self.wanted = wanted
+        self.version = -2
+        shared = [f"c{table.input.columns.index(column)}" for column in wanted]
+        self._shared = dict(zip(self.columns, shared, strict=True))
+        tables.run(f"CREATE TEMP VIEW {self.name} AS {self.rows_where('true')}")
+        tables.store(self.delta, f"SELECT *, 1 AS w FROM {self.name} LIMIT 0")
+
+    def rows_where(self, condition: str) -> str:
+        return f"SELECT {self._selected('')} FROM {self.table.rows()} WHERE {condition}"
+
+    def _selected(self, prefix: str) -> str:
+        columns = [f"{prefix}{shared} AS {name}" for name, shared in self._shared.items()]
+        return ", ".join([*columns, "id"])
+
+    def everything(self) -> str:
+        return f"SELECT * EXCLUDE (id) FROM {self.rows()}"
+
+    def rows(self) -> str:
+        self.table.rows()
+        return self.name
+
+    def look_up_by(self, column: str) -> None:
+        self.table.look_up_by(self._shared.get(column, ""))
+
+    @property
+    def can_follow(self) -> bool:
+        return self.table.version - self.version <= 1
+
+    def fill(self) -> None:
+        self.version = self.table.version
+
+    def refresh(self, changed: Collection[Relation]) -> bool:
+        if self.version == self.table.version:
+            return False
+        self.version = self.table.version
+        pairs = zip(self._shared.values(), self.wanted, strict=True)
+        differs = " OR ".join(column.differs(name, f"old_{name}") for name, column in pairs)
+        removed = f"place IS NOT NULL AND (is_deleted OR {differs})"
+        added = f"NOT is_deleted AND (place IS NULL OR {differs})"
+        delta = (
+            f"SELECT {self._selected('old_')}, -1 AS w FROM {self.table.pairs} WHERE {removed}"
+            f" UNION ALL SELECT {self._selected('')}, 1 FROM {self.table.pairs} WHERE {added}"
+        )
+        return bool(self.tables.store(self.delta, delta))
+
+
+class ClockRow(Relation):
+    """The time, as a table of one row."""
+
+    def __init__(self, tables: Tables) -> None:
+        super().__init__(tables, 1, ())
+        self._now_ms = 0
+        self._is_moved = False
+        self.create()
+
+    def move(self, now_ms: int) -> None:
+        self._now_ms = now_ms
+        self._is_moved = True
+
+    def everything(self) -> str:
+        return f"SELECT TIMESTAMPTZ '{moment_of(self._now_ms).isoformat()}' AS c0"
+
+    def counts(self) -> list[int]:
+        return [*super().counts(), self._now_ms]
+
+    def restore(self, counts: Sequence[int]) -> None:
+        super().restore(counts)
+        self._now_ms = counts[-1]
+
+    def refresh(self, changed: Collection[Relation]) -> bool:
+        is_moved = self._is_moved
+        self._is_moved = False
+        return is_moved and super().refresh(changed)

@@ -1,98 +1,180 @@
-"""Runs a view as a step of live tables: gives the changes of its inputs to its database."""
+"""Runs a view as a step of live tables: stores how its result changes, and keeps its failures.
+
+A view that fails keeps its last rows, while the other steps go on. It is computed again when its
+tables change.
+"""
 
 from __future__ import annotations
 
+import json
 import logging
-from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from functools import partial
-from itertools import count
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from aegis_cluster.errors import ProcessingFailed, UnsupportedPayload
-from aegis_cluster.limits import STREAM_VIEW_PAGE_ROWS
-from aegis_cluster.query.shapes import Mismatch
 from aegis_cluster.stream.views.checks import ADVICE
-from aegis_cluster.stream.views.database import ViewDatabase, ViewError
+from aegis_cluster.stream.views.culprits import culprits
+from aegis_cluster.stream.views.failures import QueryFailed, ViewError
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.messages import TopicInput
 from aegis_cluster.stream.views.results import ResultStep
-from aegis_cluster.wire.values import unpack
 
 if TYPE_CHECKING:
-    from aegis_cluster.schemas.catalog import Catalog
+    from contextlib import AbstractAsyncContextManager
+
     from aegis_cluster.stream.operators.context import Context
-    from aegis_cluster.stream.tables.base import Replaced, WatchedStep
     from aegis_cluster.stream.tables.specs import View
     from aegis_cluster.stream.topology import Node
-    from aegis_cluster.stream.views.inputs import Input
+    from aegis_cluster.stream.views.database import Examples
+    from aegis_cluster.stream.views.input_steps import LoggedStep
+    from aegis_cluster.stream.views.query_plan import QueryPlan
+    from aegis_cluster.stream.views.sources import SharedTable
+    from aegis_cluster.stream.views.workspace import ScratchStore, Workspace
 
 LOG = logging.getLogger(__name__)
-TOLD_PAGES: Final = 100
-"""A long load says how far it is after so many pages."""
+PAUSE_PER_ATTEMPT: Final = 10
+"""While its failing rows are unchanged, a view pauses for this many times as long as its last
+attempt took. So the other views keep most of the time."""
+
+
+class SharedViews(Protocol):
+    """What a view uses of its `TaskViews`."""
+
+    @property
+    def workspace(self) -> Workspace: ...
+    def replacing_damage(self) -> AbstractAsyncContextManager[None]: ...
+    async def catch_up(self) -> None: ...
+    async def in_thread(self, work: Callable[..., Any], *arguments: Any) -> Any: ...
+    def current_table(self, given: LoggedStep) -> SharedTable | None: ...
+    def note_change(self) -> None: ...
+
+
+class ViewReading(NamedTuple):
+    """What DuckDB computes for a view.
+
+    view: None: nothing.
+    inputs: what it reads of each source; or of none.
+    problem: why the view cannot be computed.
+    """
+
+    view: View | None
+    inputs: Sequence[TableInput | TopicInput] = ()
+    problem: str = ""
+
+
+class _Failure(NamedTuple):
+    """The last attempt at a view that has failed.
+
+    cause: its error, without the rows.
+    rows: see `ViewError`.
+    """
+
+    text: str
+    cause: str
+    rows: Mapping[int, int]
+    ended_ms: int
+    took_ms: int
 
 
 class ViewStep(ResultStep):
     """Keeps the result of a query.
 
-    tables: the steps that store its inputs. It loads its database from them at a consistent point.
+    inputs: the steps with the logs of its sources.
+    plan: None while it has none.
+    is_outdated: whether its sources have changed since its last attempt.
     """
 
-    def __init__(self, node: Node, context: Context, tables: Sequence[WatchedStep]) -> None:
+    needs_rows = False
+
+    def __init__(
+        self, node: Node, context: Context, views: SharedViews, inputs: Sequence[LoggedStep]
+    ) -> None:
         super().__init__(node, context)
         self._view: View = node.spec
-        self._tables = tables
-        for side, table in enumerate(tables):
-            table.watchers.append(partial(self._take_changes, side))
-        self._inputs_now: dict[int, Input] = {}
-        self._catalogs: Mapping[str, Catalog] | None = None
-        self._database: ViewDatabase | None = None
-        self._changes: defaultdict[int, list[Replaced]] = defaultdict(list)
-        """For each input, the changes that its database has yet to get."""
-        self._is_outdated = True
+        self._views = views
+        self.inputs = inputs
+        self.plan: QueryPlan | None = None
+        self.is_outdated = False
+        self._problem = ""
+        self._topics: dict[int, TopicInput] = {}
+        self._ends: list[int] = []
+        self._failure: _Failure | None = None
+        self._retry_at_ms = 0
         self._refresh_at_ms = 0
+        self._later = {it.number for it in context.topology.behind([node])}
         if self._view.feeds and context.catalogs is None:
             context.consistency.is_refused = True  # until the task knows its catalogs
 
     @property
+    def error(self) -> str:
+        """Why it shows an earlier result; empty if it has not failed."""
+        return self._failure.text if self._failure else ""
+
+    @property
     def is_due(self) -> bool:
-        """Whether it has to read the clock again."""
+        """Whether it has work that no change brings about."""
+        if self._failure is not None and self.context.now_ms() < self._retry_at_ms:
+            return False
+        return self.is_outdated or self._is_clock_due
+
+    @property
+    def _is_clock_due(self) -> bool:
         return bool(self._view.refresh_ms) and self.context.now_ms() >= self._refresh_at_ms
 
-    def drop_database(self) -> None:
-        """Free its memory and its files. The next consistent point loads it again."""
-        self._changes.clear()
-        self._is_outdated = True
-        if self._database is not None:
-            self._database.close()
-            self._database = None
+    @property
+    def is_worth_replaying(self) -> bool:
+        """Whether a delta from the stored result would follow."""
+        has_news = any(it.log.header.applied.sequence < it.log.end for it in self.inputs)
+        return has_news and self.checksum is not None and not self._view.refresh_ms
 
     async def _settle(self) -> None:
-        if self._view.feeds and (not self._catalogs or self._catalogs is not self.context.catalogs):
-            self._follow_catalogs()
-        try:
-            while self._is_outdated or self.is_due:
-                await self._refresh()
-        except (ViewError, UnsupportedPayload) as error:
-            self.drop_database()
-            if not self._postpone():
-                advice = ADVICE if self._view.topics else "Correct the row or the query"
-                text = f"View {self.node.name} has failed. {error}. {advice}."
-                raise ProcessingFailed(text, step=self.node.name) from error
+        async with self._views.replacing_damage():
+            await self._views.catch_up()
+            ends = [given.log.end for given in self.inputs]
+            self.is_outdated |= ends != self._ends
+            self._ends = ends
+            if self.is_outdated and self._failure is not None:
+                await self._hurry_if_corrected(self._failure)
+            if self.is_due:
+                await self._attempt()
+        # After an edit, its outputs would take the lack of a result for an empty one.
+        self.context.awaiting_views[self.node.number] = () if self.has_result else self._later
 
-    async def _refresh(self) -> None:
-        self._is_outdated = False
+    async def _attempt(self) -> None:
+        begun_ms = self.context.now_ms()
+        self.is_outdated = False
         try:
-            await self._hand_over()
-            if (database := self._database or await self._load_database()) is None:
-                return
-        except Mismatch:
-            self.drop_database()
+            await self._update()
+        except (ViewError, UnsupportedPayload) as error:
+            await self._fail(error, begun_ms)
             return
-        if self.is_due:
-            await self.context.in_thread(partial(database.set_time, self._read_clock()))
-        is_whole, pages = await self.context.in_thread(database.refresh)
-        await (self._replace_rows(pages, database) if is_whole else self._change_rows(pages))
+        if self._failure is not None:
+            self._failure = None
+            LOG.info("View %s follows its sources again.", self.node.name)
+
+    async def _update(self) -> None:
+        """Store how the result has changed. Raises `ViewError`, and has stored nothing then."""
+        now_ms = self._read_clock() if self._is_clock_due else None
+        if (plan := self.plan) is None:
+            if self._problem and all(self._ends[side] for side in self._topics):
+                raise ViewError(self._problem)
+            return  # a topic without messages leaves its columns unknown
+        if now_ms is not None:
+            plan.set_time(now_ms)
+        if now_ms is not None or not plan.can_follow:
+            self._views.note_change()
+        await self._views.in_thread(plan.refresh)
+        if plan.checksum == self.checksum:
+            return
+        if plan.previous is not None and plan.previous == self.checksum:
+            await self._change_rows(plan.changes)
+        else:
+            await self._views.in_thread(plan.collect_rows)
+            await self._replace_rows(plan.changes, plan.header)
+        self.checksum = plan.checksum
+
+    def _scratch(self) -> ScratchStore:
+        return self._views.workspace.scratch()
 
     def _read_clock(self) -> int:
         now_ms = self.context.now_ms()
@@ -100,99 +182,117 @@ class ViewStep(ResultStep):
             self._refresh_at_ms = (now_ms // interval_ms + 1) * interval_ms
         return now_ms
 
-    # ---- changes
+    # ---- failures
 
-    async def _take_changes(self, side: int, changes: list[Replaced]) -> None:
-        self._is_outdated = True
-        if self._database is None:
-            return
-        self._changes[side] += changes
-        if len(self._changes[side]) >= STREAM_VIEW_PAGE_ROWS:
-            try:
-                await self._hand_over()
-            except (ViewError, Mismatch):  # the row may be gone by the next consistent point
-                self.drop_database()
+    async def _fail(self, error: Exception, begun_ms: int) -> None:
+        cause = str(error).rstrip(".")
+        last = self._failure
+        rows = getattr(error, "rows", None) or {}
+        if isinstance(error, QueryFailed) and self.plan is not None:
+            if last and last.cause == cause and last.rows and await self._has_rows(last):
+                rows = last.rows
+            else:
+                rows = await self._views.in_thread(culprits, self.plan)
+        places = " with ".join(self._row_name(side, number) for side, number in rows.items())
+        advice = "Correct the row or the query"
+        if self.plan is None:
+            advice = ADVICE if self._view.topics else "Correct the table or the query"
+        text = f"View {self.node.name} has failed. {cause}{places and f', in {places}'}. {advice}."
+        if text != self.error:
+            LOG.warning("%s Until then it keeps its last result.", text)
+        now_ms = self.context.now_ms()
+        self._failure = _Failure(text, cause, rows, now_ms, now_ms - begun_ms)
+        self._retry_at_ms = now_ms + PAUSE_PER_ATTEMPT * self._failure.took_ms
 
-    async def _hand_over(self) -> None:
-        waiting = self._changes
-        self._changes = defaultdict(list)
-        for side, changes in waiting.items():
-            assert self._database is not None
-            source = self._inputs_now[side]
-            if isinstance(source, TopicInput):
-                changes[:] = [it for it in changes if it[2] is None or source.is_row(it[2])]
-                await source.prepare([row for _, _, row in changes if row is not None])
-            await self.context.in_thread(partial(self._database.add, side, changes))
+    async def _hurry_if_corrected(self, failure: _Failure) -> None:
+        soon_ms = failure.ended_ms + failure.took_ms
+        is_paused = self._retry_at_ms > max(soon_ms, self.context.now_ms())
+        if is_paused and not await self._has_rows(failure):
+            self._retry_at_ms = soon_ms
 
-    # ---- loading
+    async def _has_rows(self, failure: _Failure) -> bool:
+        """Whether the rows of a failure are unchanged."""
+        for side, number in failure.rows.items():
+            table = self._views.current_table(self.inputs[side])
+            if table is None or not len(
+                await self._views.in_thread(table.live, number, number + 1)
+            ):
+                return False
+        return True
 
-    def _follow_catalogs(self) -> None:
-        self._catalogs = self.context.catalogs
+    def _row_name(self, side: int, number: int) -> str:
+        source = self._view.sources[side]
+        (change,) = self.inputs[side].log.changes_at([number])
+        if not source.table:
+            return (
+                f"the message at offset {change['offset']} of {source.topic}/{change['partition']}"
+            )
+        key = json.loads(change["key"])
+        columns = " and ".join(f"{name} = {value!r:.80}" for name, value in key.items())
+        return f"the row of {source.topic}.{source.table} where {columns}"
+
+    # ---- its plan
+
+    async def reading(self, examples: Examples) -> ViewReading:
+        """Return what it reads by the present catalogs and messages.
+
+        examples: those that the database has saved.
+        """
+        if problem := self.context.refusals.get(self.node.name):
+            return ViewReading(
+                None, problem=problem.removeprefix(f"View {self.node.name} is wrong. ")
+            )
+        inputs: list[TableInput | TopicInput] = []
         for side, source in enumerate(self._view.sources):
             if not source.table:
-                continue
-            if (table := TableInput.of(source, self._catalogs or {})) is None:
+                inputs.append(await self._topic(side, examples))
+            elif table := TableInput.of(source, self.context.catalogs or {}):
+                inputs.append(table.needed_by(self._view))
+            else:
                 raise ProcessingFailed(
                     f"View {self.node.name} needs the catalog of feed {source.topic}. Start its"
                     " connector with this release on a finalized cluster.",
                     step=self.node.name,
                 )
-            if (table := table.needed_by(self._view)) != self._inputs_now.get(side):
-                self._inputs_now[side] = table
-                self.drop_database()
+        return ViewReading(self._view, inputs)
 
-    async def _load_database(self) -> ViewDatabase | None:
-        """Returns None while a topic without messages leaves its columns unknown."""
-        workspace = self.context.workspace
-        assert workspace is not None
-        topics = [
-            await self._learn(side, source.topic)
-            for side, source in enumerate(self._view.sources)
-            if not source.table
-        ]
-        inputs = [self._inputs_now[side] for side in range(len(self._tables))]
-        create = partial(ViewDatabase, self._view, inputs, workspace.folder, workspace.memory_bytes)
-        try:
-            database: ViewDatabase = await self.context.in_thread(create)
-        except ViewError:
-            if not any(topic.is_empty for topic in topics):
-                raise
-            self._read_clock()
-            return None
-        self._database = database
-        self._refresh_at_ms = 0
-        pages = count(1)
-        for side in range(len(inputs)):
-            low = b""
-            while (page := await self._page_from(side, low)) is not None:
-                low, rows = page
-                await self.context.in_thread(partial(database.load, side, rows))
-                if (number := next(pages)) % TOLD_PAGES == 0:
-                    loaded = f"{number * STREAM_VIEW_PAGE_ROWS:,}"
-                    LOG.info("View %s has loaded about %s rows.", self.node.name, loaded)
-        return database
+    async def arrange(self, reading: ViewReading, plan_of: Callable[[View], QueryPlan]) -> None:
+        """Take the plan for a reading."""
+        before = self.plan, self._problem
+        self.plan = None
+        self._problem = reading.problem
+        if reading.view is not None:
+            try:
+                self.plan = await self._views.in_thread(plan_of, reading.view)
+            except ViewError as error:
+                self._problem = str(error)
+        if (self.plan, self._problem) != before:
+            self.is_outdated = True
+            self._retry_at_ms = 0
+            self._refresh_at_ms = 0
 
-    async def _learn(self, side: int, topic: str) -> TopicInput:
+    @property
+    def examples(self) -> Examples:
+        return {self._name_of(side): topic.examples for side, topic in self._topics.items()}
+
+    def _name_of(self, side: int) -> str:
+        return f"{self.node.name} {self._view.detail} {side}"
+
+    async def _topic(self, side: int, examples: Examples) -> TopicInput:
         """Find the columns of a topic's messages."""
-        assert self.context.workspace is not None
-        source = self._inputs_now.get(side)
-        if not isinstance(source, TopicInput):
-            source = await TopicInput.of(self.context.workspace.session, self._view, topic)
-            self._inputs_now[side] = source
-        low = b""
-        while (page := await self._page_from(side, low)) is not None:
-            low, rows = page
-            if rows:
-                await self.context.in_thread(partial(source.learn, [*rows.values()]))
-        source.settle()
-        return source
-
-    async def _page_from(self, side: int, low: bytes) -> tuple[bytes, dict[bytes, Any]] | None:
-        """Return where the page after the next begins, and the rows of the next by their names."""
-        if not (page := self._tables[side].stored_from(low, STREAM_VIEW_PAGE_ROWS)):
-            return None
-        rows = {name: unpack(data) for name, data in page}
-        if isinstance(source := self._inputs_now[side], TopicInput):
-            rows = {name: row for name, row in rows.items() if source.is_row(row)}
-            await source.prepare([*rows.values()])
-        return page[-1][0] + b"\0", rows
+        log = self.inputs[side].log
+        spans = [(0, log.end - 1)]
+        if side not in self._topics:
+            name = self._view.sources[side].topic
+            self._topics[side] = await TopicInput.of(
+                self._views.workspace.session, self._view, name
+            )
+            spans = examples.get(self._name_of(side), spans)
+        topic = self._topics[side]
+        if topic.is_outdated:
+            for messages in (it for first, last in spans for it in log.read(first, last + 1)):
+                await topic.prepare(messages)
+                await self._views.in_thread(topic.learn, messages)
+            topic.settle()
+            topic.is_outdated = False
+        return topic

@@ -45,7 +45,14 @@ class Top(Relation):
 
     def fill(self) -> None:
         super().fill()
-        self._has_all = self._size < self._capacity
+        self._has_all = self.size < self._capacity
+
+    def counts(self) -> list[int]:
+        return [*super().counts(), int(self._has_all)]
+
+    def restore(self, counts: Sequence[int]) -> None:
+        super().restore(counts)
+        self._has_all = bool(counts[-1])
 
     def _named(self, rows: str, *more: str) -> str:
         return renamed(rows, [*map(input_name, range(self.width))], *more)

@@ -5,18 +5,15 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from datetime import date, datetime, time
-from decimal import Decimal
 from functools import partial
-from types import NoneType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import pyarrow as pa
+import msgspec
 
 from aegis_cluster.cdc.values import exact_document
-from aegis_cluster.schemas import times
 from aegis_cluster.schemas.catalog import MYSQL, POSTGRES, SQLITE
-from aegis_cluster.stream.sinks.table_sink import as_json
 from aegis_cluster.stream.tables.column_types import Field, widest
+from aegis_cluster.wire.types import PLACEHOLDER
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Column
@@ -39,7 +36,13 @@ _OWN: Final = {
 }  # fmt: skip
 _DIGITS: Final = re.compile(r"\((\d+)(?:, ?(\d+))?\)")
 _DIGITS_MAX: Final = 38
-_WHOLE: Final = ("SMALLINT", "INTEGER", "BIGINT")
+_WHOLE: Final = ("SMALLINT", "INTEGER", "BIGINT", "UBIGINT")
+JSON_STRING: Final = r'"(?:[^"\\]|\\.)*"'
+"""A regular expression."""
+
+
+def literal(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"
 
 
 # ---- into DuckDB
@@ -51,12 +54,14 @@ class Incoming(NamedTuple):
     kind: DuckDB's type.
     is_padded: its texts end in spaces that do not count.
     is_rounded: it has decimals that no DECIMAL is sure to hold.
+    is_verbatim: its JSON keeps its spaces, and a document that is just `null` is no NULL.
     """
 
     name: str
     kind: str
     is_padded: bool = False
     is_rounded: bool = False
+    is_verbatim: bool = False
 
     @classmethod
     def of(cls, connector: str, column: Column) -> Incoming:
@@ -72,54 +77,75 @@ class Incoming(NamedTuple):
         is_rounded = general == "numeric" and kind == "DOUBLE" and connector != SQLITE
         return cls(column.name, kind + "[]" * column.is_array, is_padded, is_rounded)
 
-    def array(self, values: list[Any]) -> Any:
-        """Return values in a form that DuckDB casts to the type. Raises `ValueError`."""
-        kinds = {*map(type, values)} - {NoneType}
-        if self.kind in _WHOLE:
-            return pa.array(self._only(values, kinds, {int}), pa.int64())
-        if self.kind == "BLOB":
-            return pa.array(self._only(values, kinds, {bytes}), pa.binary())
-        if self.kind == "BLOB[]":
-            return pa.array(self._only(values, kinds, {list}), pa.list_(pa.binary()))
-        if self.kind == "DOUBLE" and kinds <= {float}:
-            return pa.array(values, pa.float64())
-        if self.kind == "VARCHAR" and kinds <= {str} and not self.is_padded:
-            return pa.array(values, pa.string())
-        if (
-            kinds
-            and kinds <= {Decimal, date, datetime}
-            and not self.kind.startswith(("JSON", "INTERVAL"))
-        ):
-            return pa.array([None if it is None else str(it) for it in values], pa.string())
+    def value(self, text: str) -> str:
+        """Return the SQL for its value, which is NULL if that does not fit.
+
+        text: the SQL for the value's text in a feed.
+        """
         if self.kind.endswith("[]"):
-            lists = self._only(values, kinds, {list})
-            return pa.array([it and [*map(self._text, it)] for it in lists], pa.list_(pa.string()))
-        return pa.array([*map(self._text, values)], pa.string())
-
-    def _only(self, values: list[Any], kinds: set[type], allowed: set[type]) -> list[Any]:
-        if not kinds <= allowed:
-            raise self._misfit(next(it for it in values if type(it) in kinds - allowed))
-        return values
-
-    def _text(self, value: Any) -> str | None:
-        if value is None:
-            return None
-        if self.kind.startswith("JSON"):
-            return as_json(value, is_document=True)
-        if self.kind.startswith("INTERVAL"):
-            months, days, nanos = times.span_of(value)
-            return f"{months} months {days} days {nanos // 1000} microseconds"
-        if isinstance(value, bytes | list | dict):
-            raise self._misfit(value)
-        if self.kind.startswith(("DATE", "TIMESTAMP")) and str(value).endswith(" BC"):
+            return f"list_transform({_items(text)}, lambda item: {self._item.value('item')})"
+        if self.kind == "BLOB":
+            return f"TRY(from_base64({text}))"
+        if self.kind == "JSON" and not self.is_verbatim:
+            text = rf"nullif(regexp_replace({text}, '({JSON_STRING})|\s+', '\1', 'g'), 'null')"
+        elif self.kind == "INTERVAL":
+            text = f"replace({text}, '+', '')"
+        elif self.kind.startswith(("DATE", "TIMESTAMP")):
             # DuckDB would take an era at the end for a time zone, and ignore it.
-            day, space, clock = value.removesuffix(" BC").partition(" ")
-            return f"{day} (BC){space}{clock}"
-        return str(value).rstrip(" ") if self.is_padded else str(value)
+            moved = rf"regexp_replace({text}, '^([^ ]+)(.*) BC$', '\1 (BC)\2')"
+            text = f"CASE WHEN suffix({text}, ' BC') THEN {moved} ELSE {text} END"
+        elif self.is_padded:
+            text = f"rtrim({text}, ' ')"
+        return f"TRY_CAST({text} AS {self.kind})"
 
-    def _misfit(self, value: Any) -> ValueError:
-        what = "element" if self.kind.endswith("[]") else "value"
-        return ValueError(f"Column {self.name} is {self.kind}, and has the {what} {value!r:.80}")
+    def misfit(self, text: str, tags: str) -> str:
+        """Return the SQL for a text that does not fit, and otherwise NULL.
+
+        tags: the SQL for the JSON with the row's tags.
+        """
+        name = msgspec.json.encode(self.name).decode()
+        is_bytes, is_broken, is_absent = (
+            f"coalesce(contains({tags}, {literal(f'{name}:{tag}')}), false)"
+            for tag in ('"bytes"', '"text"', '"unchanged"')
+        )
+        if self.kind.startswith("BLOB"):
+            fits = is_bytes if self.kind == "BLOB" else f"{self._fits(text)} AND NOT {is_absent}"
+        else:
+            fits = f"{self._fits(text)} AND NOT ({is_bytes} OR {is_broken} OR {is_absent})"
+        return f"CASE WHEN NOT ({fits}) THEN {text}[:80] END"
+
+    def _fits(self, text: str) -> str:
+        if self.kind.endswith("[]"):
+            each = f"lambda item: item IS NULL OR {Incoming._fits(self._item, 'item')}"
+            is_flat = f"coalesce(TRY(json_type({text}, '$[0]')) <> 'ARRAY', true)"
+            are_fit = f"coalesce(list_bool_and(list_transform({_items(text)}, {each})), true)"
+            return f"(prefix({text}, '[') AND {is_flat} AND {are_fit})"
+        if self.kind in _WHOLE:  # a cast would round a fraction
+            return f"coalesce({self.value(text)}::VARCHAR = {text}, false)"
+        if self.kind == "JSON":
+            return f"json_valid({text})"
+        return "true" if self.kind == "VARCHAR" else f"{self.value(text)} IS NOT NULL"
+
+    @property
+    def _item(self) -> Incoming:
+        return self._replace(kind=self.kind.removesuffix("[]"))
+
+    def complaint(self, text: str) -> str:
+        """Say what is wrong with the text of a `misfit`."""
+        if text == PLACEHOLDER:
+            return f"Column {self.name} lacks a long value, which `aegis cdc snapshot` would bring"
+        return f"Column {self.name} is {self.kind}, and has the value {text!r}"
+
+    def differs(self, new: str, old: str) -> str:
+        """Return the SQL for whether a view may tell two values apart."""
+        # One month equals 30 days, and -0.0 equals 0.0.
+        is_exact = not re.search("INTERVAL|DOUBLE|FLOAT", self.kind)
+        differs = f"{new} IS DISTINCT FROM {old}"
+        return differs if is_exact else f"{differs} OR {new}::VARCHAR <> {old}::VARCHAR"
+
+
+def _items(text: str) -> str:
+    return f"TRY(json_extract_string({text}, '$[*]'))"
 
 
 # ---- out of DuckDB

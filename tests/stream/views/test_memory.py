@@ -8,11 +8,10 @@ import pytest
 
 from aegis_cluster.limits import MIB
 from aegis_cluster.stream.views import relations
-from aegis_cluster.stream.views.database import ViewDatabase
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.statements import view_of
 from aegis_cluster.stream.views.values import Incoming
-from aegis_cluster.wire.values import pack
+from tests.stream.views.feeding import FedView
 
 GROUP_ROWS = 2_048
 ROWS = 170 * GROUP_ROWS
@@ -20,26 +19,30 @@ QUERY = "SELECT count(*) AS pairs FROM shop.a JOIN shop.b ON a.x = b.x"
 
 
 def key_of(number):
-    return b"%080d" % number
+    return f"{number:080d}"
 
 
-def counts(database):
-    _, pages = database.refresh()
-    return [result.row["pairs"] for page in pages for result in page if result.weight > 0]
+def counts(fed):
+    return [result.row["pairs"] for result in fed.refresh()[1] if result.weight > 0]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_table_with_deletions_all_over_it_is_sorted_again(tmp_path, monkeypatch):
     # Each group with a deletion holds the same memory, so small groups stand for a large table.
     monkeypatch.setattr("aegis_cluster.stream.views.database.GROUP_ROWS", GROUP_ROWS)
     table = TableInput((Incoming("x", "INTEGER"),))
     view = view_of("v", QUERY, {})
-    with closing(ViewDatabase(view, [table, table], tmp_path, 64 * MIB)) as database:
-        for first in range(0, ROWS, GROUP_ROWS):
-            database.load(0, {key_of(n): {"x": n} for n in range(first, first + GROUP_ROWS)})
-        assert counts(database) == [0]
+    with closing(FedView(view, [table, table], tmp_path / "v.duckdb", 64 * MIB)) as fed:
+        for first in range(0, ROWS, ROWS // 4):
+            fed.add(0, [(key_of(n), {"x": n}) for n in range(first, first + ROWS // 4)])
+            assert counts(fed) == ([] if first else [0])
+        fed.save()
 
         monkeypatch.setattr(relations, "UNSORTED_ROWS", -ROWS)
-        database.add(0, [(key_of(n), pack({"x": n}), None) for n in range(0, ROWS, 1_000)])
-        database.add(1, [(key_of(n), None, {"x": n}) for n in range(2_000)])
-        assert counts(database) == [1_998]
+        fed.add(0, [(key_of(n), None) for n in range(0, ROWS, 1_000)])
+        fed.add(1, [(key_of(n), {"x": n}) for n in range(2_000)])
+        assert counts(fed) == [1_998]
+        assert fed.database.needs_sorting
+        fed.save()
+        fed.add(0, [(key_of(1), None)])
+        assert counts(fed) == [1_997]

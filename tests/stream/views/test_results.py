@@ -3,59 +3,63 @@
 from __future__ import annotations
 
 from collections import Counter
-from contextlib import closing
+from contextlib import ExitStack, closing
 from decimal import Decimal
 from random import Random
 
 import duckdb
 import pytest
 
-from aegis_cluster.stream.stores.state import key_bytes
-from aegis_cluster.stream.views import groups, joins, relations, scopes, sources, top
-from aegis_cluster.stream.views.database import ViewDatabase, ViewError
+from aegis_cluster.stream.views import groups, joins, relations, scopes, top
+from aegis_cluster.stream.views.culprits import culprits
+from aegis_cluster.stream.views.failures import ViewError
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.statements import view_of
 from aegis_cluster.stream.views.values import Incoming
-from aegis_cluster.wire.values import pack
+from tests.stream.views.feeding import FedView
 from tests.stream.views.queries import TABLES, Queries, some_changes
 
 
-def follow(query, seed=0, commits=12):
-    """Compare a view with its query through generated commits. Returns the notes of its plan."""
+def follow(query, seed=0, commits=12, path=None):
+    """Compare a view with its query through generated commits. Returns the notes of its plan.
+
+    path: of a file, from which the view is opened again after each commit.
+    """
     rng, view = Random(seed), view_of("v", query, {})
     names = [source.table for source in view.sources]
     tables = (TableInput(tuple(Incoming(it, "INTEGER") for it in TABLES[name])) for name in names)
+    inputs = [table.needed_by(view) for table in tables]
     shown = Counter()
-    with (
-        duckdb.connect(config={"threads": 1}) as judge,
-        closing(ViewDatabase(view, [table.needed_by(view) for table in tables])) as database,
-    ):
+    with duckdb.connect(config={"threads": 1}) as judge, ExitStack() as opened:
+        fed = opened.enter_context(closing(FedView(view, inputs, path)))
         judge.execute("CREATE SCHEMA shop")
         rows = {name: {} for name in TABLES}
         for commit in range(commits):
             changes = {name: [] for name in TABLES}
             for name, number, row in some_changes(rng, rng.choice((1, 1, 2, 6)) if commit else 20):
-                old = rows[name].get(key := bytes([number]))
-                changes[name].append((key, old and pack(old), row))
-                rows[name][key] = row
+                changes[name].append((number, row))
+                rows[name][number] = row
             for side, name in enumerate(names):
-                present = {key: row for key, row in rows[name].items() if row}
-                if commit:
-                    cut = rng.randrange(3)
-                    database.add(side, changes[name][:cut])
-                    database.add(side, changes[name][cut:])
-                else:
-                    database.load(side, present)
+                cut = rng.randrange(3)
+                fed.add(side, changes[name][:cut])
+                fed.add(side, changes[name][cut:])
                 if changes[name] or not commit:
-                    store(judge, name, present.values())
-            is_whole, pages = database.refresh()
+                    store(judge, name, filter(None, rows[name].values()))
+            is_whole, results = fed.refresh()
+            assert not (path and commit and is_whole), f"commit {commit} was computed anew"
             shown = Counter() if is_whole else shown
-            for weight, row, _ in (change for page in pages for change in page):
+            for weight, row, _ in results:
                 shown[repr([*row.values()])] += weight
                 assert shown[repr([*row.values()])] >= 0 or view.key, f"commit {commit} of {query}"
             wanted = Counter(repr([*row]) for row in judge.execute(query).fetchall())
             assert shown == wanted, f"commit {commit} of {query} over {rows}"
-        return database.notes
+            if path:
+                fed.save()
+                fed.add(0, [(99, dict.fromkeys(TABLES[names[0]], 1))])  # a crash loses this
+                fed.refresh()
+                fed.close()
+                fed = opened.enter_context(closing(FedView(view, inputs, path)))
+        return fed.plan.notes
 
 
 def store(judge, name, rows):
@@ -147,29 +151,54 @@ def test_each_way_to_read_the_clock_gives_the_time_of_the_refresh():
     }
     query = f"SELECT {', '.join(f'{it}::VARCHAR' for it in wanted)} FROM shop.a"
     view = view_of("v", query, {}, refresh_ms=1)
-    with closing(ViewDatabase(view, [TableInput((Incoming("id", "INTEGER"),))])) as database:
-        database.load(0, {b"1": {"id": 1}})
-        database.set_time(1_772_600_767_000)
-        (((_, row, _),),) = database.refresh()[1]
+    with closing(FedView(view, [TableInput((Incoming("id", "INTEGER"),))])) as fed:
+        fed.add(0, [(1, {"id": 1})])
+        fed.plan.set_time(1_772_600_767_000)
+        ((_, row, _),) = fed.refresh()[1]
     assert [*row.values()] == [*wanted.values()]
 
 
-@pytest.mark.parametrize("is_change", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "good", "bad", "text"),
+    [
+        ("DECIMAL(5, 2)", Decimal("1.5"), Decimal("NaN"), "NaN"),
+        ("BIGINT", 1, 1.5, "1.5"),
+        ("VARCHAR", "a", b"a", "YQ=="),
+        ("BLOB", b"a", "YQ==", "YQ=="),
+        ("DATE", "0044-03-15 BC", "0000-00-00", "0000-00-00"),
+        ("INTEGER[]", [1, None], [[1, 2]], "[[1,2]]"),
+    ],
+)
+def test_a_value_that_does_not_fit_its_type_fails_with_its_row(kind, good, bad, text):
+    table = TableInput((Incoming("price", kind),))
+    with closing(FedView(view_of("v", "FROM shop.a", {}), [table])) as fed:
+        fed.add(0, [(n, {"price": bad if n == 41 else good}) for n in range(100)])
+        with pytest.raises(ViewError) as caught:
+            fed.refresh()
+        assert str(caught.value) == f"Column price is {kind}, and has the value {text!r}"
+        assert caught.value.rows == {0: 41}
+        fed.add(0, [(41, {"price": None})])
+        assert len(fed.refresh()[1]) == 100
+
+
 @pytest.mark.parametrize("bad", [0, 41, 99])
-def test_a_value_that_does_not_fit_its_type_is_told_with_its_row(bad, is_change):
-    rows = {key_bytes((n, "x")): {"price": Decimal("NaN" if n == bad else n)} for n in range(100)}
-    table = TableInput((Incoming("price", "DECIMAL(5, 2)"),))
-    with closing(ViewDatabase(view_of("v", "FROM shop.a", {}), [table])) as database:
-        changes = [(name, None, row) for name, row in rows.items()]
-        take, given = (database.add, changes) if is_change else (database.load, rows)
-        with pytest.raises(ViewError, match=rf"NaN.*, in row \({bad}, 'x'\) of shop.a$"):
-            take(0, given)
+def test_the_rows_at_which_a_query_fails_are_found(bad):
+    query = "SELECT sum(a.t::INTEGER) FROM shop.a JOIN shop.b USING (k)"
+    table = TableInput((Incoming("k", "INTEGER"), Incoming("t", "VARCHAR")))
+    with closing(FedView(view_of("v", query, {}), [table, table])) as fed:
+        fed.add(0, [(n, {"k": n % 7, "t": "" if n == bad else "1"}) for n in range(100)])
+        fed.add(1, [(n, {"k": n, "t": "x"}) for n in range(7)])
+        with pytest.raises(ViewError, match="Could not convert string ''"):
+            fed.refresh()
+        assert culprits(fed.plan) == {0: bad, 1: bad % 7}
 
 
-def test_tables_are_sorted_again_and_logs_applied(monkeypatch):
-    monkeypatch.setattr(relations, "UNSORTED_ROWS", -1000)
-    monkeypatch.setattr(sources, "WAITING_ROWS", 2)
-    assert follow(f"{SELF} UNION {LEFT}") == []
+@pytest.mark.sampled
+@pytest.mark.parametrize("query", [f"({FIRST}) UNION ALL ({SELF}) UNION {LEFT}", SUMS, *RECOMPUTED])
+def test_a_view_continues_from_its_sorted_file(query, tmp_path, monkeypatch):
+    monkeypatch.setattr(relations, "UNSORTED_ROWS", 0)
+    monkeypatch.setattr(top, "SPARE_ROWS", 0)
+    follow(query, commits=5, path=tmp_path / "views.duckdb")
 
 
 def test_the_first_rows_are_found_again_when_the_stored_ones_have_gone(monkeypatch):
@@ -205,8 +234,3 @@ def test_a_function_of_a_row_that_may_be_missing_links_nothing(monkeypatch):
     monkeypatch.setattr(scopes, "_is_strict", lambda *_: True)
     with pytest.raises(AssertionError, match="commit"):
         follow(BEHIND_A_NULL, commits=60)
-
-
-def test_an_array_of_arrays_is_refused_by_its_element():
-    with pytest.raises(ValueError, match=r"grid is INTEGER\[\], and has the element \[1, 2\]"):
-        Incoming("grid", "INTEGER[]").array([[[1, 2], [3, 4]]])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 
 import pytest
 
@@ -11,11 +12,11 @@ from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import ConfigError, ProcessingFailed, TopologyChanged, UnsupportedVersion
-from aegis_cluster.stream import StreamProcessor, Sum, TableSink
+from aegis_cluster.stream import MaterializedView, StreamProcessor, Sum, TableSink
 from aegis_cluster.stream.runtime import feed_ends
 from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
 from aegis_cluster.stream.sinks.table_sinks import Databases
-from aegis_cluster.stream.views import database, step
+from aegis_cluster.stream.views import input_log, query_plan
 from chaos.cdc.databases import read_tables, run
 from tests.stream.deploying import opened_shop
 from tests.stream.test_reset import enforce
@@ -30,8 +31,9 @@ REVENUE = """
 
 @pytest.fixture
 def shop(tmp_path, monkeypatch):
-    monkeypatch.setattr(step, "STREAM_VIEW_PAGE_ROWS", 7)
-    monkeypatch.setattr(database, "STREAM_PAGE_ROWS", 2)
+    monkeypatch.setattr(input_log, "PAGE_BYTES", 600)
+    monkeypatch.setattr(input_log, "CHUNK_BYTES", 4_000)
+    monkeypatch.setattr(query_plan, "STREAM_PAGE_ROWS", 2)
     run(
         f"sqlite:{tmp_path}/shop.db",
         "CREATE TABLE orders (id INTEGER PRIMARY KEY, user_id INTEGER, total INTEGER)",
@@ -129,11 +131,11 @@ def test_a_backlog_of_transactions_is_one_batch(shop, monkeypatch):
         refreshes.append(self)
         return refresh(self)
 
-    refreshes, refresh = [], database.ViewDatabase.refresh
+    refreshes, refresh = [], query_plan.QueryPlan.refresh
     capture(shop)
     running = shop.start(viewing(shop, "SELECT sum(total) AS t FROM shop.orders", key="T"))
     shop.until("it shows", lambda: reported(shop) == [(300,)])
-    monkeypatch.setattr(database.ViewDatabase, "refresh", counted)
+    monkeypatch.setattr(query_plan.QueryPlan, "refresh", counted)
     shop.run(running.pause())
     for number in range(10):
         capture(shop, f"DELETE FROM orders WHERE id = {number}")
@@ -217,21 +219,21 @@ def test_a_mistake_is_refused_at_the_start(shop, query, key, words):
     shop.refusal(viewing(shop, query, key=key), words, ConfigError)
 
 
-def test_a_struct_in_the_key_stops_it_with_advice_that_works(shop):
+def test_a_struct_in_the_key_fails_with_advice_that_works(shop):
     query = "SELECT {'id': user_id}%s AS who, count(*) AS n FROM shop.orders GROUP BY 1"
     capture(shop)
+    running = shop.start(viewing(shop, query % ""))
     with pytest.raises(ProcessingFailed, match=r"Its key \(who\) has .* cast it with ::text"):
-        shop.process(viewing(shop, query % ""))
+        shop.run(running.finish())
     shop.process(viewing(shop, query % "::text"))
     assert reported(shop) == [(f"{{'id': {n}}}", 10) for n in range(3)]
 
 
 def test_too_little_memory_is_refused_at_the_start(shop):
     capture(shop)
-    app = StreamProcessor(None, "app", view_memory="100MiB")
-    for name in "vw":
-        app.sql(REVENUE, name=name)
-    with pytest.raises(ConfigError, match="at least 64MiB for each of the 2 views"):
+    app = StreamProcessor(None, "app", view_memory="60MiB")
+    app.sql(REVENUE, name="v")
+    with pytest.raises(ConfigError, match="at least 64MiB"):
         shop.process(app)
 
 
@@ -267,27 +269,62 @@ def test_the_partitions_of_a_feed_meet_in_one_task(shop):
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        ("total = 'x'", "Column total is BIGINT, and has the value 'x', in row 0 of shop.orders"),
-        ("total = 1.5", "has the value 1.5"),
-        ("total = 9223372036854775807", "Overflow in multiplication"),
+        ("total = 9223372036854775807", "Overflow in multiplication.*shop.orders where id = 0"),
+        ("total = 'x'", "has the value 'x', in the row of shop.orders where id = 0"),
+        ("total = 1.5", "has the value '1.5'"),
         ("user_id = 1", r"Two rows have \(user_id\) = 1"),
     ],
 )
-def test_a_bad_row_stops_it_until_it_is_corrected(shop, change, words):
-    def app():
+def test_a_bad_row_holds_only_its_view_until_it_is_corrected(shop, change, words):
+    def app(*more):
         query = "SELECT user_id, total * 2 AS twice FROM shop.orders WHERE id < 2"
-        return viewing(shop, query, key="user_id")
+        processor = viewing(shop, query, key="user_id")
+        for name in ("other", *more):
+            processor.sql("SELECT count(*) AS n FROM shop.orders", name=name, key="n")
+        return processor
+
+    def freshness(name):
+        return shop.run(MaterializedView(shop.engine, name).freshness())
 
     capture(shop)
     running = shop.start(app())
     shop.until("it shows", lambda: reported(shop) == [(0, 20), (1, 20)])
-    capture(shop, f"UPDATE orders SET {change} WHERE id = 0")
-    with pytest.raises(ProcessingFailed, match=words):
-        shop.run(running.wait())
+    shop.until("it says so", lambda: freshness("v").is_loaded)
+    capture(shop, f"UPDATE orders SET {change} WHERE id = 0", "DELETE FROM orders WHERE id = 9")
+    shop.until("the other goes on", lambda: shop.run(running.range(step="other"))["other"].get(29))
+    shop.until("it has failed", lambda: freshness("v").error)
+    assert re.search(words, freshness("v").error)
+    assert freshness("v").lag_records > 0
+    shop.until("the other is fresh", lambda: freshness("other").lag_records == 0)
+    assert not freshness("other").error
+    assert "it has failed" in shop.aegis("view status")
+
+    shop.run(running.stop())
+    running = shop.start(app("added"))  # a rebuild must not take its rows either
+    shop.until("the edit runs", lambda: freshness("added").is_loaded)
+    assert re.search(words, freshness("v").error)
     assert reported(shop) == [(0, 20), (1, 20)]
+
     capture(shop, "UPDATE orders SET user_id = 0, total = 1 WHERE id = 0")
-    shop.process(app())
-    assert reported(shop) == [(0, 2), (1, 20)]
+    shop.until("it has resumed", lambda: reported(shop) == [(0, 2), (1, 20)])
+    shop.until("it says so", lambda: not freshness("v").error)
+    shop.run(running.stop())
+
+
+def test_a_column_that_is_gone_holds_only_the_views_that_name_it(shop):
+    capture(shop)
+    app = viewing(shop, REVENUE)
+    app.sql("SELECT count(*) AS n FROM shop.users", name="other", key="n")
+    running = shop.start(app)
+    shop.until("it shows", lambda: len(reported(shop)) == 3)
+    capture(shop, "ALTER TABLE users RENAME country TO land", "DELETE FROM users WHERE id = 2")
+    shop.until("the other goes on", lambda: shop.run(running.range(step="other"))["other"].get(2))
+    view = MaterializedView(shop.engine, "v")
+    shop.until("it has failed", lambda: '"country"' in shop.run(view.freshness()).error)
+    assert len(reported(shop)) == 3
+    capture(shop, "ALTER TABLE users RENAME land TO country")
+    shop.until("it has resumed", lambda: reported(shop) == [("Chile", 10, 100), ("Ghana", 10, 100)])
+    shop.run(running.stop())
 
 
 def test_a_worker_that_keeps_its_task_stops_when_an_edited_view_is_deployed(shop):

@@ -84,10 +84,10 @@ def test_a_view_of_a_topic_equals_its_query_while_the_types_widen(engine, partit
 def test_a_field_that_no_message_has_is_refused_unless_it_is_declared(engine):
     query = "SELECT sum(prise) AS total FROM sales"
     engine.create_topic("sales")
-    running = viewing(engine, query).start()
-    engine.publish("sales", {"price": 1})
-    with pytest.raises(ProcessingFailed, match=r'"prise" not found.*types='):
-        running.wait()
+    with viewing(engine, query).start():
+        engine.publish("sales", {"price": 1})
+        with pytest.raises(ProcessingFailed, match=r'"prise" not found.*types='):
+            shown(engine)
     with pytest.raises(ConfigError, match=r'"prise" not found.*types='):
         viewing(engine, query).start()
     with viewing(engine, query, types={"prise": "DECIMAL(9,2)"}).start():

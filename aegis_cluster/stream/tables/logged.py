@@ -1,0 +1,44 @@
+"""Says which steps keep their rows for views, in the pages of `views.input_log`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.stream.tables.specs import CapturedTable, View, ViewInput
+from aegis_cluster.stream.topology import Port, Source
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.topology import Node, Topology
+
+LOG_HEADER: Final = b"H"
+LOG_PAGES: Final = b"L"
+LOG_ONLY: Final = b"P"
+"""The tags of a step's entries. The last one says that a captured table has no other rows."""
+HAS_PAGES: Final = b"\xff\xffpages"
+"""The key that a task has once its state may have pages."""
+PAGES_GUARD: Final = {"32767": "inputs of views: pages of release 0.6"}
+"""Joins the labels of such a task, so that release 0.5 refuses it instead of finding no rows."""
+
+
+def views_of(topology: Topology, node: Node) -> list[Node]:
+    """Return the views that read a step, in its own task."""
+    return [it for it in topology.fed_by(Port(node.number)) if isinstance(it.spec, View)]
+
+
+def is_only_for_views(topology: Topology, node: Node) -> bool:
+    readers = topology.fed_by(Port(node.number))
+    return bool(readers) and readers == views_of(topology, node)
+
+
+def is_of_views(topology: Topology, node: Node, *, has_pages: bool) -> bool:
+    """Whether a step is a view, or keeps a log for views."""
+    if isinstance(node.spec, CapturedTable):
+        return bool(views_of(topology, node))
+    has_messages = has_pages and reads_messages(topology.nodes[node.inputs[0].node])
+    return has_messages or isinstance(node.spec, View | ViewInput)
+
+
+def reads_messages(node: Node) -> bool:
+    """Whether a node is the source of a topic that views read."""
+    reader = node.spec.reader if isinstance(node.spec, Source) else None
+    return reader is not None and reader.is_table and not reader.is_feed

@@ -1,0 +1,178 @@
+"""Turns the changes of a captured table into columns for its log.
+
+A row stays the JSON that its feed has. Only a change that lacks long values is read in Python.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from functools import lru_cache
+from itertools import compress
+from operator import attrgetter
+from typing import Any, Final
+
+import msgspec
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from aegis_cluster.cdc.envelope import encode_row_key
+from aegis_cluster.cdc.values import JsonText, decode_row, encode_row, with_exact_json
+from aegis_cluster.stream.envelopes import RawChanges, RawEnvelope
+from aegis_cluster.stream.sinks.table_sink import as_json
+from aegis_cluster.wire.types import UNCHANGED, TypedText
+
+SCHEMA: Final = pa.schema((name, pa.string()) for name in ("part", "key", "row", "types", "origin"))
+"""The columns of a change.
+
+part: the table's full name in the feed.
+key: the record's key; null: all rows of the part are deleted.
+row: null: the row is deleted.
+types: the tags of the row's values.
+origin: if the row lacks long values, the key under which its last version has them.
+"""
+LEFT_OUT: Final = "unchanged"
+"""The tag of a long value that a change lacks."""
+_NO_TEXT: Final = pa.scalar(None, pa.string())
+_FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_TAGS: Final = msgspec.json.Decoder(dict[str, str]).decode
+
+Change = dict[str, Any]
+"""One change, by the names of `SCHEMA`."""
+
+
+# ---- from a feed
+
+
+@lru_cache(1)  # each table of a task asks for the same batch
+def changes_in(records: Any) -> tuple[Any, list[tuple[int, Exception]]]:
+    """Return the changes of all tables, with `op` in the place of `origin`; and the offset and the
+    error of each record that is no change."""
+    values = RawChanges.of(records).values
+    is_change = [*map(RawEnvelope.__instancecheck__, values)]
+    envelopes = [*compress(values, is_change)]
+    failures = []
+    if len(envelopes) + values.count(None) < len(values):
+        pairs = zip(records.offsets, values, strict=True)
+        failures = [(offset, value) for offset, value in pairs if isinstance(value, Exception)]
+
+    def texts(field: str) -> Any:
+        return pa.array([*map(attrgetter(field), envelopes)], pa.string())
+
+    def documents(field: str) -> Any:
+        found = pa.array([*map(bytes, map(attrgetter(field), envelopes))], pa.string())
+        return _without(found, "null")
+
+    schemas = _without(texts("source.schema"), "")
+    columns = {
+        "part": pc.binary_join_element_wise(
+            schemas, texts("source.table"), ".", null_handling="skip"
+        ),
+        "key": pa.array([*compress(records.columns.keys, is_change)], pa.string()),
+        "row": documents("after"),
+        "types": documents("types.after"),
+        "op": texts("op"),
+    }
+    changes = pa.table(columns)
+    if changes["key"].null_count:  # a table without a key has no rows in a view
+        changes = changes.filter(pc.or_(changes["key"].is_valid(), pc.equal(changes["op"], "t")))
+    return changes, failures
+
+
+def _without(texts: Any, absent: str) -> Any:
+    return pc.if_else(pc.equal(texts, absent), _NO_TEXT, texts)
+
+
+def with_origins(changes: Any, deleted: str | None) -> Any:
+    """Return one table's share of `changes_in` in the form of `SCHEMA`. A row whose key changes is
+    deleted, and the next change inserts it without its long values.
+
+    deleted: the key of the change before them, if that is a deletion.
+    """
+    origins = pa.nulls(len(changes), pa.string())
+    is_partial = pc.match_substring(changes["types"], f':"{LEFT_OUT}"')
+    if pc.any(is_partial).as_py():
+        keys = changes["key"]
+        gone = pc.if_else(pc.equal(changes["op"], "d"), keys, _NO_TEXT)
+        before = pa.chunked_array([[deleted], *gone[:-1].chunks], pa.string())
+        moved = pc.if_else(pc.equal(changes["op"], "c"), before, _NO_TEXT)
+        origins = pc.if_else(is_partial, pc.coalesce(moved, keys), _NO_TEXT)
+    return changes.drop_columns("op").append_column("origin", origins)
+
+
+def truncates(parts: Iterable[str]) -> Any:
+    return as_table([{"part": part} for part in parts])
+
+
+def as_table(changes: list[Change]) -> Any:
+    return pa.Table.from_pylist(changes, SCHEMA)
+
+
+# ---- long values
+
+
+def completed(changes: Any, earlier: Iterable[Change]) -> Any:
+    """Return changes with the long values that they have left out.
+
+    earlier: the last version of each origin before them.
+    """
+    latest = {(change["part"], change["key"]): change for change in earlier}
+    rows = changes.to_pylist()
+    for change in rows:
+        if (origin := change["origin"]) is not None:
+            change["origin"] = None
+            if (old := latest.get((change["part"], origin))) is not None:
+                _take_long_values(change, old)
+        if change["row"] is not None:
+            latest[change["part"], change["key"]] = change
+    return pa.Table.from_pylist(rows, changes.schema)
+
+
+def _take_long_values(change: Change, old: Change) -> None:
+    row = _FIELDS(change["row"])
+    tags = _TAGS(change["types"])
+    old_row = _FIELDS(old["row"])
+    old_tags = _TAGS(old["types"] or "{}")
+    for name in [name for name, tag in tags.items() if tag == LEFT_OUT and name in old_row]:
+        row[name] = old_row[name]
+        del tags[name]
+        if name in old_tags:
+            tags[name] = old_tags[name]
+    change["row"] = msgspec.json.encode(row).decode()
+    change["types"] = msgspec.json.encode(tags).decode()
+
+
+# ---- rows in Python
+
+
+def change_of(
+    part: str, key: Mapping[str, Any], row: Mapping[str, Any] | None, documents: Collection[str]
+) -> Change:
+    """Return a decoded row as its feed has had it.
+
+    documents: the columns with JSON, with `[]` after the name of an array.
+    """
+    change = {"part": part, "key": encode_row_key(key).decode()}
+    if row is None:
+        return change
+    tags: dict[str, str] = {}
+    plain = {name: _plain(name, value, documents) for name, value in row.items()}
+    change["row"] = msgspec.json.encode(encode_row(plain, tags)).decode()
+    change["types"] = msgspec.json.encode(tags).decode()
+    return change
+
+
+def _plain(name: str, value: Any, documents: Collection[str]) -> Any:
+    if value is None or value is UNCHANGED or type(value) is JsonText:
+        return value
+    if name in documents or type(value) is dict:
+        return JsonText(as_json(value, is_document=True))
+    if type(value) is list:
+        of_items = [name] if f"{name}[]" in documents else []
+        return [_plain(name, item, of_items) for item in value]
+    return str(value) if type(value) is TypedText else value
+
+
+def row_of(change: Change) -> dict[str, Any]:
+    """Return the decoded row of a change."""
+    tags = with_exact_json(_TAGS(change["types"] or "{}"))
+    return decode_row(msgspec.json.decode(change["row"]), tags)

@@ -1,0 +1,352 @@
+"""Implements the steps that keep the inputs of views, each in an `InputLog`.
+
+Release 0.5 stores each row by itself. Until the cluster is finalized these steps still do that, and
+their logs are temporary. Afterwards they move such rows into their logs, once.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from aegis_cluster.cdc.envelope import encode_row_key
+from aegis_cluster.errors import CorruptRecord
+from aegis_cluster.limits import KIB, STREAM_PAGE_ROWS
+from aegis_cluster.stream.operators.steps import Step
+from aegis_cluster.stream.runtime.columns import Columns
+from aegis_cluster.stream.stores.state import key_bytes, key_order, split_key
+from aegis_cluster.stream.tables.base import RESULTS, entries
+from aegis_cluster.stream.tables.captured import CapturedStep, Reading
+from aegis_cluster.stream.tables.consistency import is_among
+from aegis_cluster.stream.tables.logged import LOG_ONLY, is_only_for_views
+from aegis_cluster.stream.tables.ordering import canonical
+from aegis_cluster.stream.tables.specs import ViewSource
+from aegis_cluster.stream.topology import Port
+from aegis_cluster.stream.views import changes, messages
+from aegis_cluster.stream.views.input_log import PAGE_BYTES, InputLog, Page, in_pages, numbered
+from aegis_cluster.stream.views.inputs import TableInput
+from aegis_cluster.wire.values import pack_record, unpack
+
+if TYPE_CHECKING:
+    from aegis_cluster.schemas.catalog import Catalog, CatalogTable
+    from aegis_cluster.stream.operators.context import Context
+    from aegis_cluster.stream.topology import Node
+    from aegis_cluster.stream.views.sources import SharedTable
+    from aegis_cluster.stream.views.workspace import ScratchStore
+
+_PLAIN_KEYS: Final = ("SMALLINT", "INTEGER", "BIGINT", "VARCHAR")
+"""The types of keys that have one spelling in a feed."""
+
+
+class LogReaders(Protocol):
+    """What these steps use of their `TaskViews`."""
+
+    @property
+    def scratch(self) -> ScratchStore: ...
+    def reads(self, given: LoggedStep) -> bool: ...
+    def current_table(self, given: LoggedStep) -> SharedTable | None: ...
+
+
+class LoggedStep(Step):
+    """A step with the log of one table or topic."""
+
+    source: ViewSource
+
+    def __init__(self, node: Node, context: Context, views: LogReaders) -> None:
+        super().__init__(node, context)
+        self._views = views
+        self._is_prepared = False
+
+    @cached_property
+    def log(self) -> InputLog:
+        state = self.context.state
+        store = state if self.context.has_pages else self._views.scratch
+        return InputLog(store, state.prefix_of(self.node.number, b""))
+
+    async def prepare(self) -> None:
+        """Begin a new log with the rows that are stored one by one."""
+        if self._is_prepared:
+            return
+        self._is_prepared = True
+        if not self.log.exists:
+            self.log.exists = True
+            for stored in self._stored_rows():
+                self.log.add(stored)
+                await self.context.spill()
+            self.log.flush()
+        if self.context.has_pages:
+            await self._delete_rows()
+
+    def flush(self) -> None:
+        super().flush()
+        if self._is_prepared:
+            self.log.flush()
+
+    def _stored_rows(self) -> Iterator[Any]:
+        """Yield the rows that are stored one by one, as parts of its log."""
+        rows = entries(self.context.state, self._tagged(RESULTS))
+        while page := [*islice(rows, STREAM_PAGE_ROWS)]:
+            keys = [split_key(name)[0] for name, _ in page]
+            yield self._as_changes(keys, [unpack(data) for _, data in page])
+
+    def _as_changes(self, keys: Sequence[Any], rows: Sequence[Any]) -> Any:
+        if not self.source.table:
+            return messages.of_rows(rows)
+        documents = self._documents()
+        names = self._key_columns()
+        found = [
+            changes.change_of("", _named(key, names), row, documents)
+            for key, row in zip(keys, rows, strict=True)
+        ]
+        return changes.as_table(found)
+
+    async def _delete_rows(self) -> None:
+        await self._delete(self._tagged(RESULTS))
+
+    async def _delete(self, prefix: bytes) -> None:
+        for count, (name, _) in enumerate(entries(self.context.state, prefix), 1):
+            self.context.state.delete(prefix + name)
+            if count % STREAM_PAGE_ROWS == 0:
+                await self.context.spill()
+
+    def _tagged(self, tag: bytes) -> bytes:
+        return self.context.state.prefix_of(self.node.number, tag)
+
+    # ---- the catalog
+
+    def _described(self) -> tuple[Catalog, CatalogTable] | None:
+        catalog = (self.context.catalogs or {}).get(self.source.topic)
+        if catalog is None or len(found := catalog.named(self.source.table)) != 1:
+            return None
+        return catalog, found[0]
+
+    def _key_columns(self) -> tuple[str, ...]:
+        described = self._described()
+        return described[0].key_of(described[1]) if described else ()
+
+    def _kinds(self) -> dict[str, str]:
+        table = TableInput.of(self.source, self.context.catalogs or {})
+        return {column.name: column.kind for column in table.columns} if table else {}
+
+    def _documents(self) -> set[str]:
+        kinds = self._kinds().items()
+        return {name + kind.removeprefix("JSON") for name, kind in kinds if "JSON" in kind}
+
+
+def _named(key: Any, names: Sequence[str]) -> dict[str, Any]:
+    """Return a table's key by column. Only its values identify a row."""
+    values = key if type(key) is tuple else (key,)
+    if len(names) != len(values):
+        names = [f"key {number + 1}" for number in range(len(values))]
+    return dict(zip(names, values, strict=True))
+
+
+class ViewInputStep(LoggedStep):
+    """Keeps the rows that come to a view from other tasks."""
+
+    def __init__(self, node: Node, context: Context, views: LogReaders) -> None:
+        super().__init__(node, context, views)
+        (view,) = context.topology.fed_by(Port(node.number))
+        self.source = view.spec.sources[view.inputs.index(Port(node.number))]
+
+    async def process(self, batch: Columns, index: int) -> None:
+        await self.prepare()
+        self.log.add(self._as_changes(batch.keys, batch.values))
+        if not self.context.has_pages:
+            names = [self._tagged(RESULTS) + key_bytes(key) for key in batch.keys]
+            rows = [None if row is None else pack_record(row) for row in batch.values]
+            self.context.state.replace_many(names, rows)
+
+
+class UnusedInputStep(LoggedStep):
+    """Takes the place of a `ViewInputStep` whose view reads the log of a topic in its own task."""
+
+    needs_rows = False
+
+    async def finish(self, mark: int) -> None:
+        if not self._is_prepared:
+            self._is_prepared = True
+            await self._delete_rows()
+
+
+class MessagesStep(LoggedStep):
+    """Keeps the messages of a topic. Later tasks get whole pages as their rows."""
+
+    needs_rows = False
+    needs_records = True
+    row_weight = PAGE_BYTES // KIB
+
+    def __init__(self, node: Node, context: Context, views: LogReaders) -> None:
+        super().__init__(node, context, views)
+        self.source = ViewSource(context.source.topic)
+
+    async def take_records(self, records: Any) -> None:
+        found = messages.of_records(self.context.source.partition, records.columns)
+        self.log.add(found)
+        if self.next:
+            batch = Columns.empty()
+            mark = self.context.watermark
+            for part in in_pages(numbered(found, 0)):
+                key = f"{self.context.source.partition}/{part['offset'][0]}+"
+                batch.add(key, Page.of(part).encoded(), mark, mark, self.context.origin)
+            await self.emit(batch)
+
+    def flush(self) -> None:
+        if self._is_prepared and not self._views.reads(self):
+            self.log.merge(self.log.end)
+        super().flush()
+
+    async def rows_from(self, low: bytes, count: int) -> list[tuple[bytes, Any]]:
+        await self.prepare()
+        start = int(split_key(low)[0].rpartition(" ")[2]) if low else 0
+        name = f"{self.context.source.partition}/before"
+        pages = islice(self.log.pages(start), count)
+        return [(key_bytes(f"{name} {page.end}"), page.encoded()) for page in pages]
+
+
+class LoggedTableStep(LoggedStep, CapturedStep):
+    """Keeps a captured table that views read. It stores single rows only for other steps."""
+
+    needs_records = True
+
+    def __init__(self, node: Node, context: Context, views: LogReaders) -> None:
+        super().__init__(node, context, views)
+        self.source = ViewSource(node.spec.feed, node.spec.table)
+        self.needs_rows = not (context.has_pages and is_only_for_views(context.topology, node))
+
+    # ---- changes
+
+    async def take_records(self, records: Any) -> None:
+        found, failures = changes.changes_in(records)
+        for offset, error in () if self.needs_rows else failures:
+            text = (
+                f"The record at offset {offset} of {self.source.topic} is not a change: {error!r}."
+            )
+            self.context.failed(self.node, offset, CorruptRecord(text, offset=offset))
+        every = found["part"].unique().to_pylist()
+        if not (parts := [*filter(self._is_part, every)]):
+            return
+        if parts != every:
+            found = found.filter(pc.is_in(found["part"], pa.array(parts)))
+        header = self.log.header
+        header.parts = sorted({*header.parts, *parts})
+        self.log.add(changes.with_origins(found, header.deleted))
+        header.deleted = found["key"][-1].as_py() if found["op"][-1].as_py() == "d" else None
+
+    def _is_part(self, name: str) -> bool:
+        return name in self.parts if self.parts else is_among(name, [self.source.table])
+
+    async def truncate(self) -> None:
+        await super().truncate()
+        self._drop_parts(but=())
+
+    async def adopt(self, new: Reading, since: int) -> None:
+        await super().adopt(new, since)
+        if new.parts or self._is_indirect:  # a table that is dropped gets a truncate
+            self._drop_parts(but=new.parts)
+
+    def _drop_parts(self, *, but: Sequence[str]) -> None:
+        header = self.log.header
+        if lost := [part for part in header.parts if part not in but]:
+            header.parts = [part for part in header.parts if part in but]
+            self.log.add(changes.truncates(lost))
+            self.log.flush()
+
+    # ---- rows that are stored one by one
+
+    def _stored_rows(self) -> Iterator[Any]:
+        documents = self._documents()
+        described = self._described()
+        parts = described[0].parts(described[1]) if described else []
+        keys = {part.full_name: part.record_key for part in parts if self._is_indirect}
+        rows = self._rows_by_origin()
+        while page := [*islice(rows, STREAM_PAGE_ROWS)]:
+            found = []
+            for part, key, data in page:
+                row = unpack(data)
+                by_column = _named(key, keys.get(part) or self.key_names or ())
+                # The row has the spelling of the feed, such as 1.50 for the key 1.5.
+                by_column |= {name: row[name] for name in by_column if name in row}
+                found.append(changes.change_of(part, by_column, row, documents))
+            header = self.log.header
+            header.parts = sorted({*header.parts, *(part for part, _, _ in page)})
+            yield changes.as_table(found)
+
+    def _rows_by_origin(self) -> Iterator[tuple[str, Any, bytes]]:
+        """Yield the part, the record's key and the stored form of each row."""
+        if not self._is_indirect:
+            for prefix in (self._rows, self._failed + b"\0"):
+                for name, data in entries(self._state, prefix):
+                    yield self.table, split_key(name)[0], data
+            return
+        for prefix in (self._origins, self._unplaced):
+            for origin, value in entries(self._state, prefix):
+                part, rest = split_key(origin)
+                if stored := self._stored(value) if prefix == self._origins else value:
+                    yield part, split_key(rest)[0], stored
+
+    async def _delete_rows(self) -> None:
+        if not self.needs_rows and self._state.replace(self._tagged(LOG_ONLY), b"1") is None:
+            for prefix in (self._rows, self._failed, self._origins, self._unplaced):
+                await self._delete(prefix)
+            self._has_failed = False
+            self._has_unplaced = False
+
+    # ---- queries
+
+    @property
+    def _has_only_log(self) -> bool:
+        return self._state.get(self._tagged(LOG_ONLY)) is not None
+
+    @property
+    def logged_rows(self) -> int:
+        return self.log.header.rows if self._has_only_log else 0
+
+    def query(self, key: Any) -> Any:
+        if not self._has_only_log:
+            return super().query(key)
+        key = canonical(key)
+        names = self._key_columns()
+        kinds = self._kinds()
+        is_plain = all(kinds.get(name, "BIGINT") in _PLAIN_KEYS for name in names)
+        table = self._views.current_table(self)
+        if table is None or self._is_indirect or not is_plain:
+            return self._current_rows().get(key)
+        wanted = [(part, encode_row_key(_named(key, names)).decode()) for part in self.parts]
+        found = self.log.changes_at(table.versions(wanted))
+        return self._shown(changes.row_of(found[0])) if found else None
+
+    def between(self, low: Any, high: Any) -> dict[Any, Any]:
+        if not self._has_only_log:
+            return super().between(low, high)
+        return {
+            key: row
+            for key, row in self._current_rows().items()
+            if low is None or key_order(low) <= key_order(key)
+            if high is None or key_order(key) <= key_order(high)
+        }
+
+    def _current_rows(self) -> dict[Any, Any]:
+        """Return all rows by their keys, which takes a pass over the log."""
+        parts: dict[str, dict[str, changes.Change]] = {}
+        for chunk in self.log.read(0, self.log.header.applied.sequence):
+            for change in chunk.to_pylist():
+                if change["key"] is None:
+                    parts.pop(change["part"], None)
+                else:
+                    values = repr([*json.loads(change["key"]).values()])
+                    parts.setdefault(change["part"], {})[values] = change
+        names = self._key_columns() if self._is_indirect else ()
+        rows = {}
+        for change in (it for part in parts.values() for it in part.values() if it["row"]):
+            row = changes.row_of(change)
+            in_key = json.loads(change["key"])
+            key = [row.get(name, in_key.get(name)) for name in names or in_key]
+            rows[canonical(key[0] if len(key) == 1 else key)] = self._shown(row)
+        return {key: rows[key] for key in sorted(rows, key=key_bytes)}

@@ -1,0 +1,204 @@
+"""The database of views on a simulated node: restarts, lost files, and the state of release 0.5."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+from aegis_cluster import versions
+from aegis_cluster.cdc import CDCEngine, SQLiteSource
+from aegis_cluster.stream import MaterializedView, Sum, changes
+from aegis_cluster.stream.views import input_log, relations, task_views
+from aegis_cluster.stream.views.results import ResultStep
+from aegis_cluster.stream.views.sources import SharedTable
+from chaos.cdc.databases import run
+from tests.stream.views.test_running import REVENUE, capture, reported, sent_by, shop, viewing
+
+pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
+__all__ = ["shop"]
+AT_FIRST = [("Chile", 10, 100), ("Ghana", 10, 100), (None, 10, 100)]
+WITHOUT_ONE = [("Chile", 9, 90), *AT_FIRST[1:]]
+
+
+@pytest.fixture
+def work(monkeypatch):
+    """Count the changes that reach DuckDB, and the results that are compared as a whole."""
+
+    def counted_stage(self, changes):
+        counts["staged"] += len(changes)
+        return stage(self, changes)
+
+    def counted_replace(self, *arguments):
+        counts["compared"] += 1
+        return replace(self, *arguments)
+
+    counts = {"staged": 0, "compared": 0}
+    stage, replace = SharedTable.stage, ResultStep._replace_rows
+    monkeypatch.setattr(SharedTable, "stage", counted_stage)
+    monkeypatch.setattr(ResultStep, "_replace_rows", counted_replace)
+    return counts
+
+
+def file_of(shop):
+    (path,) = shop.directory.rglob("*.duckdb")
+    return path
+
+
+def two_views(shop):
+    app = viewing(shop, REVENUE)
+    app.sql("SELECT max(total) AS most FROM shop.orders", name="w")
+    return app
+
+
+def damage(path):
+    data = bytearray(path.read_bytes())
+    data[20_000::1_000] = bytes(byte ^ 1 for byte in data[20_000::1_000])
+    path.write_bytes(data)
+
+
+@pytest.mark.parametrize(
+    ("event", "staged"), [("stop", 1), ("crash", 3), ("lost", 36), ("damaged", 36)]
+)
+def test_a_restart_replays_only_what_the_file_lacks(shop, work, event, staged):
+    capture(shop)
+    shop.process(two_views(shop))
+    assert work == {"staged": 33, "compared": 2}, "each table is loaded once"
+    earlier = file_of(shop).read_bytes()
+    capture(
+        shop, "UPDATE orders SET total = 7 WHERE id = 0", "UPDATE users SET id = id WHERE false"
+    )
+    capture(shop, "UPDATE orders SET total = 10 WHERE id = 0")
+    shop.process(two_views(shop))
+    match event:
+        case "crash":
+            file_of(shop).write_bytes(earlier)
+        case "damaged":
+            damage(file_of(shop))
+        case "lost":
+            shutil.rmtree(file_of(shop).parents[1])
+    capture(shop, "DELETE FROM orders WHERE id = 0")
+    work.update(staged=0, compared=0)
+    assert sent_by(shop, two_views(shop)) == [
+        ("Chile", {"country": "Chile", "orders": 9, "revenue": 90})
+    ]
+    assert work == {"staged": staged, "compared": 0}
+
+
+def test_expired_rows_and_messages_survive_a_lost_disk(shop, work):
+    def app():
+        processor = viewing(shop, REVENUE)
+        processor.sql("SELECT sum(total) AS total FROM orders", name="sold", key="total")
+        return processor
+
+    capture(shop)
+    shop.order(1, 2)
+    shop.process(app())
+    shop.order(4)
+    work.update(staged=0)
+    assert [*shop.process(app())["sold"]] == [7]
+    assert work["staged"] == 1
+    for topic in ("shop", "orders"):
+        shop.expire(topic)
+    shutil.rmtree(next(shop.directory.rglob("worker-0")))
+    shop.order(0.5)
+    capture(shop, "DELETE FROM orders WHERE id = 0")
+    assert [*shop.process(app())["sold"]] == [7.5]
+    assert reported(shop) == WITHOUT_ONE
+
+
+def test_an_edit_reads_another_column_without_the_feed(shop):
+    capture(shop)
+    shop.process(viewing(shop, "SELECT count(*) AS n FROM shop.orders", key="n"))
+    shop.expire("shop")
+    shop.process(viewing(shop, "SELECT sum(total) AS n FROM shop.orders", key="n"))
+    assert reported(shop) == [(300,)]
+
+
+@pytest.mark.parametrize("partitions", [1, 2])
+def test_single_rows_become_pages_once_the_cluster_is_finalized(shop, monkeypatch, partitions):
+    def app():
+        processor = viewing(shop, REVENUE)
+        processor.sql("SELECT sum(total) AS total FROM orders", name="sold", key="total")
+        return processor
+
+    def tags():
+        changelogs = (it for it in shop.topics() if ".changelog" in it and ".__" not in it)
+        found = {(it.topic, it.key): it.payload for t in changelogs for it in shop.records(t)}
+        return [key[2] for (_, key), value in found.items() if value and key[0] != "\xff"]
+
+    capture(shop, partitions=partitions)
+    shop.order(1, 2)
+    with monkeypatch.context() as patch:
+        patch.setattr(versions, "VIEW_PAGES", versions.VIEW_PAGES._replace(since=99))
+        shop.process(app())
+        shop.order(4)
+        assert [*shop.process(app())["sold"]] == [7]
+    assert reported(shop) == AT_FIRST
+    assert not {"L", "H", "P", "c"} & {*tags()}
+    rows = tags().count("t")
+    for topic in ("shop", "orders"):
+        shop.expire(topic)
+    capture(shop, "DELETE FROM orders WHERE id = 0", partitions=partitions)
+    shop.order(8)
+    assert [*shop.process(app())["sold"]] == [15]
+    assert reported(shop) == WITHOUT_ONE
+    assert "L" in tags()
+    assert tags().count("t") <= rows - 33 - 6
+
+
+def test_a_table_serves_queries_and_other_steps_too(shop):
+    def app(*, is_shared):
+        processor = viewing(shop, REVENUE)
+        if is_shared:
+            orders = processor.table(changes("shop", "orders"))
+            orders.group_by("user_id").aggregate(Sum("total"), name="sums")
+        return processor
+
+    capture(shop)
+    running = shop.start(app(is_shared=False))
+    capture(shop, "DELETE FROM orders WHERE id = 0")
+    shop.until("it shows", lambda: reported(shop) == WITHOUT_ONE)
+    row = {"id": 4, "user_id": 1, "total": 10}
+    assert shop.run(running.query(4)) == {"shop.orders": row}
+    assert shop.run(running.query(0)) == {"shop.users": {"id": 0, "country": "Chile"}}
+    assert shop.run(running.range(4, 4, step="shop.orders")) == {"shop.orders": {4: row}}
+    shop.run(running.stop())
+    assert shop.process(app(is_shared=True))["sums"] == {0: 90, 1: 100, 2: 100}
+    capture(shop, "DELETE FROM orders WHERE user_id = 2")
+    assert shop.process(app(is_shared=True))["sums"] == {0: 90, 1: 100}
+    assert reported(shop) == WITHOUT_ONE[:2]
+
+
+def test_a_transaction_of_several_batches_is_one_commit(shop, monkeypatch):
+    monkeypatch.setattr(task_views, "STAGED_ROWS_MAX", 5)
+    capture(shop)
+    shop.process(viewing(shop, REVENUE))
+    capture(shop, "UPDATE orders SET total = 1 WHERE user_id < 2")
+    assert [row["revenue"] for _, row in sent_by(shop, viewing(shop, REVENUE))] == [10, 10]
+
+
+def test_endless_updates_leave_log_and_file_level(shop, monkeypatch):
+    monkeypatch.setattr(input_log, "GARBAGE_BYTES", 5_000)
+    monkeypatch.setattr(relations, "UNSORTED_ROWS", 50)
+    monkeypatch.setattr(task_views, "SAVE_EVERY_MS", 0)
+    capture(shop)
+    running = shop.start(viewing(shop, REVENUE))
+    sizes = []
+
+    async def update():
+        async with CDCEngine(shop.engine, SQLiteSource(shop.directory / "shop.db")):
+            for total in range(11, 27):
+                run(f"sqlite:{shop.directory}/shop.db", f"UPDATE orders SET total = {total}")
+                await MaterializedView(shop.engine, "v").wait()
+                assert ("Chile", 10, 10 * total) in reported(shop)
+                sizes.append((log.header.rows, file_of(shop).stat().st_size))
+
+    shop.until("it shows", lambda: reported(shop))
+    (task,) = running._tasks.values()
+    log = task.step("shop.orders").log
+    shop.run(update())
+    shop.run(running.stop())
+    assert log.end > 500
+    assert max(rows for rows, _ in sizes) <= 150
+    assert max(size for _, size in sizes[8:]) <= max(size for _, size in sizes[:8])
