@@ -2,7 +2,7 @@
 
 Changes are updates of orders all over the table, four in a transaction. They wait in the server's
 log until a connector starts, so that the writer takes no core. Each worker is a process of its own,
-and its result is compared with the same query in PostgreSQL.
+and its result is compared with the same query in PostgreSQL. A restart follows a kill.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import contextlib
 import statistics
 import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -36,10 +36,10 @@ MANY_ORDERS: Final = 10_000_000
 USERS: Final = 100_000
 COUNTRIES: Final = 100
 CHANGES: Final = 200_000
-CHANGES_OF_A_TABLE: Final = 40_000
 PER_TRANSACTION: Final = 4
 ROUNDS: Final = 3
 COMMITS: Final = 50
+IDLE_S: Final = 5.0
 
 _TABLES: Final = (
     "CREATE TABLE users (id int PRIMARY KEY, country text)",
@@ -97,11 +97,41 @@ class _Shop:
 
 @dataclass
 class _Pipeline:
+    """An application with the view, whose worker may be started several times."""
+
     shop: _Shop
     results: Subscriber
-    worker: psutil.Process
+    command: list[str]
+    environment: Mapping[str, str] | None
     shown: dict[Any, Any] = field(default_factory=dict)
     peak_mb: float = 0.0
+    worker: psutil.Process = field(init=False)
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[float]:
+        """Run its worker, and kill it afterwards. Yields the time until its first new result."""
+        async with self.shop.database.connector():
+            await self.shop.mark()
+            began = time.perf_counter()
+            worker = children.start(self.command, stdin=None, stdout=None, env=self.environment)
+            self.worker = psutil.Process(worker.pid)
+            try:
+                await self.caught_up()
+            except BaseException:
+                children.wait_or_kill(worker, 0)
+                raise
+            took_s = time.perf_counter() - began
+        try:
+            yield took_s
+        finally:
+            children.wait_or_kill(worker, 0)
+
+    async def start_s(self) -> float:
+        """Return the time of a start, and kill the worker once it is idle."""
+        async with self.running() as took_s:
+            await asyncio.sleep(IDLE_S)
+            await self.compare()
+        return took_s
 
     @property
     def _cpu_s(self) -> float:
@@ -166,51 +196,55 @@ async def _opened_shop(stage: Stage) -> AsyncIterator[_Shop]:
 
 
 @contextlib.asynccontextmanager
-async def _loaded(stage: Stage, shop: _Shop, kind: str) -> AsyncIterator[_Pipeline]:
-    """Run a worker. kind: "view", or "table" for the live table of release 0.4."""
-    environment = released("0.4.0").environment if kind == "table" else None
-    async with contextlib.AsyncExitStack() as stack:
-        sink = await stack.enter_async_context(stage.topic(1))
+async def _pipeline(stage: Stage, shop: _Shop, release: str = "") -> AsyncIterator[_Pipeline]:
+    environment = released(release).environment if release else None
+    async with stage.topic(1) as sink, stage.engine.subscribe(sink, start="earliest") as results:
         arguments = bootstrap_of(stage.nodes), shop.database.feed, sink, stage.directory / "state"
-        command = [sys.executable, "-P", view_worker.__file__, kind, *map(str, arguments)]
-        worker = children.start(command, stdin=None, stdout=None, env=environment)
-        stack.callback(children.wait_or_kill, worker, 0)
-        results = await stack.enter_async_context(stage.engine.subscribe(sink, start="earliest"))
-        pipeline = _Pipeline(shop, results, psutil.Process(worker.pid))
-        async with shop.database.connector():
-            await shop.mark()
-            await pipeline.caught_up()
-        yield pipeline
+        command = [sys.executable, "-P", view_worker.__file__, *map(str, arguments)]
+        yield _Pipeline(shop, results, command, environment)
 
 
 async def speed(stage: Stage, _seconds: float) -> Sample:
-    """Compare the view with release 0.4's live table, the connector alone, and the query."""
-    async with _opened_shop(stage) as shop:
-        began = time.perf_counter()
-        async with _loaded(stage, shop, "table") as table:
-            extra = {"s to load the live table": time.perf_counter() - began}
-            of_table = CHANGES_OF_A_TABLE / (await table.follow(CHANGES_OF_A_TABLE)).seconds
-            await table.compare()
+    """Compare the view with that of release 0.5, the connector alone, and the query."""
+    began = time.perf_counter()
+    async with (
+        _opened_shop(stage) as shop,
+        _pipeline(stage, shop) as view,
+        _pipeline(stage, shop, "0.5.0") as earlier,
+    ):
+        load_s = await view.start_s()
+        restart_s = await view.start_s()
+        earlier_load_s = await earlier.start_s()
+        async with earlier.running() as earlier_restart_s:
+            earlier_cost = await earlier.follow(CHANGES)
+            await earlier.compare()
         of_connector = statistics.median([await shop.connector_rate() for _ in range(ROUNDS)])
-        began = time.perf_counter()
-        async with _loaded(stage, shop, "view") as view:
-            extra["s to load the view"] = time.perf_counter() - began
+        async with view.running():
+            await asyncio.sleep(IDLE_S)
             costs = [await view.follow(CHANGES) for _ in range(ROUNDS)]
             took = await view.commits()
             query_s = statistics.median([await view.compare() for _ in range(ROUNDS)])
     rate = CHANGES / statistics.median(cost.seconds for cost in costs)
+    cpu_s = statistics.mean(cost.cpu_s for cost in costs)
     figures = {
         CHANGES_S: rate,
-        capture.OF_LIVE_TABLE: rate / of_table,
+        capture.CPU_OF_RELEASE: cpu_s / earlier_cost.cpu_s,
         capture.OF_CONNECTOR: rate / of_connector,
+        capture.RESTART_OF_RELEASE: restart_s / earlier_restart_s,
+        capture.LOAD_OF_RELEASE: load_s / earlier_load_s,
         capture.QUERY: statistics.median(took) / query_s,
         **latencies(took),
     }
-    extra |= {
-        "changes/s of the live table": of_table,
+    extra = {
+        "s to load": load_s,
+        "s to load in release 0.5": earlier_load_s,
+        "s to restart": restart_s,
+        "s to restart in release 0.5": earlier_restart_s,
+        "worker's CPU per change, µs": cpu_s / CHANGES * 1e6,
+        "worker's CPU per change in release 0.5, µs": earlier_cost.cpu_s / CHANGES * 1e6,
         "changes/s of the connector": of_connector,
         "query ms": query_s * 1e3,
-        "worker's CPU per change, µs": statistics.median(it.cpu_s for it in costs) / CHANGES * 1e6,
+        "peak MB": view.peak_mb,
     }
     return Sample(ORDERS, time.perf_counter() - began, figures, extra=extra)
 
@@ -221,7 +255,7 @@ async def growth(stage: Stage, _seconds: float) -> Sample:
     began = time.perf_counter()
     extra: dict[str, float] = {}
     cpu_us = []
-    async with _opened_shop(stage) as shop, _loaded(stage, shop, "view") as view:
+    async with _opened_shop(stage) as shop, _pipeline(stage, shop) as view, view.running():
         for orders in (ORDERS, MANY_ORDERS):
             async with shop.database.connector():
                 for first in range(shop.orders, orders, ORDERS):

@@ -197,8 +197,9 @@ SCENARIOS: Final = (
     Scenario("cdc_views", "a view in SQL over PostgreSQL, 1,000,000 orders",
              capture.in_checkout("cdc_views", "views", "speed"), {
         FSYNC: (
-            Goal(capture.CHANGES_S, None), Goal(capture.OF_LIVE_TABLE, None, 30.0),
-            Goal(capture.OF_CONNECTOR, None, 0.7), Goal(P50_MS, None),
+            Goal(capture.CHANGES_S, None), Goal(capture.CPU_OF_RELEASE, None, 0.2),
+            Goal(capture.OF_CONNECTOR, None, 0.75), Goal(capture.RESTART_OF_RELEASE, None, 0.1),
+            Goal(capture.LOAD_OF_RELEASE, None, 0.35), Goal(P50_MS, None),
             Goal(capture.QUERY, None, 0.1),
         ),
     }, apart=True),
