@@ -552,6 +552,9 @@ STREAM_RUNS: Final = Addition(
     "the files `run-N` with the versions, settings and event ids of streams",
     6,
 )
+WAITING_LOOKUPS: Final = Addition(
+    "the state of stream processors", "records that wait for the row of a join's table", 6
+)
 PURGES: Final = Addition(
     "commands in `__subscriptions`, and its snapshots",
     "the tasks and shelved messages that a purge has dropped",

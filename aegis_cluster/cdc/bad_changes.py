@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import shlex
 import time
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
@@ -16,7 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.cdc.control_topic import feed_in, newest, newest_of_all, store
-from aegis_cluster.errors import SourceError
+from aegis_cluster.client.topics import provide_topic
+from aegis_cluster.errors import MessageTooLarge, SourceError
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeEvent, ChangeSource
@@ -28,6 +30,7 @@ SKIPPED: Final = "skipped"
 """The kind of the records in the topic."""
 KEY_CHARS: Final = 200
 """The most characters of a key that are shown."""
+REASON_CHARS: Final = 1_000
 log = logging.getLogger(__name__)
 
 
@@ -134,7 +137,36 @@ def how_to_skip(bad: BadChange) -> str:
     return f'To go on without this change, start again with skip = ["{bad.id}"].'
 
 
+def skip_command(config: str, error: BaseException) -> str:
+    """Return a sentence with the command that skips the change of an error; empty if it has none.
+
+    config: the connector's file.
+    """
+    change_id = getattr(error, "details", {}).get("skip")
+    if change_id is None:
+        return ""
+    return f"Here, that is `{shlex.join(['aegis', 'cdc', 'run', config, '--skip', change_id])}`."
+
+
 def bad_record(message: ReceivedMessage, change: ChangeEvent, reason: str) -> BadChange:
     """Return the bad change for a record of a feed."""
     key = message.key.encode() if isinstance(message.key, str) else message.key
     return BadChange(change.source, change.position, key, reason)
+
+
+async def send_dead_letter(
+    engine: StreamingEngine, topic: str, message: ReceivedMessage, bad: BadChange
+) -> None:
+    """Copy a record of a feed to a topic, with the reason why it is skipped."""
+    headers: dict[str, str | bytes] = {
+        "error": bad.reason[:REASON_CHARS].encode(errors="backslashreplace").decode(),
+        "topic": message.topic,
+        "partition": str(message.partition),
+        "offset": str(message.offset),
+    }
+    await provide_topic(engine.session, topic)
+    try:
+        await engine.publish(topic, message.payload, key=message.key, headers=headers)
+    except MessageTooLarge:
+        headers["left-out"] = "the payload: with it this would be over the topic's limit"
+        await engine.publish(topic, None, key=message.key, headers=headers)

@@ -25,6 +25,7 @@
     [[cdc.mirror]]                  # also apply the feed to a database; there may be several
     target = "sqlite:copy.db"       # or "postgresql://…", with `schema` and `triggers`
     tables = ["users"]              # default: all
+    on_error = "stop"               # or "skip", "dead_letter": see `CDCEngine.apply_to`
     [[cdc.outbox]]                  # also publish a table's rows; see `OutboxConfig`
     topic = "events.{aggregatetype}"
     [cdc.verify]                    # also compare feed and mirrors with the tables: `VerifyConfig`
@@ -40,7 +41,7 @@ import os
 import tomllib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 from urllib.parse import parse_qsl
 
 from aegis_cluster.cdc.debezium.publisher import DebeziumConfig
@@ -128,6 +129,8 @@ _MIRROR_KEYS: Final[_Keys] = {
     "tables": _TABLES,
     "schema": (_is(str), "a schema of PostgreSQL, in quotes"),
     "triggers": _SWITCH,
+    "on_error": (_one_of("stop", "skip", "dead_letter"), '"stop", "skip" or "dead_letter"'),
+    "dead_letter": (_is(str), "a topic's name, in quotes"),
     "skip": _SKIP,
 }
 _OUTBOX_KEYS: Final[_Keys] = {
@@ -182,6 +185,8 @@ class MirrorConfig(NamedTuple):
     target: Target
     tables: Sequence[str]
     skip: Sequence[str]
+    on_error: Literal["stop", "skip", "dead_letter"] = "stop"
+    dead_letter: str | None = None
 
 
 class ConnectorConfig(NamedTuple):
@@ -287,7 +292,12 @@ def _mirror(directory: Path, settings: dict[str, Any], source: str) -> MirrorCon
     if "schema" not in options and _database(directory, address) == _database(directory, source):
         raise ConfigError("`cdc.mirror.target` is the source, so its changes would have no end.")
     name = address if address.startswith(SQLITE) else address.rpartition("@")[2].partition("?")[0]
-    return MirrorConfig(name, target, settings.get("tables", ["*"]), settings.get("skip", ()))
+    on_error = settings.get("on_error", "stop")
+    if "dead_letter" in settings and on_error != "dead_letter":
+        raise ConfigError('`cdc.mirror.dead_letter` needs on_error = "dead_letter".')
+    tables = settings.get("tables", ["*"])
+    skip = settings.get("skip", ())
+    return MirrorConfig(name, target, tables, skip, on_error, settings.get("dead_letter"))
 
 
 def _database(directory: Path, address: str) -> object:

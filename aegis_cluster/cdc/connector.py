@@ -449,7 +449,7 @@ class _Sender:
             elif not await self._passes(change):
                 if batch.is_plain:  # rows of a snapshot count only together with their mark
                     await self._send_all(changes, None, None)
-                raise change.error(f"{change} {how_to_skip(change)}")
+                raise change.error(f"{change} {how_to_skip(change)}", skip=change.id)
             elif changes and _ends_transaction(change, batch):
                 changes[-1].as_last()
         await self._send_all(changes, batch.only, batch.mark or batch.tail, batch.consistency)

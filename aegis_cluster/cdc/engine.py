@@ -9,13 +9,13 @@ import weakref
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.basics.concurrency.failure import Failure
 from aegis_cluster.basics.concurrency.tasks import meanwhile, watch
-from aegis_cluster.basics.options import given
+from aegis_cluster.basics.options import given, refusal
 from aegis_cluster.cdc.bad_changes import skip_ids, skipped_changes
 from aegis_cluster.cdc.column_filter import Tracker
 from aegis_cluster.cdc.commands import SNAPSHOT, Control, command, tables_of
@@ -325,6 +325,8 @@ class CDCEngine(BlockTask):
         tables: str | Sequence[str] = "*",
         *,
         skip: str | Sequence[str] = (),
+        on_error: Literal["stop", "skip", "dead_letter"] = "stop",
+        dead_letter: str | None = None,
     ) -> Mirror:
         """Apply the feed's changes of some tables to another database, exactly once: the target
         stores the progress in the same transaction as the rows.
@@ -335,11 +337,27 @@ class CDCEngine(BlockTask):
         target: a path, a URL, a `SQLiteTarget` or a `PostgresTarget`.
         tables: as in `subscribe`.
         skip: the ids of changes to continue without if the target rejects them, as in `CDCEngine`.
+        on_error: what to do with other rows that the target rejects. `"skip"` records and skips
+            them; `"dead_letter"` also sends their changes to the topic `dead_letter`, by default
+            `<feed>.dead`.
         """
+        if on_error not in ("stop", "skip", "dead_letter"):
+            raise refusal("on_error", on_error, "'stop', 'skip' or 'dead_letter'")
+        if dead_letter is not None and on_error != "dead_letter":
+            raise refusal("dead_letter", dead_letter, "None, except with on_error='dead_letter'")
         target = target_of(target)
         names = table_names(tables)
         check = partial(self._check_tables, names)
-        mirror = Mirror(self._engine, self.feed, target, names, skip_ids(skip), check_tables=check)
+        mirror = Mirror(
+            self._engine,
+            self.feed,
+            target,
+            names,
+            skip_ids(skip),
+            check_tables=check,
+            on_error=on_error,
+            dead_letter=dead_letter,
+        )
         self._mirrors.add(mirror)
         return self._watched(mirror, f"mirror {getattr(target, 'name', '')} {tables}")
 

@@ -1,4 +1,4 @@
-"""`aegis stream run | describe | plan | reset | delete`: the commands for stream processors."""
+"""`aegis stream run | describe | plan | skip | reset | delete`: commands for stream processors."""
 
 from __future__ import annotations
 
@@ -145,6 +145,27 @@ async def plan(engine: StreamingEngine, make: Any, as_json: bool) -> None:
             say(f"Warning: {warning}")
     if planned.refusals:
         raise click.exceptions.Exit(REFUSED)
+
+
+@stream.command()
+@click.argument("app")
+@click.argument("failure_id", metavar="ID")
+@on_cluster()
+async def skip(engine: StreamingEngine, app: str, failure_id: str) -> Output:
+    """Let the application APP go on without the record or row at which it has stopped.
+
+    Its error names this command with the ID. Start the workers again afterwards. All state stays,
+    and the next failure stops them again.
+
+    \b
+    Example:
+      aegis stream skip metrics shop-events/0@17
+    """
+    from aegis_cluster.stream import skip_failure
+
+    await skip_failure(engine, app, failure_id)
+    value = {"application_id": app, "skipped": failure_id}
+    return value, f"{app} skips {failure_id} from its next start on, if it still fails."
 
 
 def _asks_first(command: Callable[..., None]) -> Callable[..., None]:

@@ -24,7 +24,7 @@ from aegis_cluster.client.fixed_arguments import (
     fixes_message,
     fixes_messages,
 )
-from aegis_cluster.client.topics import TopicConfig, create_named_topic
+from aegis_cluster.client.topics import TopicConfig, create_named_topic, provide_topic
 from aegis_cluster.errors import Misuse
 from aegis_cluster.ids import is_internal_topic
 
@@ -686,7 +686,8 @@ class EngineCalls:
             message is delivered again if the application crashes while it handles it. `ack_mode`
             changes this, and so does the setting `auto_commit = false`.
         type: deliver each payload as a checked value of this type, such as a dataclass, a msgspec
-            struct or a Pydantic model. One that does not fit raises `CorruptRecord`.
+            struct or a Pydantic model. One that does not fit raises `CorruptRecord`, unless
+            `on_error` says otherwise.
         filter: deliver only the messages that match.
 
         Other options are those of `SubscribeConfig`, as keywords or as an object. With an object, a
@@ -715,9 +716,14 @@ class EngineCalls:
             max_poll_records=self.settings.consumer.max_poll_records,
             event_filter=filter,
             typed=typed_reader(self.session, type, filter),
+            send_dead_letter=self._send_dead_letter,
         )
         subscriber.consumer.is_start_chosen = "start" in options
         return subscriber
+
+    async def _send_dead_letter(self, topic: str, letter: Any) -> None:
+        await provide_topic(self.session, topic)
+        await self.publish(topic, letter)
 
     def history(
         self, topic: str, count: int, *, type: TypeOf[ModelT] = NO_TYPE, timeout: Timeout = None

@@ -14,6 +14,7 @@ from aegis_cluster.stream.aggregates import Aggregator, Avg, Count, Max, Min, Re
 from aegis_cluster.stream.database import DatabaseSink
 from aegis_cluster.stream.deployments.plan import Plan, StepPlan
 from aegis_cluster.stream.deployments.reset import Reset, delete_application, reset_application
+from aegis_cluster.stream.deployments.skips import skip_failure
 from aegis_cluster.stream.errors import ProcessingFailed, TopologyChanged, WindowTooLarge
 from aegis_cluster.stream.event_time import PROCESSING_TIME
 from aegis_cluster.stream.keyed_state import State, Timer
@@ -74,4 +75,5 @@ __all__ = [
     "delete_application",
     "events",
     "reset_application",
+    "skip_failure",
 ]

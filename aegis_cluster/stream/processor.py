@@ -35,7 +35,7 @@ from aegis_cluster.stream.settings import ProcessorOptions, ProcessorSettings
 from aegis_cluster.stream.sinks.table_sink import TableSink, step_name, with_windows
 from aegis_cluster.stream.tables import keys, specs
 from aegis_cluster.stream.tables.ordering import canonical
-from aegis_cluster.stream.tables.planner import distributed
+from aegis_cluster.stream.tables.planner import distributed, topics_before
 from aegis_cluster.stream.topology import Node, Port, SpecialTopic, Topology
 from aegis_cluster.stream.windows import Session, span_ms, window_kind
 from aegis_cluster.wire.models.kinds import field_getter
@@ -378,7 +378,12 @@ class Stream:
         return _step(self, "map_batches", made, name)
 
     def key_by(
-        self, key: str | Callable[[Any], Any], *, with_record: bool = False, name: str | None = None
+        self,
+        key: str | Callable[[Any], Any],
+        *,
+        equal_numbers: bool = False,
+        with_record: bool = False,
+        name: str | None = None,
     ) -> Stream:
         """Give records another key: the name of a field, or a function of the value.
 
@@ -386,12 +391,14 @@ class Stream:
         the member of an enumeration as its value.
 
         Before the next step that keeps state, the records go through a repartition topic, which
-        brings records of one key into one partition. Keys of different types are different: 17 and
-        17.0 are two keys. If producers write both, use `key_by(lambda value: int(value["id"]))`.
+        brings records of one key into one partition. Keys of different types are different.
+
+        equal_numbers: make 17, 17.0 and `Decimal(17)` one key, 17.
         """
         function = field_getter(key) if isinstance(key, str) else _callable("key_by", key)
         field, with_record = (key, False) if isinstance(key, str) else ("", with_record)
-        made = spec.Call(function, Columns.with_keys, key_field=field, with_record=with_record)
+        apply = Columns.with_whole_keys if equal_numbers else Columns.with_keys
+        made = spec.Call(function, apply, key_field=field, with_record=with_record)
         return replace(_step(self, "key_by", made, name), is_rekeyed=True)
 
     def branch(
@@ -498,6 +505,8 @@ class Stream:
         within: Seconds | None = None,
         grace: Seconds = NO_GRACE,
         how: Literal["inner", "left", "outer"] = "inner",
+        load_first: bool = False,
+        wait: Seconds | None = None,
         name: str | None = None,
         limit: int = STREAM_WINDOW_VALUES_MAX,
     ) -> Stream:
@@ -509,6 +518,9 @@ class Stream:
         that its key had when the record was stored; with `how="left"` also if there was none.
 
         grace: for a stream, as in `window`.
+        load_first: for a table: at each start, read it to its end before any record is joined.
+        wait: for a table: how long after its storing a record without a row waits for one. By
+            default it does not, except for 5 s within one feed that has several partitions.
         limit: the most records of one key that may wait for partners in each stream.
         """
         _callable("join", function)
@@ -517,8 +529,10 @@ class Stream:
                 raise ConfigError("A join with a table takes no within=.", key="within")
             _check_how(how, "inner", "left")
             _same_processor(self, (other.changes,))
-            return _joined("lookup", spec.TableLookup(function, how), self, other.changes, name)
+            return self._looked_up(other.changes, function, how, load_first, wait, name)
         _same_processor(self, (other,))
+        if load_first or wait is not None:
+            raise ConfigError("load_first= and wait= are for a join with a table.", key="wait")
         if within is None:
             raise ConfigError("A join of two streams needs within=.", key="within")
         _check_how(how, "inner", "left", "outer")
@@ -567,6 +581,28 @@ class Stream:
         return self.processor
 
     # ---- inside
+
+    def _looked_up(
+        self,
+        rows: Stream,
+        function: Callable[[Any, Any], Any],
+        how: str,
+        load_first: bool,
+        wait: Seconds | None,
+        name: str | None,
+    ) -> Stream:
+        topology = self.processor.topology
+        if load_first and topics_before(topology, rows.port) <= topics_before(topology, self.port):
+            raise ConfigError(
+                "The table cannot be loaded first, since the records come from the same topic. Let"
+                " them wait for their rows with wait=.",
+                key="load_first",
+            )
+        wait_ms = None if wait is None else span_ms(wait, "wait", least=0)
+        # Only records that pass a repartition topic have the stamps by which they wait.
+        records = replace(self, is_rekeyed=True) if wait_ms else self
+        lookup = spec.TableLookup(function, how, bool(load_first), wait_ms)
+        return _joined("lookup", lookup, records, rows, name)
 
     def _sink_table(self, target: TableSink, name: str | None) -> StreamProcessor:
         nodes = self.processor.builder.nodes

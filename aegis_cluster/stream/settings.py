@@ -57,6 +57,7 @@ class ProcessorOptions(TypedDict, total=False):
     state_dir: str | Path | None
     max_ahead: Seconds | None
     revision: int
+    on_edit: Literal["warn", "rebuild", "refuse"]
     drop: str | Sequence[str]
     partial: str | Sequence[str]
     view_memory: int | str | None
@@ -66,10 +67,10 @@ class ProcessorOptions(TypedDict, total=False):
 class ProcessorSettings(Options):
     """The settings of a processor.
 
-    on_error: what to do with a record at which a step fails: `"stop"` stops the processor before
-        the record, which a restart processes again; `"skip"` skips it; `"dead_letter"` sends it to
-        the topic `dead_letter` with the reason in its headers (default: `<application_id>.dead`,
-        created if it does not exist).
+    on_error: what to do with a record that cannot be decoded or at which a step fails, and with a
+        row that a database rejects: `"stop"` stops the processor before it, and a restart tries
+        again; `"skip"` skips it; `"dead_letter"` sends it to the topic `dead_letter` with the
+        reason in its headers (default: `<application_id>.dead`, created if it does not exist).
     commit_interval: the time between commits of results, state and positions; under load commits
         are larger and up to ten times as rare.
     idle_timeout: a partition that was read to its end and got no record for this time no longer
@@ -87,6 +88,8 @@ class ProcessorSettings(Options):
         record, for data that lies in the future by nature, such as appointments.
     revision: a number that rises with each version of the application. Once one has started, lower
         ones are rejected.
+    on_edit: what a start does if a function of a live table has changed, and `revision` has not:
+        `"warn"` that earlier rows keep their results, `"rebuild"` the tables, or `"refuse"`.
     drop: steps that were removed, and whose state may be deleted.
     partial: steps that may lack earlier records, if their state cannot be filled with all of them.
     view_memory: the memory that DuckDB may use for all views of a worker, such as `"200MiB"`. The
@@ -108,11 +111,12 @@ class ProcessorSettings(Options):
     view_memory: int | str | None = option(ANY_SIZE)
     close_after_idle: Seconds | None = option(span(1))
     stall_timeout: Seconds | None = option(span(1_000))
+    on_edit: str = option(one_of("warn", "rebuild", "refuse"), "warn")
 
     def __post_init__(self) -> None:
         Options.__post_init__(self)
         required = "on_error", "commit_interval", "idle_timeout", "standby_replicas"
-        for name in (*required, "revision", "drop", "partial"):
+        for name in (*required, "revision", "drop", "partial", "on_edit"):
             if getattr(self, name) is None:
                 raise refusal(name, None, "a value, or leave it out")
         if self.dead_letter is not None and self.on_error != "dead_letter":

@@ -252,10 +252,16 @@ class StreamJoin:
 @dataclass(frozen=True, slots=True)
 class TableLookup:
     """Joins each record of input 0 with the value that the table of input 1 had for its key when
-    the record was stored."""
+    the record was stored.
+
+    load_first: the table's topics are read to their ends at a start.
+    wait_ms: how long a record without a row waits for one; None: the application has not chosen.
+    """
 
     function: Callable[[Any, Any], Any]
     how: str
+    load_first: bool = False
+    wait_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -94,6 +94,7 @@ class Subscriber(Reader[subscriber.Subscriber], Generic[ModelT]):
     is_closed = reads(subscriber.Subscriber.is_closed)
     group_id = reads(subscriber.Subscriber.group_id)
     member_id = reads(subscriber.Subscriber.member_id)
+    skipped = reads(subscriber.Subscriber.skipped)
 
     @property
     def on_assigned(self) -> OnPartitions | None:

@@ -54,6 +54,7 @@ from aegis_cluster.wire.payload import (
 from aegis_cluster.wire.values import plain_key
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from datetime import datetime
 
     from aegis_cluster.basics.quantities import Seconds
@@ -62,6 +63,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.operators.source_step import Records
     from aegis_cluster.stream.operators.write_table_step import WriteTableStep
     from aegis_cluster.stream.processor import StreamProcessor
+    from aegis_cluster.stream.sinks.rejections import Rejection
     from aegis_cluster.stream.topology import Node
 
 _CHANGELOG: Final = ""
@@ -119,7 +121,7 @@ class TopologyTestDriver:
         # Under another name, so that a test cannot empty the table of the real application.
         owner = f"test of {processor.application_id}"
         histories = dict.fromkeys((node.name for node in self._topology.nodes), uuid4().int >> 66)
-        self._databases = Databases(owner, histories)
+        self._databases = Databases(owner, histories, self._skip)
         topics = self._topology.task_topics
         dead = processor.dead_letter_topic
         written = [*topics, *self._topology.sink_topics, dead]
@@ -247,9 +249,13 @@ class TopologyTestDriver:
         self._run()
 
     def idle(self, time: Seconds) -> None:
-        """Let time pass without a record, for the processor's `close_after_idle`. The clock goes on
-        from the last `now` of `pipe`, or from the latest event time."""
+        """Let time pass without a record, for the processor's `close_after_idle` and a join's
+        `wait`. The clock goes on from the last `now` of `pipe`, or from the latest event time."""
         time_ms = round(1000 * arguments.seconds(time, "time"))
+        if any(getattr(node.spec, "wait_ms", None) for node in self._topology.nodes):
+            stamps = (task.held.stamp for task in self._tasks.values() if task.held)
+            self._reach(max(stamps) + time_ms)
+            self._run()
         marks = (task.time.watermark for task in self._tasks.values())
         self._present_ms = max(self._present_ms, *marks) + time_ms
         self._idle_ms += time_ms
@@ -339,14 +345,21 @@ class TopologyTestDriver:
         with closing(self._databases):
             await self._databases.write(steps, lambda _: asyncio.sleep(0))
 
+    async def _skip(self, rejected: Sequence[Rejection]) -> None:
+        if self._settings.on_error == "dead_letter":
+            letters = [left.dead_letter(MESSAGE_BYTES_MAX) for left in rejected]
+            self._outputs[self._layout.dead_letter_topic] += letters
+
     def _join_held(self) -> bool:
         """Move all sources past the records that wait for a join. Returns whether any has moved."""
-        wanted = max(task.wanted for task in self._tasks.values())
-        for task in self._tasks.values():
-            if task.is_stamping_source and task.context.stamp < wanted:
-                task.reach(wanted)
-                self._collect(task)
+        self._reach(max(task.wanted for task in self._tasks.values()))
         return bool(self._waiting)
+
+    def _reach(self, stamp: int) -> None:
+        for task in self._tasks.values():
+            if task.is_stamping_source and task.context.stamp < stamp:
+                task.reach(stamp)
+                self._collect(task)
 
     def _drive(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine to its end. It gets an event loop only if a function is async, or has

@@ -237,6 +237,8 @@ ARGUMENTS: dict[str, list[str]] = {
     "view wait": ["v"],
     "stream plan": ["processor:processor"],
     "stream reset": ["app"],
+    "stream skip": ["app", "t/0@1"],
+    "group skip": ["g", "t/0@1"],
     "stream delete": ["app"],
     "worker": ["jobs:jobs"],
     "task enqueue": ["t", "1"],

@@ -162,7 +162,9 @@ class DebeziumPublisher(FeedPublisher):
         except UNFIT as error:
             bad = bad_record(record, change, str(error)[:500])
             if not self._skips.has(bad):
-                raise self._refused(change, _WHAT, error, f" {how_to_skip(bad)}") from error
+                refused = self._refused(change, _WHAT, error, f" {how_to_skip(bad)}")
+                refused.details["skip"] = bad.id
+                raise refused from error
             await self._skips.record(bad)
             return False
         return True

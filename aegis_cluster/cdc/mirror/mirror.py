@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from msgspec.structs import replace
 
 from aegis_cluster.basics.concurrency.tasks import meanwhile
-from aegis_cluster.cdc.bad_changes import Skips, bad_record, how_to_skip
+from aegis_cluster.cdc.bad_changes import Skips, bad_record, how_to_skip, send_dead_letter
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Delete, Insert, Position, Truncate, Update
 from aegis_cluster.cdc.feed_follower import FeedFollower
@@ -101,6 +101,7 @@ class Mirror(FeedFollower):
     tables: names or patterns. The target stores the progress for each of them.
     skip: ids and patterns of rejected changes to continue without.
     check_tables: warns of tables that are not captured, and returns whether it could look.
+    on_error, dead_letter: see `CDCEngine.apply_to`.
     """
 
     def __init__(
@@ -112,8 +113,12 @@ class Mirror(FeedFollower):
         skip: Sequence[str] = (),
         *,
         check_tables: Callable[[], Awaitable[bool]] | None = None,
+        on_error: str = "stop",
+        dead_letter: str | None = None,
     ) -> None:
         super().__init__(engine, feed)
+        self._on_error = on_error
+        self._dead_topic = dead_letter or f"{feed}.dead"
         self._check_tables = check_tables
         self.applied = 0
         self._skips = Skips(engine, feed, skip, "mirror")
@@ -407,8 +412,11 @@ class Mirror(FeedFollower):
             if column:
                 why += f" See the column {column}."
         bad = bad_record(record, change, why)
-        if not self._skips.has(bad):
-            raise SourceError(f"{bad} {how_to_skip(bad)}") from refusal
+        is_passed = self._on_error != "stop" and classify(refusal) is Trouble.ROW
+        if not (is_passed or self._skips.has(bad)):
+            raise SourceError(f"{bad} {how_to_skip(bad)}", skip=bad.id) from refusal
+        if self._on_error == "dead_letter":
+            await send_dead_letter(self._engine, self._dead_topic, record, bad)
         await self._skips.record(bad)
         await self._do(partial(self._apply, messages, is_skipped=True))
 

@@ -71,8 +71,14 @@ class RowWriter:
     # ---- constraints between rows
 
     @contextmanager
-    def in_any_order(self) -> Iterator[None]:
-        """Let constraints between rows reject only the state at the block's end. This is slow."""
+    def in_any_order(
+        self, write_last: Callable[[str, Row, Row], object] | None = None
+    ) -> Iterator[None]:
+        """Let constraints between rows reject only the state at the block's end. This is slow.
+
+        write_last: gets the table, values and key of each row that still conflicts then; by
+            default `upsert`, which raises the target's error.
+        """
         self._aside = {}
         try:
             yield
@@ -81,8 +87,9 @@ class RowWriter:
             while len(rows) != count:  # one may have to wait for another
                 count = len(rows)
                 rows = [r for r in rows[::-1] if self._attempt(partial(self._upsert, *r)) is None]
+            self._aside = None
             for row in rows:
-                self._upsert(*row)  # raises the target's error
+                (write_last or self.upsert)(*row)
         finally:
             self._aside = None
 

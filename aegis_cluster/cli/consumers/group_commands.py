@@ -1,7 +1,8 @@
-"""`aegis group list | describe | reset | delete`."""
+"""`aegis group list | describe | skip | reset | delete`."""
 
 from __future__ import annotations
 
+import re
 from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -13,7 +14,9 @@ from aegis_cluster.cli.consumers.lags import group_lags, note_unknown
 from aegis_cluster.cli.output.tables import Red, amount, show
 from aegis_cluster.cli.output.terminal import say
 from aegis_cluster.cli.positions import both_readings, positions_output, start_option
+from aegis_cluster.client.read.group_skip import skip_record
 from aegis_cluster.client.read.many_groups import describe_all
+from aegis_cluster.ids import TopicPartition
 
 if TYPE_CHECKING:
     from aegis_cluster import GroupDescription, Offset, StreamingEngine
@@ -65,6 +68,36 @@ async def describe(engine: StreamingEngine, name: str) -> Output:
     (lag,) = await group_lags(engine, [described])
     note_unknown({name: lag.unknown})
     return _as_json(described, lag), partial(_show, described, lag)
+
+
+def _record(
+    _context: click.Context, _argument: click.Parameter, value: str | None
+) -> tuple[TopicPartition, int]:
+    if (found := re.fullmatch(r"([^/]+)/([0-9]{1,9})@([0-9]{1,18})", value or "")) is None:
+        raise click.BadParameter(f"{value!r:.80} is not like orders/0@17")
+    return TopicPartition(found[1], int(found[2])), int(found[3])
+
+
+@group.command()
+@click.argument("name")
+@click.argument("record", metavar="TOPIC/PARTITION@OFFSET", callback=_record)
+@click.option("--force", is_flag=True, help="Also skip earlier records that are not acknowledged.")
+@on_cluster()
+async def skip(
+    engine: StreamingEngine, name: str, record: tuple[TopicPartition, int], force: bool
+) -> Output:
+    """Move the group NAME, which must have no members, past the record at which it has stopped.
+
+    The consumer's error names this command. It is safe to repeat.
+
+    \b
+    Example:
+      aegis group skip order-processor orders/0@17
+    """
+    partition, offset = record
+    has_moved = await skip_record(engine.session, name, partition, offset, force=force)
+    value = {"group": name, **partition._asdict(), "offset": offset, "moved": has_moved}
+    return value, f"{name} {'skips' if has_moved else 'is already past'} {partition}@{offset}"
 
 
 @group.command()

@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.concurrency.failure import unlogged
 from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.cdc.bad_changes import skip_command
 from aegis_cluster.cdc.configuration import load_connector
 from aegis_cluster.cdc.engine import CDCEngine, log
 from aegis_cluster.cli.output.bars import Bars
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.runner.program import SIGNALLED, Program
 from aegis_cluster.client.service import Service
+from aegis_cluster.errors import AegisError
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -57,8 +59,16 @@ class ConnectorProgram(Program):
             verify=config.verify,
         )
         with unlogged(log):
-            followers = list(_followers(capture, config, self._skip))
-            await host.serve(engine, [ShownCapture(capture, config)], followers)
+            followers = [
+                Follower(capture, name, make, self.name)
+                for name, make in _followers(capture, config, self._skip)
+            ]
+            try:
+                await host.serve(engine, [ShownCapture(capture, config)], followers)
+            except AegisError as error:
+                if command := skip_command(self.name, error):
+                    error.add_note(command)
+                raise
         say(f"feed {capture.feed}: stopped")
 
     def exit_code(self, signal: int, *, was_ready: bool) -> int:
@@ -67,15 +77,22 @@ class ConnectorProgram(Program):
 
 def _followers(
     capture: CDCEngine, config: ConnectorConfig, skip: Sequence[str]
-) -> Iterator[Follower]:
-    for name, target, tables, own in config.mirrors:
-        mirror = partial(capture.apply_to, target, tables, skip=[*own, *skip])
-        yield Follower(capture, f"the mirror in {name}", mirror)
+) -> Iterator[tuple[str, Callable[[], FeedFollower]]]:
+    for mirror in config.mirrors:
+        apply = partial(
+            capture.apply_to,
+            mirror.target,
+            mirror.tables,
+            skip=[*mirror.skip, *skip],
+            on_error=mirror.on_error,
+            dead_letter=mirror.dead_letter,
+        )
+        yield f"the mirror in {mirror.name}", apply
     for outbox in config.outboxes:
-        yield Follower(capture, f"the router of {outbox.table}", partial(capture.outbox, outbox))
+        yield f"the router of {outbox.table}", partial(capture.outbox, outbox)
     if config.debezium is not None:
         form = replace(config.debezium, skip=[*config.debezium.skip, *skip])
-        yield Follower(capture, "publishing for Debezium", partial(capture.debezium, form))
+        yield "publishing for Debezium", partial(capture.debezium, form)
 
 
 class ShownCapture(Service):
@@ -131,12 +148,18 @@ class ShownCapture(Service):
 
 
 class Follower(Service):
-    """Runs a mirror or a publisher, and shows its troubles in the connector's state."""
+    """Runs a mirror or a publisher, and shows its troubles in the connector's state.
+
+    file: that of the connector.
+    """
 
     running: FeedFollower
 
-    def __init__(self, capture: CDCEngine, name: str, make: Callable[[], FeedFollower]) -> None:
+    def __init__(
+        self, capture: CDCEngine, name: str, make: Callable[[], FeedFollower], file: str
+    ) -> None:
         super().__init__(name)
+        self._file = file
         self._capture = capture
         self._make = make
         self._said = ""
@@ -159,7 +182,7 @@ class Follower(Service):
 
     def _ended(self, _kind: Any, error: BaseException | None, _trace: Any) -> None:
         if isinstance(error, Exception):
-            warning = f"{self.name} has stopped: {error}"
+            warning = f"{self.name} has stopped: {error} {skip_command(self._file, error)}".rstrip()
             self._warn(warning)
             if warning != self._said:
                 self._said = warning

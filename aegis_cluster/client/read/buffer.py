@@ -111,6 +111,8 @@ class ReadBuffer:
         """By topic, the only fields that the program reads of the values of batches."""
         self.message_kind: type[ReceivedMessage] = ReceivedMessage
         """The class of the messages of a reader without a type."""
+        self.filter_failure: tuple[BaseException, TopicPartition, int] | None = None
+        """The last error of the filter, with the partition and offset of its message."""
         self.keeps_spans = False
         self.spans: dict[TopicPartition, list[Span]] = {}
         """The batches that were fetched last in each partition, and the one before them."""
@@ -201,8 +203,9 @@ class ReadBuffer:
                 continue
             try:
                 wanted = self._filter is None or self._filter.matches(message)
-            except BaseException:
+            except BaseException as error:
                 block.at -= 1  # it was not delivered
+                self.filter_failure = error, block.partition, message.offset
                 raise
             if self.membership is not None:
                 self.membership.positions.handed_out(block.partition, message.offset, wanted=wanted)
@@ -251,6 +254,29 @@ class ReadBuffer:
             if len(batch):
                 return batch
         return None
+
+    def record_at(self, partition: TopicPartition, offset: int) -> Record | None:
+        """Return the next record of a partition as it is stored, if it has this offset."""
+        block = self._block_at(partition, offset)
+        if block is None or block.given_back is not None:
+            return None
+        return next(iter(block.columns.records_from(block.at)))
+
+    def pass_over(self, partition: TopicPartition, offset: int) -> bool:
+        """Go on behind a bad record. Returns False if it is no longer the next one."""
+        if (block := self._block_at(partition, offset)) is not None:
+            block.at += 1
+        elif self.position(partition) == offset:  # the fetcher cannot decode its batch
+            self.reader().seek(partition, offset + 1)
+        else:
+            return False
+        if self.membership is not None:
+            self.membership.positions.handled_elsewhere(partition, offset)
+        return True
+
+    def _block_at(self, partition: TopicPartition, offset: int) -> Block | None:
+        blocks = chain(self._blocks, self._held.get(partition, ()))
+        return next((b for b in blocks if (b.partition, b.position) == (partition, offset)), None)
 
     def begin_run(self, run: Run) -> bool:
         """Give a run the rest of the first block. False: the next message needs a whole step."""

@@ -31,6 +31,7 @@ from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.delivery import AsyncLoopIterator
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read import forgotten
+from aegis_cluster.client.read.bad_records import BadRecords, SendDeadLetter
 from aegis_cluster.client.read.buffer import ReadBuffer, Run
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.continuity import check
@@ -90,6 +91,7 @@ class TopicConsumer:
         max_poll_records: int,
         event_filter: EventFilter | None = None,
         typed: Typed | None = None,
+        send_dead_letter: SendDeadLetter | None = None,
     ) -> None:
         self.on_assigned: OnPartitions | None = None
         self.on_revoked: OnPartitions | None = None
@@ -102,6 +104,7 @@ class TopicConsumer:
         self.filter = event_filter
         self.buffer = ReadBuffer(session, config, event_filter, typed)
         self.buffer.keeps_spans = self.topics.only is not None
+        self.bad_records = BadRecords(config, self.buffer, send_dead_letter)
         self.delivery = self.buffer.delivery
         self.transactional = TransactionalPositions(self.buffer, config)
         self.membership: Membership | None = None
@@ -221,6 +224,10 @@ class TopicConsumer:
             except _SIGNALLED:
                 self._rewind()
                 raise
+            except Exception as error:
+                if await self.bad_records.skip(error):
+                    continue
+                raise
             await self._fill(None)
         raise StopAsyncIteration
 
@@ -267,6 +274,13 @@ class TopicConsumer:
             except _SIGNALLED:
                 self._rewind()
                 raise
+            except Exception as error:
+                if not await self.bad_records.skip(error):
+                    raise
+                if is_late:
+                    break
+                is_late = deadline is not None and self._now() >= deadline
+                continue
             if taken or is_late:
                 return taken or None
             is_late = deadline is not None and self._now() >= deadline
@@ -337,6 +351,8 @@ class TopicConsumer:
         try:
             has_news = await self.buffer.fill(deadline)
         except AegisError as error:
+            if await self.bad_records.skip(error):
+                return True
             self.failure.raised(error)
             raise
         return has_news or (not self.is_closed and (deadline is None or self._now() < deadline))

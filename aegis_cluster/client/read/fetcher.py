@@ -390,7 +390,7 @@ class Fetcher:
             if not batches:
                 raise CorruptRecord(
                     f"{chunk.partition} is damaged at offset {cursor.read_offset} or shortly after:"
-                    f" {error}. Seek past it to continue.",
+                    f" {error}.",
                     topic=chunk.partition.topic,
                     partition=chunk.partition.partition,
                     offset=cursor.read_offset,

@@ -118,7 +118,7 @@ async def _message(
     try:
         return (from_record if typed is None else typed.message)(topic, partition, record)
     except Corruption as error:
-        raise undecodable(TopicPartition(topic, partition), record.offset, error, "") from error
+        raise undecodable(TopicPartition(topic, partition), record.offset, error) from error
 
 
 async def _read(

@@ -162,6 +162,13 @@ class MemberPositions:
                 self._touched[partition] = None
                 self.note_move()
 
+    def handled_elsewhere(self, partition: TopicPartition, offset: int) -> None:
+        """Skip a bad record, which the program may have got and given back before."""
+        self.passed(partition, offset)
+        if (handled := self.current.get(partition)) is not None:
+            handled.handled(offset)
+            self.note_move()
+
     def handled(self, partition: TopicPartition, offset: int) -> None:
         self.acknowledges = True
         handled = self.current.get(partition)

@@ -276,12 +276,10 @@ def _good(partition: TopicPartition, columns: RecordColumns) -> int:
     return len(columns)
 
 
-def undecodable(
-    partition: TopicPartition, offset: int, error: Corruption, hint: str = " Seek past it."
-) -> CorruptRecord:
+def undecodable(partition: TopicPartition, offset: int, error: Corruption) -> CorruptRecord:
     """The error for a damaged record."""
     return CorruptRecord(
-        f"The message at offset {offset} of {partition} cannot be decoded: {error}.{hint}",
+        f"The message at offset {offset} of {partition} cannot be decoded: {error}.",
         topic=partition.topic,
         partition=partition.partition,
         offset=offset,

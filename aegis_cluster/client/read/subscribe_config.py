@@ -15,6 +15,7 @@ from aegis_cluster.basics.options import (
     one_of,
     option,
     plain_value,
+    refusal,
     text,
 )
 from aegis_cluster.client.message import OFFSET, Offset
@@ -23,6 +24,7 @@ from aegis_cluster.limits import (
     GROUP_NAME_CHARS_MAX,
     SESSION_TIMEOUT_MS_MAX,
     SESSION_TIMEOUT_MS_MIN,
+    TOPIC_NAME_CHARS_MAX,
 )
 from aegis_cluster.wire.protocol import Isolation
 
@@ -94,6 +96,10 @@ class SubscribeConfig(Options):
         as configured.
     member_id: a fixed name for this member, which keeps its partitions if it restarts within
         `session_timeout`; None: a new name each time.
+    on_error: what to do with a record that cannot be decoded, does not fit `type`, or at which the
+        filter fails. `"stop"` raises its error at each read; `"skip"` logs it and goes on;
+        `"dead_letter"` also sends it to the topic `dead_letter`, by default `<group>.dead`, or
+        without a group `<topic>.dead`.
 
     Raises `ConfigError`.
     """
@@ -108,6 +114,8 @@ class SubscribeConfig(Options):
         duration(SESSION_TIMEOUT_MS_MIN, SESSION_TIMEOUT_MS_MAX)
     )
     member_id: str | None = option(text(GROUP_NAME_CHARS_MAX))
+    on_error: str = option(one_of("stop", "skip", "dead_letter"), "stop")
+    dead_letter: str | None = option(text(TOPIC_NAME_CHARS_MAX))
 
     if TYPE_CHECKING:  # the fields have the types that `Options` converts these to
 
@@ -121,10 +129,18 @@ class SubscribeConfig(Options):
             max_poll_records: int | None = None,
             session_timeout: Seconds | None = None,
             member_id: str | None = None,
+            on_error: Literal["stop", "skip", "dead_letter"] = ...,
+            dead_letter: str | None = None,
         ) -> None: ...
 
     def __post_init__(self) -> None:
         Options.__post_init__(self)
+        if self.on_error is None:
+            raise refusal("on_error", None, "'stop', 'skip' or 'dead_letter'")
+        if self.dead_letter is not None and self.on_error != "dead_letter":
+            raise ConfigError(
+                "dead_letter only applies with on_error='dead_letter'.", key="dead_letter"
+            )
         if self.group_id is None:
             for key, default in _OF_GROUPS.items():
                 if getattr(self, key) != default:
@@ -154,6 +170,8 @@ class SubscribeOptions(TypedDict, total=False):
     max_poll_records: int | None
     session_timeout: Seconds | None
     member_id: str | None
+    on_error: Literal["stop", "skip", "dead_letter"]
+    dead_letter: str | None
 
 
 class ReadingOptions(SubscribeOptions, total=False):

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.message import ReceivedMessage, StartAt
     from aegis_cluster.client.outputs import Outputs
+    from aegis_cluster.client.read.bad_records import SendDeadLetter
     from aegis_cluster.client.read.checkpoint import Checkpoint
     from aegis_cluster.client.read.filters import EventFilter
     from aegis_cluster.client.read.subscribe_config import SubscribeConfig
@@ -69,6 +70,7 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         max_poll_records: int,
         event_filter: EventFilter | None = None,
         typed: Typed | None = None,
+        send_dead_letter: SendDeadLetter | None = None,
     ) -> None:
         self.consumer = TopicConsumer(
             engine,
@@ -78,11 +80,17 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
             max_poll_records=max_poll_records,
             event_filter=event_filter,
             typed=typed,
+            send_dead_letter=send_dead_letter,
         )
         """Does the work. It is for this package, and may change with any release."""
 
     def __repr__(self) -> str:
         return f"<{self.consumer.label}>"
+
+    @property
+    def skipped(self) -> int:
+        """The number of bad records that it has passed; see `SubscribeConfig.on_error`."""
+        return self.consumer.bad_records.skipped
 
     async def __aenter__(self) -> Self:
         await self.consumer.enter()

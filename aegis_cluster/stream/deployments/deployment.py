@@ -102,6 +102,7 @@ class Deployment(Struct, frozen=True):
     reset: that of the last reset which has left the state of outputs.
     resent: the generation in which each output sends all rows.
     is_guarded: some task may have yet to rebuild its tables, which release 0.4 would not do.
+    skips: the ids of the failures that `aegis stream skip` has named, the oldest first.
     """
 
     number: int
@@ -122,6 +123,7 @@ class Deployment(Struct, frozen=True):
     reset: int = 0
     resent: dict[str, int] = field(default_factory=dict)
     is_guarded: bool = False
+    skips: tuple[str, ...] = ()
 
     def next_generation(self, now_ms: int) -> int:
         """A generation follows the clock, so that none repeats if stored deployments are lost."""

@@ -56,12 +56,7 @@ class Diff:
         """The steps of live tables that keep a state which other functions have computed."""
         if self.is_rebuilt:
             return []
-        return [
-            name
-            for name in self.kept
-            if is_derived(spec := self.nodes[name].spec)
-            and functions.is_edited(spec, self.old[name].digest)
-        ]
+        return [name for name in self.kept if _is_edited(self.old[name], self.nodes[name])]
 
 
 def diff(
@@ -79,6 +74,10 @@ def diff(
         settings.revision > stored.revision
         or not stored.is_deployed
         or any(_is_edited_view(step, new.get(name)) for name, step in old.items())
+        or (
+            settings.on_edit == "rebuild"
+            and any(_is_edited(old[name], nodes[name]) for name in old if name in new)
+        )
     )
     has_changed_tables = is_revised or _live_places(old) != _live_places(new)
 
@@ -142,6 +141,10 @@ def mismatch(old: StoredStep, new: StoredStep) -> str | None:
 
 def feeds_live_tables(topology: Topology, step: Node) -> bool:
     return any(is_derived(node.spec) for node in topology.fed_by(Port(step.number)))
+
+
+def _is_edited(old: StoredStep, node: Node) -> bool:
+    return is_derived(node.spec) and functions.is_edited(node.spec, old.digest)
 
 
 def _is_edited_view(old: StoredStep, new: StoredStep | None) -> bool:

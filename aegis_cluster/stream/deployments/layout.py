@@ -21,6 +21,8 @@ from aegis_cluster.errors import ConfigError, TopicNotFound
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
 from aegis_cluster.stream.deployments.deployment import Deployment
+from aegis_cluster.stream.tables.planner import with_feed_waits
+from aegis_cluster.stream.topology import TableLookup
 
 if TYPE_CHECKING:
     from aegis_cluster.client.topic_description import TopicDescription
@@ -122,6 +124,11 @@ async def laid_out(
     deadline = engine.cluster.deadline(engine.request_timeout)
     if ordered and not await engine.cluster.may_write(versions.HELD_RECORDS, deadline):
         ordered = {}
+    waiting = with_feed_waits(topology, partitions)
+    if waiting is not topology and await engine.cluster.may_write(
+        versions.WAITING_LOOKUPS, deadline
+    ):
+        topology = waiting
     keyed = compacted_sinks(engine, topology)
     layout = Layout(topology, partitions, message_bytes, dead, ordered, compacted=keyed)
     if layout.shares_progress:
@@ -195,6 +202,11 @@ async def _require_release(
     ):
         what = "Headers and windows in repartition topics"
         raise versions.not_finalized(what, cluster.metadata.release)
+    waits = any(isinstance(node.spec, TableLookup) and node.spec.wait_ms for node in topology.nodes)
+    if waits and not await may_store(
+        engine, versions.WAITING_LOOKUPS, deadline, is_preview=is_preview
+    ):
+        raise versions.not_finalized("Joins with wait=", cluster.metadata.release)
 
 
 async def _existing(engine: StreamingEngine, topic: str, verb: str) -> TopicDescription:

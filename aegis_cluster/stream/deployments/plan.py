@@ -83,7 +83,11 @@ class Comparison:
             for name, decision in decisions.items()
             if _is_shown(changes, name, decision)
         )
-        self.plan = Plan(topology.application_id, steps, tuple(refusals), _warnings(changes))
+        warnings = _warnings(changes)
+        if settings.on_edit == "refuse":
+            refusals += warnings
+            warnings = ()
+        self.plan = Plan(topology.application_id, steps, tuple(refusals), warnings)
 
     def judge_sinks(self, report: SinkReport) -> None:
         """Add to the plan what the databases of the table sinks have shown."""
@@ -117,7 +121,7 @@ def _warnings(diff: Diff) -> tuple[str, ...]:
     return (
         f"A function of {listed(edited)} has changed, but the revision has not, so earlier"
         " rows keep their results. To compute them again, give the StreamProcessor"
-        f" revision={diff.stored.revision + 1}.",
+        f" revision={diff.stored.revision + 1}. With on_edit='rebuild', every edit does that.",
     )
 
 

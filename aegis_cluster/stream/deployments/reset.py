@@ -31,6 +31,7 @@ from aegis_cluster.security.acl.sets import WORKER_IDS
 from aegis_cluster.stream.builder import check_name
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.deployment import Deployment
+from aegis_cluster.stream.failure_ids import topic_in
 from aegis_cluster.stream.running import state_directory
 from aegis_cluster.stream.runtime.own_offsets import read_entries
 from aegis_cluster.stream.runtime.reading import read_some, stored_offsets
@@ -111,6 +112,7 @@ async def reset_application(
                 dropped=stored.dropped | dict.fromkeys(others, generation) if outputs else {},
                 reset=generation if outputs else 0,
                 is_guarded=bool(outputs),
+                skips=tuple(skip for skip in stored.skips if topic_in(skip) in ("", *app.sources)),
             )
         )
     return Reset(dict(sorted(positions.items())), tuple(app.state_topics))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
@@ -12,6 +13,7 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.stream import topology as spec
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.event_time import moment_of
+from aegis_cluster.stream.failure_ids import how_to_skip, record_id, result_id
 from aegis_cluster.stream.stores.state import CLOSED, NO_TIME
 from aegis_cluster.stream.tables.consistency import Consistency
 from aegis_cluster.stream.tables.rebuild import Rebuild
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.stores.state import TaskState
     from aegis_cluster.stream.topology import Node, Topology
     from aegis_cluster.stream.views.workspace import Workspace
+
+LOG = logging.getLogger(__name__)
 
 FailedWindow = tuple[Any, int, int]
 """Key, start and end of a window."""
@@ -113,6 +117,8 @@ class Context:
     state: TaskState
     time: TaskTime
     on_error: str
+    skips: Collection[str] = ()
+    """The ids of the failures at which it does not stop, whatever `on_error` says."""
     origin: int = -1
     """The offset of the last record that was read."""
     stamp: int = 0
@@ -160,28 +166,36 @@ class Context:
         error: Exception,
         window: FailedWindow | None = None,
         row: tuple[Any, Any] | None = None,
+        key: Any = None,
     ) -> None:
         """Handle the failure of a step at a record, or at a window. Raises `ProcessingFailed` if
-        the processor stops at failures."""
+        the processor stops at failures.
+
+        key: that of the record.
+        """
         if node.number in self.repeating and self.on_error != "stop":
             return
         self.failures += 1
         if self.on_error == "stop":
-            where = f"the record at offset {origin} of {self.source}"
-            if row is not None:
-                where = f"the row with the key {row[0]!r:.80}"
+            application_id = self.topology.application_id
+            where = self._where(node, origin, window, row)
+            text = f"{node.name} failed at {where}: {_described(error)}."
             if window is not None:
-                begin = moment_of(window[1]).isoformat()
-                where = f"the window of key {window[0]!r:.80} that begins at {begin}"
-                if isinstance(node.spec, spec.Process) and window[1] == window[2]:
-                    where = f"the timer of key {window[0]!r:.80} for {begin}"
-            raise ProcessingFailed(
-                f"{node.name} failed at {where}: {_described(error)}. Correct the step, or choose"
-                " on_error='skip' or 'dead_letter'.",
-                step=node.name,
-                **self.source._asdict(),
-                offset=origin,
-            ) from error
+                failure_id = result_id(node.name, *window)
+            elif row is not None or node.number in self.topology.behind_tables:
+                # The origin of a table's row is only the end of some batch.
+                failure_id = result_id(node.name, row[0] if row else key, type(error).__name__)
+            else:
+                failure_id = record_id(self.source, origin)
+            if failure_id not in self.skips:
+                raise ProcessingFailed(
+                    f"{text} Correct the step. {how_to_skip(application_id, failure_id)}",
+                    step=node.name,
+                    **self.source._asdict(),
+                    offset=origin,
+                    skip=failure_id,
+                ) from error
+            LOG.warning("%s skips %s: %s", application_id, failure_id, text)
         self.count("skipped", 1)
         self.last_error = error
         if self.on_error == "dead_letter":
@@ -193,6 +207,23 @@ class Context:
                 or (last.step, last.offset, last.window) != (node.name, origin, window)
             ):
                 self.output.dead.append(Dead(node.name, origin, error, window, row))
+
+    def failed_at(self, node: Node, batch: Columns, index: int, error: Exception) -> None:
+        """Call `failed` for a record of a batch."""
+        window = batch.window_at(index)
+        self.failed(node, batch.origins[index], error, window, key=batch.keys[index])
+
+    def _where(
+        self, node: Node, origin: int, window: FailedWindow | None, row: tuple[Any, Any] | None
+    ) -> str:
+        if window is not None:
+            begin = moment_of(window[1]).isoformat()
+            if isinstance(node.spec, spec.Process) and window[1] == window[2]:
+                return f"the timer of key {window[0]!r:.80} for {begin}"
+            return f"the window of key {window[0]!r:.80} that begins at {begin}"
+        if row is not None:
+            return f"the row with the key {row[0]!r:.80}"
+        return f"the record at offset {origin} of {self.source}"
 
     def close_until(self, node: Node, mark: int, dues: list[int], length_ms: int) -> int:
         """Note that a step has sent the results with these due times early, and return its new

@@ -15,9 +15,11 @@ from aegis_cluster.stream.errors import WindowTooLarge
 from aegis_cluster.stream.guarded_aggregates import guarded
 from aegis_cluster.stream.operators.steps import GatheringStep, Step
 from aegis_cluster.stream.operators.terms import folding_of
+from aegis_cluster.stream.operators.waiting_lookups import WaitingLookups, WaitingRecord
 from aegis_cluster.stream.operators.window_steps import Values
 from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.stores.state import (
+    NEVER,
     TIME_BYTES,
     Agenda,
     Cached,
@@ -104,7 +106,7 @@ class TableStep(Step):
                     value = _completed(value, self._latest.get(name))
                 self._latest.put(name, value)
             except Exception as error:  # noqa: BLE001 - keys are the user's
-                self.context.failed(self.node, origin, error)
+                self.context.failed(self.node, origin, error, key=key)
                 continue
             if value is None:
                 self._expiry.drop(name)
@@ -220,7 +222,7 @@ class RunningAggregateStep(Step):
                 result = aggregate.result(state)
                 states.put(name, [state])
             except Exception as error:  # noqa: BLE001 - aggregates may be the user's
-                self.context.failed(self.node, batch.origins[row], error)
+                self.context.failed(self.node, batch.origins[row], error, key=key)
                 continue
             self._expiry.touch(name, batch.times[row])
             results.append(result)
@@ -266,7 +268,7 @@ class _PairingStep(GatheringStep):
             try:
                 await self._take(batch, index, side)
             except Exception as error:  # noqa: BLE001 - joining functions and keys are the user's
-                self.context.failed(self.node, origin, error)
+                self.context.failed(self.node, origin, error, key=batch.keys[index])
         await self._advance(mark, self.context.origin)
         out = self._out
         self._out = Columns.empty()
@@ -295,6 +297,41 @@ class TableLookupStep(_PairingStep):
         super().__init__(node, context)
         self._table = Cached(context.state, node.number, b"t", has_rows=True)
         self.kept = [self._table]
+        self.waiting = WaitingLookups(context.state, node.number)
+
+    @property
+    def ceiling(self) -> int:
+        """The watermark of the first record that waits, which later steps must not pass."""
+        return self.waiting.first_mark
+
+    async def finish(self, mark: int) -> None:
+        await self._time_out(self.context.stamp)
+        await super().finish(mark)
+
+    async def close(self) -> None:
+        await self._time_out(NEVER)
+        await super().finish(self._mark)
+
+    async def _time_out(self, stamp: int) -> None:
+        for record in self.waiting.take_until(stamp):
+            if self.node.spec.how == "left":
+                await self._join_waiting(record, None)
+            else:
+                self.context.count("unmatched", 1)
+
+    async def _join_waiting(self, record: WaitingRecord, row: Any) -> None:
+        key, value, time, mark, origin, metadata = record
+        try:
+            result = await self._paired(value, row)
+        except Exception as error:  # noqa: BLE001 - joining functions are the user's
+            self.context.failed(self.node, origin, error, row=(key, value))
+            return
+        self._out.add(key, result, time, min(mark, self.ceiling), origin, *metadata)
+
+    def _send(self, batch: Columns, index: int, result: Any) -> None:
+        mark = min(batch.marks[index], self.waiting.first_mark)
+        record = batch.keys[index], result, batch.times[index], mark, batch.origins[index]
+        self._out.add(*record, *self.metadata(batch, index))
 
     async def _take(self, batch: Columns, index: int, side: int) -> None:
         key = batch.keys[index]
@@ -302,9 +339,16 @@ class TableLookupStep(_PairingStep):
         name = key_bytes(key)
         if side == _RIGHT:
             self._table.put(name, value)
+            if value is not None and self.waiting.first_due < NEVER:
+                for record in self.waiting.take_for(name):
+                    await self._join_waiting(record, self._table.get(name))
             return
         row = self._table.get(name)
-        if row is not None or self.node.spec.how == "left":
+        if row is None and self.node.spec.wait_ms:
+            place = batch.times[index], batch.marks[index], batch.origins[index]
+            record = WaitingRecord(key, value, *place, self.metadata(batch, index))
+            self.waiting.add(name, self.context.stamp + self.node.spec.wait_ms, record)
+        elif row is not None or self.node.spec.how == "left":
             result = await self._paired(value, row)
             self._send(batch, index, result)
         else:

@@ -46,7 +46,7 @@ class ProcessStep(Step):
             try:
                 results = await self._call(record, time)
             except Exception as error:  # noqa: BLE001 - whatever the user's function raises
-                self.context.failed(self.node, origin, error, batch.window_at(row))
+                self.context.failed_at(self.node, batch, row, error)
                 continue
             window, _ = batch.metadata(row)
             for result in results:

@@ -153,9 +153,7 @@ class Caller:
                 keys = batch.keys[first:] if self._with_key else None
                 await call_each(self._use, self._function, keys, items[first:], results)
             except Exception as error:  # noqa: BLE001 - whatever the user's function raises
-                at = len(results)
-                window = batch.window_at(at)
-                self._step.context.failed(self._step.node, batch.origins[at], error, window)
+                self._step.context.failed_at(self._step.node, batch, len(results), error)
                 results.append(_FAILED)
                 has_failed = True
         if not has_failed:
@@ -170,7 +168,8 @@ def _use_in(spec: Any) -> Use:
         return as_values
     if spec.apply is Columns.chosen:
         return as_condition
-    return as_value if spec.apply in (Columns.with_values, Columns.with_keys) else as_nothing
+    replacing = Columns.with_values, Columns.with_keys, Columns.with_whole_keys
+    return as_value if spec.apply in replacing else as_nothing
 
 
 class CallStep(Step):
@@ -246,7 +245,7 @@ class WriteRowsStep(Step):
             ) from error
         self.context.count("written", len(rows) - len(refused))
         for row, why in refused.items():
-            self.context.failed(self.node, batch.origins[row], why, batch.window_at(row))
+            self.context.failed_at(self.node, batch, row, why)
 
 
 class PooledMapStep(Step):
@@ -255,9 +254,9 @@ class PooledMapStep(Step):
     async def process(self, batch: Columns, index: int) -> None:
         spec = self.node.spec
         outcomes = await mapped(spec.function, batch.values, spec.processes)
-        for origin, (_, error) in zip(batch.origins, outcomes, strict=True):
+        for origin, key, (_, error) in zip(batch.origins, batch.keys, outcomes, strict=True):
             if error is not None:
-                self.context.failed(self.node, origin, error)
+                self.context.failed(self.node, origin, error, key=key)
         good = batch.chosen(error is None for _, error in outcomes)
         await self.emit(good.with_values([value for value, error in outcomes if error is None]))
 

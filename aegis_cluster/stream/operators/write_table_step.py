@@ -80,7 +80,7 @@ class WriteTableStep(Step):
                 window = self._window(batch, at) if self.is_windowed else {}
                 self._add(key, row_of(self.sink, key, value, window), window)
             except Exception as error:  # noqa: BLE001 - keys and values are the user's
-                self.context.failed(self.node, batch.origins[at], error, batch.window_at(at))
+                self.context.failed_at(self.node, batch, at, error)
             if self._size >= PAGE_BYTES:
                 self.flush()
 

@@ -9,9 +9,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
-from aegis_cluster.client.message import now_ms
+from aegis_cluster.client.message import Message, now_ms
+from aegis_cluster.client.read.bad_records import readable_message
 from aegis_cluster.client.read.checkpoint import Point
-from aegis_cluster.errors import Corruption, MemberFenced
+from aegis_cluster.errors import Corruption, CorruptRecord, MemberFenced
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_STORE_ROWS_WAITING
@@ -28,6 +29,7 @@ from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.sinks.fencing import DatabaseSinks, FencedWriter, Member, Written
 from aegis_cluster.stream.stores.state import MemoryStore
 from aegis_cluster.stream.stores.state_queries import Answer
+from aegis_cluster.stream.tables.planner import loaded_first
 from aegis_cluster.stream.views.workspace import Workspace, memory_of_each
 
 if TYPE_CHECKING:
@@ -71,6 +73,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         self._workspace.tidy(self.layout.topology)
         self.cycle = Cycle(self.layout)
         self._key_checks = KeyChecks(self.layout)
+        self._loaded_first = loaded_first(self.layout.topology)
         self.lock = asyncio.Lock()
         """Held while tasks process or commit. Partitions are assigned and revoked in between."""
         self.active_at: dict[TopicPartition, float] = {}
@@ -119,6 +122,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
             key_checks=self._key_checks,
             may_page=versions.may_write(versions.VIEW_PAGES, self.engine.cluster.metadata.release),
         )
+        task.is_loading = partition.topic in self._loaded_first
         written = self.offsets.written.get(partition, {})
         writer = FencedWriter(self.database_sinks, self.member, partition, written)
         self._writers[partition] = writer
@@ -282,9 +286,11 @@ class ActiveTasks(dict[TopicPartition, Task]):
             raise error
         partition = TopicPartition(details["topic"], details["partition"])
         if task := self.get(partition):
-            task.context.failed(task.roots[0].node, details["offset"], error)
+            why = CorruptRecord(f"It cannot be decoded: {error.__cause__ or error}", **details)
+            task.context.failed(task.roots[0].node, details["offset"], why)
             task.position = details["offset"] + 1
-            self.cycle.add(task)
+            record = subscriber.consumer.buffer.record_at(partition, details["offset"])
+            self.cycle.add(task, Message() if record is None else readable_message(record))
         await subscriber.seek(partition, details["offset"] + 1)
 
     def next_fill(self, subscriber: Subscriber) -> FillTask | None:

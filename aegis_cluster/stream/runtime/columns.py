@@ -10,6 +10,7 @@ from __future__ import annotations
 import importlib
 import importlib.util
 from collections.abc import Callable, Iterable, Sequence
+from decimal import Decimal
 from itertools import compress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -148,6 +149,10 @@ class Columns:
             None if self.headers is None else change(self.headers),
         )
 
+    def with_whole_keys(self, keys: list[Any]) -> Columns:
+        """Do what `with_keys` does, with an `int` for each whole number."""
+        return self.with_keys([*map(_as_whole, keys)])
+
     def with_keys(self, keys: list[Any]) -> Columns:
         """Return the same records with other keys."""
         return Columns(
@@ -228,3 +233,10 @@ def from_columns(columns: Any, form: str) -> Sequence[Any]:
         return [dict(zip(columns, row, strict=True)) for row in rows]
     rows_of_table: list[Any] = columns.to_pylist()
     return rows_of_table
+
+
+def _as_whole(key: Any) -> Any:
+    if isinstance(key, tuple | list):
+        return tuple(map(_as_whole, key))
+    is_number = isinstance(key, float) or (isinstance(key, Decimal) and key.is_finite())
+    return int(key) if is_number and -(2**63) <= key < 2**63 and key == int(key) else key

@@ -102,6 +102,8 @@ class Cycle:
         """The number of records that came too late and were dropped, by step."""
         self.ahead: Counter[str] = Counter()
         """The number of records that are dated too far ahead to move event time, by task."""
+        self.whole_keys: set[tuple[str, type]] = set()
+        """The types that whole numbers had as keys, each with the name of its repartition."""
 
     @property
     def is_full(self) -> bool:
@@ -124,10 +126,10 @@ class Cycle:
         self._changes: list[Outgoing] = []
         self._keyless: defaultdict[str, list[Message]] = defaultdict(list)
 
-    def add(self, task: Task, records: Records | None = None) -> None:
+    def add(self, task: Task, records: Records | Message | None = None) -> None:
         """Add the new results of a task.
 
-        records: its input, for dead letters.
+        records: its input, for dead letters; a message stands for a record that is undecodable.
 
         Raises `ProcessingFailed` if a result cannot be sent.
         """
@@ -141,10 +143,13 @@ class Cycle:
         if taken.ahead:
             self.ahead[task.name] += taken.ahead
         for dead in [*taken.dead, *refused.dead]:
-            original = Message(*dead.row) if dead.row else self._original(task, dead, records)
+            if isinstance(records, Message):
+                original = records
+            else:
+                original = Message(*dead.row) if dead.row else self._original(task, dead, records)
             topic = self._layout.dead_letter_topic
             limit = self._layout.message_bytes[topic]
-            self._messages[topic].append(dead_message(dead, task, original, limit))
+            self._messages[topic].append(dead_message(dead, task.source, original, limit))
 
     def _encode(self, task: Task, results: list[Sent | Marked | Published]) -> None:
         for sent in results:
@@ -176,11 +181,14 @@ class Cycle:
         is_ordered = topic in self._layout.ordered
         values, keys = ([], []) if is_ordered else self._keyed[topic]
         more = len(task.name) + _HELD_BYTES if is_ordered else 0
-        plain = batch.keys if set(map(type, batch.keys)) == {str} else map(plain_key, batch.keys)
+        kinds = set(map(type, batch.keys))
+        plain = batch.keys if kinds == {str} else map(plain_key, batch.keys)
         rows = zip(plain, batch.values, batch.times, batch.origins, strict=True)
         has_metadata = sent.node.number in self._layout.topology.with_metadata
         # A table's keys that a sink topic would confuse have to meet in one task.
         is_table = self._layout.topology.carries_rows(sent.node)
+        if not is_table:
+            self._note_numbers(sent, kinds)
         epoch = task.rebuild.progress.epoch if is_table else 0
         limit = self._layout.message_bytes[topic]
         encoded = key_in_topic if is_table else pack_key
@@ -194,7 +202,7 @@ class Cycle:
                 if (size := len(name) + len(packed) + more) > limit:
                     self._check_size(size, topic)
             except AegisError as error:
-                task.context.failed(sent.node, origin, error)
+                task.context.failed(sent.node, origin, error, key=key)
                 continue
             values.append(packed)
             keys.append(name)
@@ -202,6 +210,12 @@ class Cycle:
             partitions = partitions_for(keys, self._layout.partitions[topic])
             for partition, packed in zip(partitions, values, strict=True):
                 self._stamped[topic, task.name, partition].append((packed, sent.stamp))
+
+    def _note_numbers(self, sent: Sent, kinds: set[type]) -> None:
+        if int in kinds:
+            self.whole_keys.add((sent.node.name, int))
+        if float in kinds and any(type(k) is float and k.is_integer() for k in sent.batch.keys):
+            self.whole_keys.add((sent.node.name, float))
 
     def _mark(self, writer: str, marked: Marked) -> None:
         topic = self._layout.topology.repartition_topic(marked.node)
@@ -251,7 +265,7 @@ class Cycle:
                 (self._keyless[topic] if has_null and key is None else messages).append(message)
                 self.counts["written"] += 1
             except AegisError as error:
-                task.context.failed(sent.node, batch.origins[index], error, batch.window_at(index))
+                task.context.failed_at(sent.node, batch, index, error)
                 if isinstance(writer.spec, TableOutput) and value is not None:
                     # A skipped row is absent, so its last value must not stay.
                     self._results(
@@ -391,7 +405,7 @@ def _headers(window: WindowBounds | None) -> dict[str, str | bytes]:
     }
 
 
-def dead_message(dead: Dead, task: Task, original: Message, limit: int) -> Message:
+def dead_message(dead: Dead, source: TopicPartition, original: Message, limit: int) -> Message:
     """Return a dead letter: a record that failed, with the reason in its headers.
 
     original: the record as it was read; an empty one if a window failed. A payload that no message
@@ -401,10 +415,11 @@ def dead_message(dead: Dead, task: Task, original: Message, limit: int) -> Messa
     headers: dict[str, str | bytes] = {
         "error": readable(f"{type(dead.error).__name__}: {dead.error}"),
         "step": dead.step,
-        "topic": task.source.topic,
-        "partition": str(task.source.partition),
-        "offset": str(dead.offset),
+        "topic": source.topic,
+        "partition": str(source.partition),
     }
+    if dead.offset >= 0:
+        headers["offset"] = str(dead.offset)
     if dead.window is not None:
         key, start, end = dead.window
         return Message(readable_key(key), None, headers | _headers((start, end)))

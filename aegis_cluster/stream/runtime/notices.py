@@ -23,7 +23,7 @@ class Totals:
     read: from sources.
     written: to sinks.
     late: too late for their window or join.
-    skipped: a step failed, and `on_error` went on.
+    skipped: a step failed or a database rejected them, and `on_error` went on.
     unmatched: dropped by an inner join with a table, which had no row for them.
     """
 
@@ -44,6 +44,7 @@ class Notices:
         self._late: Counter[str] = Counter()
         self._ahead: Counter[str] = Counter()
         self._unmatched = 0
+        self._whole_keys: set[tuple[str, type]] = set()
         self._quiet_until = 0.0
         self._awaited: dict[tuple[str, tuple[str, int]], float] = {}
         """Since when each task has waited for the same turn of the same writer."""
@@ -59,6 +60,18 @@ class Notices:
         self._late += cycle.dropped
         self._ahead += cycle.ahead
         self._unmatched += cycle.counts["unmatched"]
+        for step, kind in cycle.whole_keys - self._whole_keys:
+            self._whole_keys.add((step, kind))
+            if {(step, int), (step, float)} <= self._whole_keys:
+                LOG.warning(
+                    "%s has keys such as 17 and keys such as 17.0 in %s, which count as different."
+                    " To make them one key, give key_by() equal_numbers=True.",
+                    *(self._application, step),
+                )
+
+    def count_skipped(self, rows: int) -> None:
+        """Count rows that a database has rejected after their commit."""
+        self._counts["skipped"] += rows
 
     def tell(self, now: float) -> None:
         """Log the counted records, unless the last warning was recent.
@@ -90,7 +103,7 @@ class Notices:
         if self._unmatched:
             LOG.warning(
                 "%s dropped %d records for which a join's table had no row yet. To keep them, use"
-                ' how="left". A join of two tables with on= also finds rows that come later.',
+                ' how="left". To find rows that come later, use load_first=True or wait=.',
                 *(self._application, self._unmatched),
             )
         self._unmatched = 0

@@ -86,7 +86,8 @@ class Board:
     ) -> None:
         while True:
             standings = [[*partition, *standing] for partition, standing in mine().items()]
-            wanted = max((task.wanted for task in self._tasks.values() if task.held), default=0)
+            now_ms = self._tasks.now_ms()
+            wanted = max((t.wanted_at(now_ms) for t in self._tasks.values() if t.held), default=0)
             pending = self._pending_to_share()
             if standings or wanted or self.finished or pending:
                 news = {"worker": self._name, "standings": standings, "wanted": wanted}

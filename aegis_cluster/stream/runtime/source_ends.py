@@ -49,11 +49,13 @@ class JoinOrder:
     async def pass_ends(self, subscriber: Subscriber) -> None:
         """Move the stamps of the sources that were read to their end."""
         tasks = self._tasks
-        wanted = max([self._board.wanted, *(task.wanted for task in tasks.values())])
+        now_ms = tasks.now_ms()
+        wanted = max([self._board.wanted, *(task.wanted_at(now_ms) for task in tasks.values())])
         stamps = {p: task.context.stamp for p, task in tasks.items() if task.is_stamping_source}
         await self._find_ends(self._ends.lacking(stamps, wanted), wanted)
         for partition, stamp in self._ends.reached(subscriber.consumer.buffer.positions()).items():
             tasks[partition].reach(stamp)
+            tasks[partition].is_loading = False
             tasks.cycle.add(tasks[partition])
         waits = {task.name: task.held.awaited for task in tasks.values() if task.held}
         awaited = {name: wait for name, wait in waits.items() if wait is not None}

@@ -141,6 +141,8 @@ class Task:
         self.last: Point | None = None
         """The checkpoint after its last record, which the worker sets."""
         self.processed = 0
+        self.is_loading = False
+        """Whether its records come before all others in joins, until its end is reached."""
         self.shown: tuple[int, list[Any] | None] | None = None
         """The offset up to which its steps have sent all results, and the source's commit there."""
         self.task_views: TaskViews | None = None
@@ -161,6 +163,7 @@ class Task:
             migrate(state, topology, topic, deployment)
         self.context = Context(topology, self.source, state, self.time, on_error)
         self.context.has_pages = may_page or state.get(logged.HAS_PAGES) is not None
+        self.context.skips = deployment.skips if deployment else ()
         self.rebuild = self.context.rebuild
         self._load()
         self._labels = labels_of(topology, topic, state.numbers)
@@ -294,7 +297,8 @@ class Task:
         before = self.time.watermark
         self.context.count("read", len(records.offsets))
         if self.ends.ordered:
-            self.reach(appended_ms)
+            # Half of any time is before all others, and keeps the records apart.
+            self.reach(appended_ms // 2 if self.is_loading else appended_ms)
             self._wanted = self.context.stamp + 1
         copies = len(self.roots) > max(1, len(self.captured))
         for root in self.roots:
@@ -361,13 +365,17 @@ class Task:
             self.shown = self.context.origin + 1, consistency.commit
 
     def _limit_time(self) -> None:
-        if self._waiting:
-            self.context.consistency.ceiling = min(step.ceiling for step in self._waiting)
+        if self._waiting or self._lookups:
+            ceilings = [step.ceiling for step in self._waiting]
+            ceilings += [step.ceiling for step in self._lookups]
+            self.context.consistency.ceiling = min(ceilings)
 
     async def _finish_steps(self) -> None:
         self._limit_time()
         for step in self._steps.values():
             await step.finish(self.context.watermark - step.delay)
+            if step in self._lookups:
+                self._limit_time()
         self.ends.send_marks(self.ends.timed)
 
     # ---- rebuilds
@@ -443,6 +451,9 @@ class Task:
     @property
     def is_stamping_source(self) -> bool:
         """Whether joins wait for the stamp of this partition of a source."""
+        consistency = self.context.consistency
+        if self.is_loading and consistency.captured and not consistency.is_settled:
+            return False  # its snapshot has not ended
         return bool(self.ends.ordered) and not (
             self.is_behind_repartition or self.rebuild.is_pausing
         )
@@ -451,6 +462,11 @@ class Task:
     def wanted(self) -> int:
         """The stamp that all sources have to reach before this task's records are joined."""
         return self._wanted if self.held is None else self.held.wanted
+
+    def wanted_at(self, now_ms: int) -> int:
+        """Return `wanted`, or a later stamp at which records give up waiting for their rows."""
+        overdue = (step.waiting for step in self._lookups if step.waiting.first_due <= now_ms)
+        return max([self.wanted, *(min(now_ms, waiting.last_due) for waiting in overdue)])
 
     def reach(self, stamp: int) -> None:
         """Note that all records of the partition that were stored before `stamp` are processed."""
@@ -464,6 +480,8 @@ class Task:
             self.reach(stamp)
             await self._process_repartitioned(offsets, values)
         self.reach(self.held.stamp)
+        if any(step.waiting.first_due <= self.context.stamp for step in self._lookups):
+            await self._finish()
 
     def _hold(self, records: Records, held: Held) -> None:
         is_join = len(self.roots[0].node.inputs) > 1
@@ -591,6 +609,7 @@ class Task:
         self.captured = [step for step in steps.values() if isinstance(step, CapturedStep)]
         self.outputs = [step for step in steps.values() if isinstance(step, OutputStep)]
         self._waiting = [s for s in steps.values() if isinstance(s, snapshots.AwaitTableStep)]
+        self._lookups = [s for s in steps.values() if isinstance(s, join_steps.TableLookupStep)]
         counting = {step.counts_states for step in steps.values() if step.node.is_stateful}
         self._counts_states = counting == {True} and self.held is None
         self._limit_time()

@@ -106,7 +106,7 @@ class StreamWorker(Work):
         self._rebuilds = Rebuilds(tasks)
         self._key_moves = KeyMoves(tasks)
         self._desk = Desk(engine, layout.topology.questions_topic, folder.identity, self._answer)
-        self._table_sinks = TableSinks(tasks)
+        self._table_sinks = TableSinks(tasks, self._committer.notices)
         self._shown = ShownOffsets(tasks)
         self._end: EndOfInput | None = None
         self._subject = subject_of(layout.topology)
@@ -268,6 +268,8 @@ class StreamWorker(Work):
             return self._paused
         tasks = self._tasks.values()
         if self._tasks.cycle.changed or Databases.unwritten(tasks):
+            return False
+        if any(task.wanted_at(self._tasks.now_ms()) > task.wanted for task in tasks):
             return False
         return not any(
             task.has_more_to_do or isinstance(task, FillTask) or (task.held and task.held.awaited)

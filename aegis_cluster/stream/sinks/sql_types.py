@@ -6,7 +6,7 @@ column has that guess.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
@@ -60,7 +60,20 @@ def fitted(
     expected: Mapping[str, Field] = {},
     more: Sequence[str] = (),
 ) -> list[dict[str, Any]]:
-    """Make sure that a table can store these rows, and return them in forms that it takes.
+    """Make sure that a table can store these rows, and return them in forms that it takes."""
+    return [*map(converter(target, sink, rows, key, expected, more), rows)]
+
+
+def converter(
+    target: PostgresTarget | SQLiteTarget,
+    sink: TableSink,
+    rows: list[dict[str, Any]],
+    key: Sequence[str],
+    expected: Mapping[str, Field] = {},
+    more: Sequence[str] = (),
+) -> Callable[[dict[str, Any]], dict[str, Any]]:
+    """Make sure that a table can store these rows. Returns a function that gives a row the form
+    which the table takes.
 
     expected: the captured columns that its own come from.
     more: columns that no row may have.
@@ -74,10 +87,9 @@ def fitted(
     else:
         target._declared = sink.columns
     target.prepare(sink.table, names, key)
-    return [
-        {n: _converted(n, v, types.get(n, ""), n in documents) for n, v in row.items()}
-        for row in rows
-    ]
+    return lambda row: {
+        n: _converted(n, v, types.get(n, ""), n in documents) for n, v in row.items()
+    }
 
 
 def retype(
@@ -277,7 +289,8 @@ def _converted(name: str, value: Any, kind: str, is_document: bool) -> Any:
         return JsonText(as_json(value, is_document=is_document))
     if kind in _INTEGERS and isinstance(value, float | Decimal):
         if value != (whole := int(value)):
-            raise SourceError(f"Column {name!r} is {kind}, and would round {value}; alter it.")
+            text = f"Column {name!r} is {kind}, and would round {value}; alter it."
+            raise SourceError(text) from ValueError(value)  # the cause marks an error of one row
         return whole
     if kind and isinstance(value, float):
         return repr(value)  # a cast binds more tightly than a minus

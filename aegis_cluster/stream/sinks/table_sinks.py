@@ -7,10 +7,11 @@ those of other workers, it waits for the rebuilds of their tasks, and brings the
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.databases import positions
 from aegis_cluster.errors import SourceUnavailable
 from aegis_cluster.ids import TopicPartition
@@ -21,7 +22,9 @@ if TYPE_CHECKING:
     from aegis_cluster.databases.address import Address
     from aegis_cluster.stream.operators.write_table_step import WriteTableStep
     from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
+    from aegis_cluster.stream.runtime.notices import Notices
     from aegis_cluster.stream.runtime.task import Task
+    from aegis_cluster.stream.sinks.rejections import OnRejected, Rejection
     from aegis_cluster.stream.sinks.table_writer import Confirm, TableWriter
 
 LOG = logging.getLogger(__name__)
@@ -32,9 +35,13 @@ class Databases:
     """The connections to an application's databases.
 
     histories: see `Deployment`.
+    on_rejected: see `TableWriter`.
     """
 
-    def __init__(self, application_id: str, histories: Mapping[str, int]) -> None:
+    def __init__(
+        self, application_id: str, histories: Mapping[str, int], on_rejected: OnRejected
+    ) -> None:
+        self._on_rejected = on_rejected
         self._application = application_id
         self._histories = histories
         self._writers: dict[Address, TableWriter] = {}
@@ -53,7 +60,7 @@ class Databases:
         for place in dict.fromkeys(step.sink.address for step in steps):
             if place not in self._writers:
                 self._writers[place] = TableWriter(
-                    place, self._application, self._histories, self._recent
+                    place, self._application, self._histories, self._recent, self._on_rejected
                 )
             some = [step for step in steps if step.sink.address == place]
             has_lost |= await self._writers[place].write(some, confirm)
@@ -76,10 +83,14 @@ def _writing(task: Task) -> list[WriteTableStep]:
 class TableSinks:
     """The table sinks of one worker. It processes nothing while their databases are behind."""
 
-    def __init__(self, tasks: ActiveTasks) -> None:
+    def __init__(self, tasks: ActiveTasks, notices: Notices) -> None:
         self._tasks = tasks
+        self._notices = notices
+        self._warning = RepeatedWarning(LOG)
         self._now = tasks.engine.cluster.now
-        self._databases = Databases(tasks.application_id, tasks.layout.deployment.histories)
+        self._databases = Databases(
+            tasks.application_id, tasks.layout.deployment.histories, self._skip
+        )
         self.outage: Outage | None = None
         self._retry_at = self._look_at = 0.0
         self._suspects: set[WriteTableStep] = set()
@@ -135,6 +146,20 @@ class TableSinks:
         if not (await self._tasks.have_rebuilt(absent) and await self._gather(own, absent)):
             self._gather_at[first.node.name] = self._now() + GATHER_EVERY_S
         return await self._write([step for step in steps if step.node is not first.node])
+
+    async def _skip(self, rejected: Sequence[Rejection]) -> None:
+        """Count and report rows that a database has rejected."""
+        tasks = self._tasks
+        if tasks.settings.on_error == "dead_letter":
+            topic = tasks.layout.dead_letter_topic
+            letters = [left.dead_letter(tasks.layout.message_bytes[topic]) for left in rejected]
+            await tasks.engine.publish_many(topic, letters)
+        self._notices.count_skipped(len(rejected))
+        for left in rejected:
+            context = left.change.step.context
+            context.failures += 1
+            context.last_error = left.error
+            self._warning.warn("skips", f"{tasks.application_id} skips {left}. {left.error}")
 
     def _absent(self, step: WriteTableStep, steps: list[WriteTableStep]) -> list[TopicPartition]:
         """Return the tasks of a sink that none of these steps belongs to."""

@@ -18,13 +18,15 @@ from aegis_cluster.cdc.mirror.rows import RowWriter, is_conflict
 from aegis_cluster.cdc.mirror.sqlite import SQLiteTarget
 from aegis_cluster.cdc.mirror.target import OFFSETS, PLACEHOLDER
 from aegis_cluster.databases.address import SEARCH_PATH, Address
-from aegis_cluster.databases.errors import Trouble, classify
+from aegis_cluster.databases.errors import Trouble, classify, explained
 from aegis_cluster.errors import Misuse, ProcessingFailed, SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MIB
+from aegis_cluster.stream.failure_ids import how_to_skip, result_id
 from aegis_cluster.stream.operators.write_table_step import NeedsAllTasks
 from aegis_cluster.stream.sinks import sql_types
+from aegis_cluster.stream.sinks.rejections import Change, OnRejected, Rejection
 from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS, key_columns
 
 if TYPE_CHECKING:
@@ -53,6 +55,7 @@ class TableWriter:
     """One connection to a database.
 
     recent: the pages that the worker has written last.
+    on_rejected: gets the rows that a transaction leaves out, before it commits.
     """
 
     def __init__(
@@ -61,7 +64,9 @@ class TableWriter:
         application_id: str,
         histories: Mapping[str, int],
         recent: Recent[bytes],
+        on_rejected: OnRejected,
     ) -> None:
+        self._on_rejected = on_rejected
         self._application = application_id
         self._histories = histories
         self._recent = recent
@@ -76,8 +81,14 @@ class TableWriter:
         self._changed: set[WriteTableStep] = set()
         """The steps whose rows this transaction has written."""
         self._one_by_one = False
-        self._at: tuple[str, Any, dict[str, Any]] | None = None
-        """The table, key and row that is being written one by one."""
+        self._at: tuple[Change, dict[str, Any]] | None = None
+        """The change that is being written one by one, with all its columns."""
+        self._checks_at_once = False
+        """Whether deferred constraints are checked with each row."""
+        self._by_key: dict[str, Change] = {}
+        """The changes that were written one by one, by table and key columns."""
+        self._rejected: list[Rejection] = []
+        self._reported: set[str] = set()
 
     def close(self) -> None:
         self._is_open = False
@@ -92,7 +103,8 @@ class TableWriter:
             names = ", ".join(sorted({step.node.name for step in steps}))
             where = await in_thread_to_end(partial(self._after_failure, error))
             text = f"{names} cannot write to {self._target.name}. {error}{where}"
-            raise ProcessingFailed(text, step=steps[0].node.name) from error
+            skip = {"skip": self._at[0].failure_id} if self._at else {}
+            raise ProcessingFailed(text, step=steps[0].node.name, **skip) from error
         for step in steps:
             step.written = step.end
         again = self._again
@@ -101,37 +113,36 @@ class TableWriter:
 
     def _after_failure(self, error: Exception) -> str:
         """Return where a rejected row is, and how to go on."""
+        column = None
         with suppress(SourceError, SourceUnavailable), closing(self):
             if isinstance(error, _Lost) and error.details:
                 with ExitStack() as transaction:  # so that a reset may empty the table
-                    self._begin(transaction, in_any_order=False)
+                    self._begin(transaction)
                     self._target.move_offset(
                         error.details["key"], HISTORY, error.details["history"]
                     )
-            elif self._at is not None or is_conflict(error):
-                return (
-                    f"{self._name_row()} This result is committed: alter the table and start again,"
-                    f" or correct the source and run `aegis stream reset {self._application}`."
-                )
-        return ""
-
-    def _name_row(self) -> str:
-        if self._at is None:  # a constraint between rows is checked after the last one
+            elif self._at is not None and isinstance(self._target, PostgresTarget):
+                column = self._target.unfit_column(self._at[0].step.sink.table, self._at[1])
+        if self._at is None:
             return ""
-        table, key, row = self._at
-        column = None
-        if isinstance(self._target, PostgresTarget):
-            column = self._target.unfit_column(table, row)
+        change = self._at[0]
         place = f"the column {column} of " if column else ""
-        return f" See {place}the row with the key {key!r:.80} for table {table}."
+        return (
+            f" See {place}{Rejection(change, error)}. Alter the table and start again."
+            f" {how_to_skip(self._application, change.failure_id)}"
+        )
 
     async def _write(self, steps: Sequence[WriteTableStep], confirm: Confirm) -> None:
         in_any_order = False
         self._confirmed = {}
         self._again = {}
         self._one_by_one = False
-        self._at = None
+        self._checks_at_once = False
+        self._reported = set()
         while True:
+            self._at = None
+            self._by_key = {}
+            self._rejected = []
             try:
                 return await self._transact(steps, in_any_order)
             except _Mismatch as mismatch:  # a successor of this worker may have gone on
@@ -144,8 +155,16 @@ class TableWriter:
                     in_any_order = True
                 elif classify(error) is Trouble.ROW and not self._one_by_one:
                     self._one_by_one = True
+                    in_any_order = True  # or a passing conflict would count as a rejection
+                elif self._is_deferred(error) and not self._checks_at_once:
+                    self._checks_at_once = True
                 else:
                     raise
+
+    def _is_deferred(self, error: SourceError) -> bool:
+        """Whether a constraint has rejected the commit, instead of a row."""
+        is_postgres = isinstance(self._target, PostgresTarget)
+        return is_postgres and self._at is None and classify(error) is Trouble.ROW
 
     def _find_lost(self, step: WriteTableStep, history: int | None, number: int) -> None:
         is_same = history == self._histories.get(step.node.name, 0)
@@ -170,7 +189,9 @@ class TableWriter:
         """Run the transaction in a thread. Only the event loop may read the tasks' state."""
         try:
             with ExitStack() as transaction:
-                calls: list[Callable[[], None]] = [partial(self._begin, transaction, in_any_order)]
+                order = ExitStack()
+                calls: list[Callable[[], None]] = [partial(self._begin, transaction)]
+                calls.append(partial(self._choose_order, transaction, order, in_any_order))
                 size = 0
                 for step in steps:
                     calls.append(partial(self._check, step))
@@ -181,18 +202,34 @@ class TableWriter:
                             calls = []
                             size = 0
                     calls.append(partial(self._retype, step))
+                calls.append(order.close)
+                if self._one_by_one:
+                    await in_thread_to_end(partial(_call_all, calls, transaction))
+                    calls = []
+                    await self._report()
                 await in_thread_to_end(partial(_call_all, [*calls, transaction.close], transaction))
         except BaseException:
             self.close()
             raise
 
-    def _begin(self, transaction: ExitStack, in_any_order: bool) -> None:
+    async def _report(self) -> None:
+        if new := [left for left in self._rejected if left.change.failure_id not in self._reported]:
+            await self._on_rejected(new)
+            self._reported.update(left.change.failure_id for left in new)
+
+    def _begin(self, transaction: ExitStack) -> None:
         if not self._is_open:
             self._target.open()
             self._is_open = True
         transaction.enter_context(self._target.transaction(f"sink:{self._application}"))
+
+    def _choose_order(self, transaction: ExitStack, order: ExitStack, in_any_order: bool) -> None:
+        transaction.enter_context(order)
+        if self._checks_at_once:
+            self._target.execute("SET CONSTRAINTS ALL IMMEDIATE", ())
         if in_any_order:
-            transaction.enter_context(self._rows.in_any_order())
+            write_last = self._write_last if self._one_by_one else None
+            order.enter_context(self._rows.in_any_order(write_last))
 
     def _key(self, sink: TableSink) -> str:
         return _key_of(self._target, sink, self._application)
@@ -273,23 +310,69 @@ class TableWriter:
             known = {name: row[name] for name in own if row and row.get(name) is not None}
             columns = key_columns(own, key, known)
             rows.append(columns | (row or {}) | columns)
-        rows = sql_types.fitted(target, step.sink, rows, names, step.expected(own))
+        convert = sql_types.converter(target, step.sink, rows, names, step.expected(own))
+
+        def write(row: dict[str, Any], *, is_delete: bool) -> None:
+            row = convert(row)
+            if self._at is not None:
+                self._at = self._at[0], row
+            if is_delete:
+                self._rows.delete(table, row, is_exact=True)
+                return
+            columns = {name: row[name] for name in names}
+            self._rows.upsert(table, row, columns)
+            if self._at is not None:
+                self._by_key[repr((table, columns))] = self._at[0]
+
         # Deletes come first, since they may free the values of a unique column.
         for is_delete in (True, False):
             for row, (key, value) in zip(rows, page, strict=True):
                 if (value is None) is not is_delete:
                     continue
-                if self._one_by_one:
-                    self._at = table, key, row
-                if is_delete:
-                    self._rows.delete(table, row, is_exact=True)
-                else:
-                    self._rows.upsert(table, row, {name: row[name] for name in names})
-                if self._one_by_one:
-                    target.ask("SELECT 1")  # which sends the row
-        self._at = None
+                if not self._one_by_one:
+                    write(row, is_delete=is_delete)
+                    continue
+                columns = {name: row[name] for name in names}
+                history = self._histories.get(step.node.name, 0)
+                failure_id = result_id(_writer_of(step), history, number, columns)
+                change = Change(step, failure_id, key, value)
+                if not self._write_alone(change, row, partial(write, row, is_delete=is_delete)):
+                    # A skipped row is absent, so its last value must not stay.
+                    self._failure_of(partial(write, columns, is_delete=True))
         target.move_offset(self._key(step.sink), step.context.source.partition, number + 1)
         self._changed.add(step)
+
+    def _write_last(self, table: str, row: Mapping[str, Any], key: Mapping[str, Any]) -> None:
+        """Write a row that conflicts with others in any order."""
+        change = self._by_key[repr((table, key))]
+        self._write_alone(change, dict(row), partial(self._rows.upsert, table, row, key))
+
+    def _write_alone(self, change: Change, row: dict[str, Any], write: Callable[[], None]) -> bool:
+        """Returns False if the change is rejected and skipped. Raises the error of one that may not
+        be skipped."""
+        self._at = change, row
+        if (error := self._failure_of(write)) is not None:
+            if not change.may_be_skipped:
+                raise error
+            why = error if isinstance(error, SourceError) else explained(error, self._target.name)
+            self._rejected.append(Rejection(change, why))
+        self._at = None
+        return error is None
+
+    def _failure_of(self, write: Callable[[], None]) -> Exception | None:
+        """Write a row, or undo that and return its error. Raises errors that no row has caused."""
+        self._target.execute("SAVEPOINT aegis_change", ())
+        try:
+            write()
+            self._target.execute("RELEASE aegis_change", ())  # which sends the row
+        except Exception as error:
+            if classify(error) is not Trouble.ROW:
+                self._at = None
+                raise
+            self._target.execute("ROLLBACK TO aegis_change", ())
+            self._target.execute("RELEASE aegis_change", ())
+            return error
+        return None
 
     def _retype(self, step: WriteTableStep) -> None:
         if step in self._changed and step.shape.is_typed:

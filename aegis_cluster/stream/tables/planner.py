@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.stream import topology as spec
 from aegis_cluster.stream.tables import specs
 from aegis_cluster.stream.tables.specs import Input
 from aegis_cluster.stream.topology import Node, Port, Topology
+
+FEED_WAIT_MS: Final = 5_000
 
 
 class _Copy:
@@ -121,6 +123,40 @@ def _distribute(copy: _Copy, node: Node, inputs: list[Port]) -> None:
         both = copy.repartition(results, Port(routes[0].node, 1))
         collect = copy.add(f"{node.name}/collect", specs.Collect((Input(), Input())), *both)
         copy.numbers[node.number] = collect.node
+
+
+# ---- joins of streams with tables
+
+
+def topics_before(topology: Topology, port: Port) -> set[str]:
+    """Return the source topics from which an output gets its records."""
+    sources = (node.spec for node in _upstream(topology, port) if not node.inputs)
+    return {topic for source in sources for topic in source.topics}
+
+
+def loaded_first(topology: Topology) -> set[str]:
+    """Return the topics that are read to their ends before a join's records."""
+    return {
+        topic
+        for node in topology.nodes
+        if isinstance(node.spec, spec.TableLookup) and node.spec.load_first
+        for topic in topics_before(topology, node.inputs[1])
+        if topic not in topics_before(topology, node.inputs[0])
+    }
+
+
+def with_feed_waits(topology: Topology, partitions: Mapping[str, int]) -> Topology:
+    """Let changes wait for rows of their own feed. A connector appends to its partitions at the
+    same time, so a row may be stored after a change that was committed later."""
+    nodes = [*topology.nodes]
+    stamped = {node.number for topic in topology.ordered for node in topology.steps(topic)}
+    for lookup in (lookup for lookups in _waits(topology).values() for lookup in lookups):
+        left, right = (topics_before(topology, port) for port in lookup.inputs)
+        is_scattered = any(partitions[feed] > 1 for feed in left & right)
+        if is_scattered and lookup.number in stamped and lookup.spec.wait_ms is None:
+            nodes[lookup.number] = replace(lookup, spec=replace(lookup.spec, wait_ms=FEED_WAIT_MS))
+    is_same = all(new is old for new, old in zip(nodes, topology.nodes, strict=True))
+    return topology if is_same else Topology(topology.application_id, tuple(nodes))
 
 
 # ---- streams of changes
