@@ -43,6 +43,7 @@ FEATURES = {
     "shared directories": "engine/test_shared_directory node/test_adoption",
     "eventsourcing": "integrations/test_shared_engine",
     "change data capture": "cdc/test_downstream cdc/test_sqlite_source cdc/test_mysql_statements",
+    "removal": "removal/test_consumers",
     "stream processing": "stream/test_operators stream/test_joins stream/test_windows"
     " stream/test_batches stream/test_restoring stream/tables/test_operators"
     " stream/tables/test_catalog",

@@ -62,7 +62,7 @@ CLIENTS = (
     "engine.embedded", "engine.shared_directory", "engine.calls", "engine.channel",
     "engine", "databases", "background.worker", "event",
     "background", "background.scheduling",
-    "monitoring.explain", "cdc", "stream", "monitoring",
+    "monitoring.explain", "cdc", "stream", "monitoring", "removal",
     "sync", "background.task_queue", "integrations", "http", "testing", "bench", "cli",
     "integrations.django.management",
 )  # fmt: skip

@@ -13,6 +13,7 @@ A change passes through these modules in this order:
   `subscription` selects among them.
 - `publisher` publishes a feed to other topics: `outbox` publishes a table's rows as messages, and
   `debezium` each table's changes in Debezium's form. `mirror` applies a feed to another database.
+- `installation` describes what a source has created in its database, and removes it.
 - `verify` compares a feed and its mirrors with the live tables, and repairs them.
 
 `engine` offers all of this to programs, `configuration` reads a connector from a file, and
@@ -46,6 +47,7 @@ from aegis_cluster.cdc.outbox import OutboxConfig, OutboxRouter
 from aegis_cluster.cdc.postgres import PostgresLag, PostgresSource
 from aegis_cluster.cdc.progress import SnapshotProgress
 from aegis_cluster.cdc.selection import CDCConfig
+from aegis_cluster.cdc.sqlite.removal import release_column
 from aegis_cluster.cdc.sqlite.source import SQLiteSource
 from aegis_cluster.cdc.subscription import ChangeSubscription, ChangeTransaction
 from aegis_cluster.cdc.values import UNCHANGED
@@ -93,4 +95,5 @@ __all__ = [
     "VerifyConfig",
     "VerifyProgress",
     "VerifyReport",
+    "release_column",
 ]

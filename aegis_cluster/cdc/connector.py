@@ -107,6 +107,15 @@ class ConnectorState:
     verified: dict[str, Any] | None = None
 
 
+def lease_name(feed: str) -> str:
+    return f"cdc/{feed}"
+
+
+def identity_of(engine: StreamingEngine, feed: str) -> str:
+    """Return a name for a feed that is unique among clusters."""
+    return f"{origin_of(engine.cluster.metadata.cluster_id)}/{feed}"
+
+
 class Connector:
     """Runs until it is cancelled, or fails with an error that a retry would not solve.
 
@@ -125,6 +134,8 @@ class Connector:
     ) -> None:
         self.state = ConnectorState()
         self.subject = Subject("connector", info.name, "")
+        self.last_error: AegisError | None = None
+        """The one after which it has last retried."""
         self._batch_at = 0.0
         self._warnings: dict[str, str] = {}
         self._skips = Skips(engine, info.name, skip)
@@ -227,6 +238,7 @@ class Connector:
                 if not error.retriable and not isinstance(error, _TRY_AGAIN):
                     raise
                 self._engine.session.reporter.error(self.subject, error)
+                self.last_error = error
                 self._set_role("starting", str(error))
             if self.state.changes > sent:
                 pauses.reset()
@@ -255,7 +267,7 @@ class Connector:
             await self._hold(None)
             return
         leases = Leases(self._engine.cluster)
-        name = f"cdc/{self._info.name}"
+        name = lease_name(self._info.name)
         lease = await leases.acquire(
             name, ttl=LEASE_TTL_S, holder=f"feed {self._info.name}", timeout=LEASE_WAIT_S
         )
@@ -275,7 +287,7 @@ class Connector:
             epoch = max(epoch, lease.token)
         fenced = await feed.fence(epoch, uuid.uuid4().hex[:16], self._engine.deadline(None))
         points = list(map(_point_of, fenced))
-        identity = f"{origin_of(self._engine.cluster.metadata.cluster_id)}/{self._info.name}"
+        identity = identity_of(self._engine, self._info.name)
         await self._load_copies()
         try:
             await self.source.open(identity, points, self._rows_max)

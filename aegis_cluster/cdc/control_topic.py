@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import shlex
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.message import Message, from_record
@@ -21,6 +21,7 @@ from aegis_cluster.client.topics import UNLIMITED, TopicConfig
 from aegis_cluster.errors import AegisError, Corruption, Forbidden, TopicNotFound
 from aegis_cluster.ids import CDC_TOPIC, is_control_topic
 from aegis_cluster.security.acl.feed_topics import control_topic_of
+from aegis_cluster.wire.descriptions import FEED_KIND
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
@@ -170,6 +171,42 @@ async def newest_of_all(engine: StreamingEngine, kind: str) -> dict[str, Any]:
 
     await together(read, topics)
     return newest_in(topics, kind)
+
+
+class Traces(NamedTuple):
+    """What the control topics have about a feed.
+
+    keys: those of its messages, by topic.
+    is_last: no other feed uses the shared topic. A feed's own topic belongs to its ACLs, and stays.
+    """
+
+    keys: dict[str, list[str]]
+    is_last: bool
+
+
+async def traces_of(engine: StreamingEngine, feed: str) -> Traces:
+    keys: dict[str, list[str]] = {}
+    is_last = False
+    for topic in sorted({CDC_TOPIC, control_topic_of(feed)}.intersection(await _visible(engine))):
+        with contextlib.suppress(Forbidden):
+            names = await _read(engine, topic)
+            if found := [f"{kind}/{name}" for kind, name in names if feed_in(name) == feed]:
+                keys[topic] = found
+            is_last |= topic == CDC_TOPIC and len(found) == len(names)
+    topics = engine.cluster.metadata.topics
+    has_others = any(info.settings.kind == FEED_KIND for t, info in topics.items() if t != feed)
+    return Traces(keys, is_last and not has_others)
+
+
+async def forget(engine: StreamingEngine, feed: str) -> None:
+    """Delete the `Traces` of a feed."""
+    keys, is_last = await traces_of(engine, feed)
+    if is_last:
+        with contextlib.suppress(Forbidden, TopicNotFound):
+            await engine.delete_topic(CDC_TOPIC)
+            keys.pop(CDC_TOPIC, None)
+    for topic, some in keys.items():
+        await engine.publish_many(topic, [Message(key=key, payload=None) for key in some])
 
 
 async def _visible(engine: StreamingEngine) -> list[str]:

@@ -21,6 +21,7 @@ from aegis_cluster.cdc.column_filter import Tracker
 from aegis_cluster.cdc.commands import SNAPSHOT, Control, command, tables_of
 from aegis_cluster.cdc.connector import Connector
 from aegis_cluster.cdc.debezium.publisher import DebeziumConfig, DebeziumPublisher
+from aegis_cluster.cdc.installation import FirstStart
 from aegis_cluster.cdc.mirror.mirror import Mirror, target_of
 from aegis_cluster.cdc.outbox import OutboxConfig, OutboxRouter
 from aegis_cluster.cdc.reader_names import name_warnings
@@ -37,7 +38,14 @@ from aegis_cluster.client.fixed_arguments import fixed_items, fixes
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.service import BlockTask
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig, create_named_topic
-from aegis_cluster.errors import AegisError, ConfigError, Misuse, SourceUnavailable, TopicExists
+from aegis_cluster.errors import (
+    AegisError,
+    ConfigError,
+    Misuse,
+    SourceError,
+    SourceUnavailable,
+    TopicExists,
+)
 from aegis_cluster.schemas.feed_catalog import CatalogReader
 
 if TYPE_CHECKING:
@@ -119,6 +127,8 @@ class CDCEngine(BlockTask):
         self._connector: Connector | None = None
         self._control: Control | None = None
         self._was_running = False
+        self.first_start: FirstStart | None = None
+        """Set if it has created its feed. It is for this package."""
         name = f"The connector of feed {self.feed}"
         super().__init__(engine, Failure(name, log, engine.session.failures))
         self._news = asyncio.Event()
@@ -141,7 +151,8 @@ class CDCEngine(BlockTask):
         waits up to a second for the first snapshot.
 
         Raises `SourceError` if the database cannot be captured, `ConfigError`, `TopicExists` if a
-        topic of that name is not a feed, and the errors of `create_topic`.
+        topic of that name is not a feed, and the errors of `create_topic`. If that ends the first
+        start of a feed, the feed and its objects in the database are removed again.
         """
         if self._running is not None:
             raise Misuse("This CDCEngine is in use already.")
@@ -154,8 +165,9 @@ class CDCEngine(BlockTask):
                 key="streaming.cdc.enabled",
             )
         async with advising(self._engine.cluster, "connector", self.feed):
-            await self._make_feed()
+            is_new = await self._make_feed()
             info = await self._engine.cluster.topic(self.feed, self._engine.deadline(None))
+        self.first_start = await FirstStart.of(self._engine, self._source) if is_new else None
         self._connector = Connector(
             self._engine,
             self._source,
@@ -179,8 +191,10 @@ class CDCEngine(BlockTask):
         try:
             async with advising(self._engine.cluster, "connector", self.feed):
                 await self._started(self._connector)
-        except BaseException:
+        except BaseException as error:
             await self.close()
+            if self.first_start is not None and _is_rejection(error, self._connector):
+                await self.first_start.undo()
             raise
         return self
 
@@ -417,7 +431,8 @@ class CDCEngine(BlockTask):
         if self._connector is not None:
             self._connector.warn(subject, warning)
 
-    async def _make_feed(self) -> None:
+    async def _make_feed(self) -> bool:
+        """Returns whether it is new."""
         config = replace(
             self._topic,
             retention=self._topic.retention or UNLIMITED,
@@ -427,13 +442,14 @@ class CDCEngine(BlockTask):
         )
         session = self._engine.session
         deadline = session.deadline(None)
-        await create_named_topic(session, self.feed, config, deadline, chosen=self._topic)
+        is_new = await create_named_topic(session, self.feed, config, deadline, chosen=self._topic)
         described = await self._engine.describe_topic(self.feed)
         if described.settings.kind != FEED_KIND:
             raise TopicExists(
                 f"The topic {self.feed!r} is not a change feed; give the source another name.",
                 topic=self.feed,
             )
+        return is_new
 
     async def _run(self, connector: Connector) -> None:
         try:
@@ -470,6 +486,13 @@ class CDCEngine(BlockTask):
                 while connector.state.role == "running" and not connector.state.is_current:
                     await self._wait()
         self._failure.check()
+
+
+def _is_rejection(error: BaseException, connector: Connector) -> bool:
+    """Whether the database or the settings have ended a start, and not the cluster or a signal."""
+    if isinstance(error, SourceUnavailable):
+        return isinstance(connector.last_error, SourceUnavailable)
+    return isinstance(error, SourceError | ConfigError | Misuse)
 
 
 def running_connector(engine: StreamingEngine, feed: str) -> Connector | None:

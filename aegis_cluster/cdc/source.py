@@ -56,6 +56,23 @@ def replace_warnings(warnings: dict[str, str], now: Mapping[str, str], log: Logg
     warnings.update(now)
 
 
+class Installation(NamedTuple):
+    """What a database has of a capture.
+
+    database: its name for people.
+    objects: the kind and the name of each.
+    feed: the identity of the feed that they belong to; empty if the database does not say.
+    obstacle: why they cannot be removed now.
+    kept: a sentence about an object that stays.
+    """
+
+    database: str
+    objects: Sequence[tuple[str, str]] = ()
+    feed: str = ""
+    obstacle: str = ""
+    kept: str = ""
+
+
 class PartitionPoint(NamedTuple):
     """The last position and mark of one partition of the feed."""
 

@@ -11,6 +11,7 @@ again.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeSource
     from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.selection import CDCConfig
+
+log = logging.getLogger(__name__)
 
 
 class TableSettings:
@@ -36,6 +39,8 @@ class TableSettings:
         """The database's tables with their columns, as the source last reported them."""
         self.copies = Copies()
         self._tables = tables
+        self._announced: set[tuple[ChangeSource, str]] = set()
+        """The new columns of which it has warned."""
         self._names: dict[ChangeSource, str | None] = {}
         self._there: dict[ChangeSource, frozenset[str]] | None = None
         """The columns of each table, in the form of `spelled`; None until the source has reported
@@ -151,6 +156,8 @@ class TableSettings:
         named = self._named(source)
         gone = named & _all(source, before).keys() - _all(source, columns).keys()
         new = _all(source, columns).keys() - _all(source, before).keys() - named
+        if not gone:
+            self._warn_of_unmasked(source, [_all(source, columns)[name] for name in sorted(new)])
         if gone and new:
             old = ", ".join(sorted(_all(source, before)[name] for name in gone))
             others = ", ".join(sorted(_all(source, columns)[name] for name in new))
@@ -159,6 +166,17 @@ class TableSettings:
                 " If it was renamed, use the new name in the table's settings, otherwise remove the"
                 " old one. Then start again; nothing is lost.",
                 key=self._name_for(source),
+            )
+
+    def _warn_of_unmasked(self, source: ChangeSource, new: Sequence[str]) -> None:
+        settings = self.of(source)
+        new = [column for column in new if (source, column) not in self._announced]
+        if new and settings is not None and settings.masks and not settings.columns:
+            self._announced.update((source, column) for column in new)
+            log.warning(
+                "The table %s has masks, and its new column %s goes into the feed unmasked. Mask"
+                " it, or list the allowed `columns`, which keeps new ones out.",
+                *(source.full_name, ", ".join(new)),
             )
 
     def _named(self, source: ChangeSource) -> frozenset[str]:

@@ -1,4 +1,4 @@
-"""`aegis cdc run | status | snapshot | verify | stop`: connectors, each in a process of its own."""
+"""The commands of `aegis cdc`: connectors, each in a process of its own."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ import click
 
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.cdc_verify import EXIT_CODES, Steps, as_data, show_report
-from aegis_cluster.cli.connection import Output, as_seconds, json_option, on_cluster
+from aegis_cluster.cli.connection import Output, as_seconds, json_option, on_cluster, prints
 from aegis_cluster.cli.output.bars import Bars
 from aegis_cluster.cli.output.tables import size
 from aegis_cluster.cli.output.terminal import note, say, write_json
 from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.cli.removal.commands import connector_at, remove_capture, remove_mirror
 from aegis_cluster.cli.runner.command import Launch, LongRunning, long_running
 from aegis_cluster.errors import RequestTimeout, SourceError
 from aegis_cluster.monitoring.explain.findings import counted, seconds
@@ -331,6 +332,35 @@ async def stop(engine: StreamingEngine, feed: str | None) -> Output:
         await asyncio.sleep(LOOK_S)
         before = (await statuses(engine)).get(feed)
     return {"stopped": feed}, f"feed {feed}: its connectors are stopped"
+
+
+@cdc.command("drop-column")
+@click.argument("config")
+@click.argument("table")
+@click.argument("column")
+@prints
+def drop_column(config: str, table: str, column: str) -> Output:
+    """Drop a column of a captured SQLite table, which the triggers would otherwise prevent.
+
+    CONFIG is the connector's file, or sqlite:PATH. No change is missed, and the connector may be
+    running; it reads the table again. This needs no cluster.
+
+    \b
+    Example:
+      aegis cdc drop-column shop.toml users fax
+    """
+    from aegis_cluster.cdc import SQLiteSource
+    from aegis_cluster.cdc.sqlite import removal
+
+    source = connector_at(config).source
+    if not isinstance(source, SQLiteSource):
+        raise click.UsageError("Only SQLite needs this command; run ALTER TABLE as usual.")
+    removal.drop_column(source.path, table, column)
+    return {"table": table, "dropped": column}, f"dropped the column {column} of {table}"
+
+
+cdc.add_command(remove_capture)
+cdc.add_command(remove_mirror)
 
 
 async def _one_feed(engine: StreamingEngine, feed: str | None) -> str:

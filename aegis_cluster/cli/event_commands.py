@@ -1,17 +1,20 @@
-"""`aegis event append | load | list | project`."""
+"""`aegis event append | load | list | project | skip | remove-projection`."""
 
 from __future__ import annotations
 
 import json
+import re
+from contextlib import closing
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.cli.connection import Output, json_option, on_cluster
+from aegis_cluster.cli.connection import Output, json_option, on_cluster, prints
 from aegis_cluster.cli.event_rows import events_of
 from aegis_cluster.cli.output.terminal import note, write, write_exactly
 from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.cli.removal.commands import projection_address, remove_projection
 from aegis_cluster.cli.runner.command import Launch, LongRunning, long_running
 from aegis_cluster.client.message_json import readable
 from aegis_cluster.event import (
@@ -227,6 +230,12 @@ async def list_streams(
     help="What to do with an event at which a projection fails.",
 )
 @click.option("--dead-letter", metavar="TOPIC", help="The topic for those; by default NAME.dead.")
+@click.option(
+    "--on-edit",
+    type=click.Choice(["warn", "rebuild", "refuse"]),
+    default="warn",
+    help="What to do if a projection has changed, and its revision has not.",
+)
 @topic_option
 @json_option
 @long_running
@@ -250,3 +259,35 @@ def project(*, target: str, topic: str, **given: Any) -> Launch:
     if bool(options.path) == bool(options.postgres):
         raise click.UsageError("Give a SQLite file with --file, or an address with --postgres.")
     return Launch(ProjectionsProgram(target, options))
+
+
+@event.command()
+@click.argument("name", metavar="PROJECTION")
+@click.argument("event_id", metavar="STREAM@VERSION")
+@click.option("--file", "path", type=UserPath(exists=True, dir_okay=False), help="The SQLite file.")
+@click.option("--postgres", metavar="ADDRESS", help="The PostgreSQL database, instead of a file.")
+@prints
+def skip(name: str, event_id: str, path: str | None, postgres: str | None) -> Output:
+    """Let the projection with this name go on without the event at which it has stopped.
+
+    Its error names this command. Start the projection again afterwards. This needs no cluster.
+
+    \b
+    Example:
+      aegis event skip balances account-7@3 --file views.sqlite
+    """
+    from aegis_cluster.event.projections import skips
+    from aegis_cluster.removal.projections import own_target
+
+    if not re.fullmatch(r"(?s).+@[0-9]+", event_id):
+        raise click.BadParameter(f"{event_id!r:.80} is not like account-7@3")
+    with closing(own_target(projection_address(path, postgres))) as target:
+        target.open()
+        try:
+            skips.add(target, name, event_id)
+        finally:
+            target.undo_open()
+    return {"projection": name, "skipped": event_id}, f"{name} skips {event_id}, if it still fails."
+
+
+event.add_command(remove_projection)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import importlib
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -15,6 +15,10 @@ from aegis_cluster.basics.text.user_traceback import line_of
 from aegis_cluster.cli.app import DEBUG_VARIABLE, CommandFailed
 from aegis_cluster.databases.errors import is_drivers
 from aegis_cluster.errors import AegisError
+
+if TYPE_CHECKING:
+    from aegis_cluster import StreamingEngine
+    from aegis_cluster.stream import StreamProcessor
 
 
 def load_variable(target: str, *, example: str) -> Any:
@@ -55,3 +59,26 @@ def users_code(name: str) -> Iterator[None]:
             f"{name} failed with {type(cause).__name__}: {cause}{line_of(cause)}.{notes}"
             f" {DEBUG_VARIABLE}=1 shows the traceback."
         ) from error
+
+
+def processor_maker(target: str) -> Callable[[StreamingEngine | None], StreamProcessor]:
+    """Return a function that makes the processor for an engine. Raises `BadParameter`."""
+    from aegis_cluster.stream import StreamProcessor
+
+    loaded = load_variable(target, example="metrics:processor")
+    if not isinstance(loaded, StreamProcessor) and not callable(loaded):
+        kind = type(loaded).__name__
+        raise click.BadParameter(f"{target} is {kind}, not a StreamProcessor or a function")
+
+    def make(engine: StreamingEngine | None) -> StreamProcessor:
+        processor = loaded
+        if not isinstance(processor, StreamProcessor):
+            with users_code(target):
+                processor = loaded(engine)
+        if not isinstance(processor, StreamProcessor):
+            raise click.BadParameter(
+                f"{target} returns {type(processor).__name__}, not a StreamProcessor"
+            )
+        return processor
+
+    return make

@@ -1,4 +1,4 @@
-"""`aegis stream run | describe | plan | skip | reset | delete`: commands for stream processors."""
+"""`aegis stream run | describe | plan | skip | reset | delete | remove`: for stream processors."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ import click
 
 from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.cli.connection import Output, json_option, on_cluster
-from aegis_cluster.cli.loading import load_variable, users_code
+from aegis_cluster.cli.loading import processor_maker
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import say, write, write_json
 from aegis_cluster.cli.positions import START_HELP, both_readings, parse_start
+from aegis_cluster.cli.removal.commands import remove_processor
 from aegis_cluster.cli.runner.command import Launch, LongRunning, long_running
 
 if TYPE_CHECKING:
@@ -36,30 +37,7 @@ def _load(
     context: click.Context, _argument: click.Parameter, target: str
 ) -> Callable[[StreamingEngine | None], StreamProcessor] | None:
     """Load the processor, unless a shell completes a command."""
-    return None if context.resilient_parsing else _maker_of(target)
-
-
-def _maker_of(target: str) -> Callable[[StreamingEngine | None], StreamProcessor]:
-    """Return a function that makes the processor for an engine. Raises `BadParameter`."""
-    from aegis_cluster.stream import StreamProcessor
-
-    loaded = load_variable(target, example="metrics:processor")
-    if not isinstance(loaded, StreamProcessor) and not callable(loaded):
-        kind = type(loaded).__name__
-        raise click.BadParameter(f"{target} is {kind}, not a StreamProcessor or a function")
-
-    def make(engine: StreamingEngine | None) -> StreamProcessor:
-        made = loaded
-        if not isinstance(made, StreamProcessor):
-            with users_code(target):
-                made = loaded(engine)
-        if not isinstance(made, StreamProcessor):
-            raise click.BadParameter(
-                f"{target} returns {type(made).__name__}, not a StreamProcessor"
-            )
-        return made
-
-    return make
+    return None if context.resilient_parsing else processor_maker(target)
 
 
 @stream.command(cls=LongRunning)
@@ -96,7 +74,7 @@ def run(*, target: str, workers: int, until_end: bool, keep_windows_open: bool) 
     if keep_windows_open and not until_end:
         raise click.UsageError("--keep-windows-open needs --until-end.")
     program = ProcessorProgram(
-        target, _maker_of, until_end=until_end, closes_windows=not keep_windows_open
+        target, processor_maker, until_end=until_end, closes_windows=not keep_windows_open
     )
     return Launch(program, workers)
 
@@ -226,7 +204,8 @@ async def delete(engine: StreamingEngine, app: str, dry_run: bool) -> Output:
     """Delete the offsets, state and internal topics of the stopped application APP.
 
     APP is its application_id. Its sources, sinks and dead letters stay. If the command is
-    interrupted, run it again. On a terminal, it asks first.
+    interrupted, run it again. On a terminal, it asks first. `aegis stream remove` also cleans up
+    its databases and state files.
 
     \b
     Example:
@@ -243,3 +222,6 @@ async def delete(engine: StreamingEngine, app: str, dry_run: bool) -> Output:
         "dry_run": dry_run,
         "topics": topics,
     }, lines if topics else nothing
+
+
+stream.add_command(remove_processor)

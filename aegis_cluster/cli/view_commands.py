@@ -1,15 +1,16 @@
-"""`aegis view run | status | wait`: the commands for materialized views."""
+"""`aegis view run | status | wait | reset | remove`: the commands for materialized views."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
 from aegis_cluster.cli.connection import Output, as_seconds, on_cluster
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import say
+from aegis_cluster.cli.removal.commands import remove_views, reset_views
 from aegis_cluster.cli.runner.command import Launch, LongRunning, long_running
 
 if TYPE_CHECKING:
@@ -21,6 +22,10 @@ if TYPE_CHECKING:
 @click.group()
 def view() -> None:
     """Keep materialized views of a database up to date."""
+
+
+view.add_command(remove_views)
+view.add_command(reset_views)
 
 
 @view.command(cls=LongRunning)
@@ -57,6 +62,12 @@ def view() -> None:
     help="What DuckDB may use for all views together, such as 200MiB. The rest is kept in files.",
 )
 @click.option(
+    "--on-error",
+    type=click.Choice(["stop", "skip", "dead_letter"]),
+    default="stop",
+    help="What to do with a row that the target rejects. Dead letters go to NAME.dead.",
+)
+@click.option(
     "--skip",
     multiple=True,
     metavar="ID",
@@ -71,6 +82,7 @@ def run(
     name: str | None,
     refresh: Seconds | None,
     memory: str | None,
+    on_error: Literal["stop", "skip", "dead_letter"],
     skip: tuple[str, ...],
 ) -> Launch:
     """Capture the tables of some views, and keep their results in a database.
@@ -85,7 +97,11 @@ def run(
     from aegis_cluster.cli.programs.views import ViewsProgram
 
     name = name or file.stem
-    return Launch(ViewsProgram(file, source, into, name, refresh=refresh, memory=memory, skip=skip))
+    return Launch(
+        ViewsProgram(
+            file, source, into, name, refresh=refresh, memory=memory, skip=skip, on_error=on_error
+        )
+    )
 
 
 @view.command()

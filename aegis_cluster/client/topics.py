@@ -150,8 +150,9 @@ async def create_named_topic(
     *,
     exist_ok: bool = True,
     chosen: TopicConfig | None = None,
-) -> None:
-    """Create a topic that the application has named. Raises the errors of `create_topic`.
+) -> bool:
+    """Create a topic that the application has named, and return whether it is new. Raises the
+    errors of `create_topic`.
 
     chosen: the options that the application has given. An existing topic with others causes a
         warning.
@@ -169,6 +170,7 @@ async def create_named_topic(
         with suppress(AegisError):  # it may have no right to describe the topic
             await cluster.find([name], deadline)
             _warn_of_differences(cluster.metadata.topic(name), chosen)
+    return is_new
 
 
 async def provide_topic(session: Session, name: str) -> bool:

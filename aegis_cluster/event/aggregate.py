@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from types import MemberDescriptorType
-from typing import TYPE_CHECKING, Any, ClassVar, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
 from aegis_cluster.client.user_functions import as_nothing, call_plain
 from aegis_cluster.event.model import OwnedEvents, copy_event
@@ -28,6 +28,9 @@ class AggregateRoot:
     snapshot_revision: ClassVar[int] = 1
     """Increase it when `snapshot` or `apply` change, so that older snapshots are ignored. Changed
     attributes or upcasters are detected without it."""
+    snapshot_on_edit: ClassVar[Literal["warn", "rebuild"]] = "warn"
+    """What a load does with a snapshot from before a method of the class was edited, under the same
+    revision: use it with a warning, or ignore it."""
     subject: str | None = None
     """The person whose key encrypts the snapshots."""
     _recorded: list[Event]

@@ -11,11 +11,14 @@ import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from functools import cached_property
+from inspect import isfunction
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
 
 from aegis_cluster.basics.fingerprints import legacy
-from aegis_cluster.basics.fingerprints.walker import Reach, fingerprint
+from aegis_cluster.basics.fingerprints.walker import Reach, fingerprint, is_comparable
 from aegis_cluster.errors import AegisError
+from aegis_cluster.event.aggregate import AggregateRoot
 from aegis_cluster.event.model import Event
 
 if TYPE_CHECKING:
@@ -24,6 +27,7 @@ if TYPE_CHECKING:
 ADOPTIONS_STREAM: Final = "$fingerprints"
 """Its settings have an event for each legacy digest. No application may use this name."""
 _ADOPTION_TYPE: Final = "Adopted"
+_CODES: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
 
 log = logging.getLogger(__name__)
 
@@ -31,7 +35,13 @@ log = logging.getLogger(__name__)
 class SnapshotInputs:
     """What an aggregate's state depends on, beside its events and its revision."""
 
-    def __init__(self, attributes: list[str], upcasters: Mapping[str, Upcaster]) -> None:
+    def __init__(
+        self,
+        attributes: list[str],
+        upcasters: Mapping[str, Upcaster],
+        kind: type[AggregateRoot] = AggregateRoot,
+    ) -> None:
+        self.kind = kind
         self._inputs = [attributes, upcasters]
         self.has_upcasters = bool(upcasters)
 
@@ -55,6 +65,15 @@ class SnapshotInputs:
         return fields
 
 
+def code_of(kind: type[AggregateRoot]) -> str:
+    """Return the fingerprint of an aggregate's methods. `apply` may call any of them by name."""
+    if kind not in _CODES:
+        classes = [base for base in kind.__mro__ if base not in (AggregateRoot, object)]
+        members = (member for base in classes for _, member in sorted(vars(base).items()))
+        _CODES[kind] = fingerprint([*filter(isfunction, members)], Reach.APPLICATION)
+    return _CODES[kind]
+
+
 class SnapshotValidator:
     """Compares the snapshots of one store with their present inputs.
 
@@ -71,10 +90,16 @@ class SnapshotValidator:
         self._append = append
         self._adopted: dict[str, str] = {}
         """The fingerprint of each legacy digest."""
+        self._warned: set[type] = set()
 
     async def is_current(
         self, snapshot: Mapping[str, Any], inputs: SnapshotInputs, deadline: float
     ) -> bool:
+        code = snapshot.get("code", "")
+        if is_comparable(code) and code != code_of(inputs.kind):
+            if inputs.kind.snapshot_on_edit == "rebuild":
+                return False
+            self._warn_of_edit(inputs.kind)
         if "fingerprint" in snapshot:
             return bool(snapshot["fingerprint"] == inputs.fingerprint)
         if snapshot.get("made_from") != inputs.legacy_digest:
@@ -84,6 +109,16 @@ class SnapshotValidator:
         if inputs.legacy_digest not in self._adopted:
             self._adopted[inputs.legacy_digest] = await self._adopt(inputs, deadline)
         return self._adopted[inputs.legacy_digest] == inputs.fingerprint
+
+    def _warn_of_edit(self, kind: type) -> None:
+        if kind not in self._warned:
+            self._warned.add(kind)
+            log.warning(
+                "%s is loaded from snapshots from before its methods were edited. If that"
+                ' changes its state, increase snapshot_revision. With snapshot_on_edit = "rebuild",'
+                " every edit ignores older snapshots.",
+                kind.__name__,
+            )
 
     async def _adopt(self, inputs: SnapshotInputs, deadline: float) -> str:
         """Return the first fingerprint that was recorded for a legacy digest, or record one."""

@@ -30,7 +30,14 @@ from aegis_cluster.event.projections.postgres_rebuild import (
     layout_of,
     undone,
 )
-from aegis_cluster.event.target import NOT_ITS_OWN, NOT_OPEN, PROGRESS_TABLE, OwnTarget, note_name
+from aegis_cluster.event.target import (
+    NOT_ITS_OWN,
+    NOT_OPEN,
+    NOTES,
+    PROGRESS_TABLE,
+    OwnTarget,
+    note_name,
+)
 
 SETTINGS = {"lock_timeout": "3s", "idle_in_transaction_session_timeout": "60s"}
 """A projection's own code runs within the transaction, so it may be idle for longer."""
@@ -46,6 +53,11 @@ _OTHER_TABLES: Final = (
     "SELECT oid, oid::regclass::text FROM pg_class WHERE relkind IN ('r', 'p', 'v', 'm', 'f')"
     " AND relpersistence <> 't' AND oid >= 16384 AND relnamespace <> %s::regnamespace"
     " AND oid <> %s::regclass"
+)
+_RELATIONS: Final = (
+    "SELECT CASE WHEN relkind IN ('v', 'm') THEN 'view' ELSE 'table' END, oid::regclass::text"
+    " FROM pg_class WHERE relkind IN ('r', 'p', 'v', 'm', 'f') AND relpersistence <> 't'"
+    " AND oid >= 16384"
 )
 _IN_PLACE: Final = "PostgresTarget(…, rebuild_in_place=True), or --in-place"
 
@@ -155,6 +167,7 @@ class PostgresTarget(OwnTarget):
             columns = "name text PRIMARY KEY, revision bigint, position text"
             self._lock("")
             self._execute(f"CREATE TABLE IF NOT EXISTS {self._table} ({columns})")
+            self.has_created_table = True
 
     def close(self) -> None:
         database = self._database
@@ -244,6 +257,29 @@ class PostgresTarget(OwnTarget):
     def stamp(self) -> object:
         with self._session():
             return self._execute(f"SELECT sum(xmin::text::int8) FROM {self._table}").fetchone()[0]
+
+    def forget(self, name: str) -> None:
+        staging = self._staging_of(name)
+        self._lock(name)
+        if self._execute("SELECT to_regnamespace(%s)", staging).fetchone()[0]:
+            self._execute(f"DROP SCHEMA {staging} CASCADE")
+        self._delete_rows(staging)
+        self._delete_rows(name, NOTES)
+
+    def drop_if_empty(self) -> None:
+        """One that an administrator has created for this user stays."""
+        is_owner = "SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = %s::regclass"
+        has_rows = f"SELECT 1 FROM {self._table} LIMIT 1"
+        if (
+            self._execute(is_owner, self._table).fetchone()[0]
+            and not self._execute(has_rows).rowcount
+        ):
+            self._execute(f"LOCK TABLE {self._table}")
+            if not self._execute(has_rows).rowcount:
+                self._execute(f"DROP TABLE {self._table}")
+
+    def relations(self) -> set[tuple[str, str]]:
+        return set(self._execute(_RELATIONS).fetchall())
 
     def _holder(self, name: str) -> str:
         return self._staged or name
@@ -367,8 +403,8 @@ class PostgresTarget(OwnTarget):
             is_same_revision=old_revision == revision,
         )
 
-    def _delete_rows(self, holder: str) -> None:
-        names = [holder, *(note_name(kind, holder) for kind in _NOTES)]
+    def _delete_rows(self, holder: str, notes: Iterable[str] = _NOTES) -> None:
+        names = [holder, *(note_name(kind, holder) for kind in notes)]
         self._execute(f"DELETE FROM {self._table.replace('%', '%%')} WHERE name = ANY (%s)", names)
 
     def _staging_of(self, name: str) -> str:

@@ -66,7 +66,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.event.model import copy_event
 from aegis_cluster.event.names import Filter, check_plain
 from aegis_cluster.event.postgres_target import PostgresConnection, PostgresTarget
-from aegis_cluster.event.projections import dead_letters
+from aegis_cluster.event.projections import dead_letters, skips
 from aegis_cluster.event.projections.dead_letters import Failed
 from aegis_cluster.event.projections.decoding import Decoding, types_in
 from aegis_cluster.event.state import BYTES_AS_TEXT, addition_for, packed, packed_for_old, unpacked
@@ -245,6 +245,8 @@ class ProjectionRunner(Part, Work):
         default `<name>.dead`.
     strict_upcasters: raise `Misuse`, instead of a warning, if the upcasters of events in the tables
         have changed without a new `revision`.
+    on_edit: what to do if the projection's own functions have changed without one: `"warn"` that
+        earlier events keep their results, `"rebuild"` the tables, or `"refuse"` with `Misuse`.
 
     Raises `ConfigError`, and `Misuse` for a projection without a name or with async methods.
     """
@@ -258,6 +260,7 @@ class ProjectionRunner(Part, Work):
         on_error: Literal["stop", "skip", "dead_letter"] = "stop",
         dead_letter: str | None = None,
         strict_upcasters: bool = False,
+        on_edit: Literal["warn", "rebuild", "refuse"] = "warn",
     ) -> None:
         if not hasattr(store, "info"):
             arguments.instance(store, EventStore, "store", "give an aegis_cluster.event.EventStore")
@@ -267,6 +270,8 @@ class ProjectionRunner(Part, Work):
             raise refusal("on_error", on_error, "'stop', 'skip' or 'dead_letter'")
         if dead_letter is not None and on_error != "dead_letter":
             raise refusal("dead_letter", dead_letter, "None, except with on_error='dead_letter'")
+        if on_edit not in ("warn", "rebuild", "refuse"):
+            raise refusal("on_edit", on_edit, "'warn', 'rebuild' or 'refuse'")
         self._target = _target_of(target)
         if not projection.name:
             raise Misuse(f"{type(projection).__name__} needs a `name`, by which it is found again.")
@@ -275,9 +280,15 @@ class ProjectionRunner(Part, Work):
         self._projection = projection
         self._own = self._target if isinstance(self._target, OwnTarget) else None
         self._postgres = self._own if isinstance(self._own, PostgresTarget) else None
-        self._decoding = Decoding.of(store) if self._own else Decoding("", {})
+        self._decoding = Decoding.of(store, projection) if self._own else Decoding("", {})
         self._on_error = on_error
         self._is_strict = strict_upcasters
+        self._on_edit = on_edit
+        self._may_rebuild = on_edit == "rebuild" and self._own is not None
+        """Only once, or two running versions would take turns."""
+        self._skips: Collection[str] = ()
+        """The events that `aegis event skip` has named, as far as they were read."""
+        self._stopped_at = ""
         self._dead_topic = dead_letter or re.sub(r"[^A-Za-z0-9._-]", "-", projection.name) + ".dead"
         self._failed: dict[tuple[str, int], Failed] = {}
         """The events to skip in the next transaction, by stream and version."""
@@ -315,7 +326,10 @@ class ProjectionRunner(Part, Work):
                 await self._once(self._target.open)
                 if not await self._on_target(self._take_up) and await self._objection() is None:
                     await self._on_target(self._begin)
-        except BaseException:
+        except BaseException as error:
+            if self._own is not None and isinstance(error, Exception):
+                with suppress(Exception):  # the first error says what is wrong
+                    await self._once(self._own.undo_open)
             self._target.close()
             raise
         self._is_open = True
@@ -504,6 +518,8 @@ class ProjectionRunner(Part, Work):
         while True:
             try:
                 await self._require_revision()
+                if self._may_rebuild:
+                    await self._rebuild_if_edited()
                 await (outlast(self._send_dead_letters) if live else self._send_dead_letters())
                 if postgres is not None and postgres.is_rebuilding:
                     await self._on_target(postgres.rehearse, name, revision, self._drop)
@@ -517,6 +533,15 @@ class ProjectionRunner(Part, Work):
             except _Closed:
                 pass
             return
+
+    async def _rebuild_if_edited(self) -> None:
+        stored = await self._on_target(self._stored_decoding)
+        if stored is not None and stored.is_edited(self._decoding):
+            if (objection := await self._objection()) is not None:
+                raise objection
+            log.warning("Projection %r was edited, and is rebuilt.", self._projection.name)
+            await self._on_target(partial(self._begin, force=True))
+        self._may_rebuild = False
 
     async def _switch(
         self, target: PostgresTarget, catch_up: Callable[[], Awaitable[None]]
@@ -612,6 +637,10 @@ class ProjectionRunner(Part, Work):
                 is_next = await self._apply_as_allowed(events, begin, end)
             except _Again:
                 continue
+            except Exception:
+                if await self._is_named_to_skip():
+                    continue
+                raise
             if is_next:
                 for failed in self._failed.values():
                     self.skipped += 1
@@ -621,6 +650,15 @@ class ProjectionRunner(Part, Work):
             if is_next and self._failed:
                 await outlast(self._send_dead_letters)
             return is_next
+
+    async def _is_named_to_skip(self) -> bool:
+        """Whether `aegis event skip` has named the event at which it has just failed."""
+        event_id = self._stopped_at
+        self._stopped_at = ""
+        if not event_id or self._own is None:
+            return False
+        self._skips = await self._on_target(skips.stored, self._own, self._projection.name)
+        return event_id in self._skips
 
     async def _send_dead_letters(self) -> None:
         if self._on_error == "dead_letter" and (failed := await self._on_target(self._unsent)):
@@ -752,8 +790,13 @@ class ProjectionRunner(Part, Work):
         is_outage = isinstance(error, SourceUnavailable) or (
             is_drivers(error) and is_unavailable(error)
         )
-        if self._on_error == "stop" or is_general or is_outage:
+        event_id = skips.event_id(failed.stream, failed.version)
+        stops = self._on_error == "stop" and event_id not in self._skips
+        if stops or is_general or is_outage:
             error.add_note(f"Projection {self._projection.name!r} failed at {failed}.")
+            if self._own is not None and not (is_general or is_outage):
+                error.add_note(skips.how_to_skip(self._own, self._projection.name, event_id))
+                self._stopped_at = event_id
             raise error
         self._failed[failed.stream, failed.version] = failed
 
@@ -797,6 +840,14 @@ class ProjectionRunner(Part, Work):
             if lack or (certain and self._is_strict):
                 raise Misuse(f"{built} Use the application's store. If that has changed, {advice}")
             self._warning.warn("decoding", f"{built} If that changes their rows, {advice}")
+        if stored.is_edited(own):
+            edited = (
+                f"The tables of projection {name!r} were built by other code under the same"
+                f" revision. To apply all events again, increase `revision`, or {_REBUILD}."
+            )
+            if self._on_edit != "warn":
+                raise Misuse(edited)
+            self._warning.warn("edit", f"{edited} With on_edit='rebuild', every edit does that.")
         if (joined := stored.joined(own, coming)) != stored or text is None:
             self._own.write_note("decoding", name, revision, str(joined))
 

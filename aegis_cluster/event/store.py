@@ -33,7 +33,12 @@ from aegis_cluster.event.aggregate import AggregateRoot
 from aegis_cluster.event.append_group import Write
 from aegis_cluster.event.codec import checked_size, from_record, ids_of, to_rows
 from aegis_cluster.event.consumer import EventConsumer
-from aegis_cluster.event.fingerprint import ADOPTIONS_STREAM, SnapshotInputs, SnapshotValidator
+from aegis_cluster.event.fingerprint import (
+    ADOPTIONS_STREAM,
+    SnapshotInputs,
+    SnapshotValidator,
+    code_of,
+)
 from aegis_cluster.event.fixed_events import fixed_events, fixed_events_by_stream, fixed_outgoing
 from aegis_cluster.event.log import PARTITIONS, TOPIC, EventLog, whole
 from aegis_cluster.event.model import Appended, Event, ExpectedVersion, OwnedEvents
@@ -135,6 +140,8 @@ class EventStore(EventLog):
             engine, topic, partitions=partitions, upcasters=upcasters, subject_keys=subject_keys
         )
         self._snapshot_every = snapshot_every
+        self._unencrypted: set[type] = set()
+        """The aggregates of whose snapshots it has warned."""
         self._validator = SnapshotValidator(
             partial(self._decisions, ADOPTIONS_STREAM, None), self._append_adoption
         )
@@ -498,11 +505,23 @@ class EventStore(EventLog):
         aggregate.saved(done.version)
         aggregate.recorded.extend(later)  # recorded meanwhile, for the next save
         every = self._snapshot_every
+        if every is not None and self.subject_keys is not None and aggregate.subject is None:
+            self._warn_of_subjects(type(aggregate), stored)
         if every is not None and (done.version + 1) // every > (before + 1) // every:
             try:
                 await self.snapshot(stream, aggregate, timeout=timeout)
             except AegisError as error:  # without a snapshot, only loading takes longer
                 log.warning("There is no new snapshot of %r: %s", stream, error)
+
+    def _warn_of_subjects(self, kind: type, events: Iterable[Event]) -> None:
+        if kind not in self._unencrypted and any(event.subject for event in events):
+            self._unencrypted.add(kind)
+            log.warning(
+                "%s has events with a subject, but no subject of its own. So its snapshots are not"
+                " encrypted, and keep the data after its key is destroyed. Set `self.subject ="
+                " event.subject` in `apply`.",
+                kind.__name__,
+            )
 
     async def snapshot(
         self, stream: str, aggregate: AggregateRoot, *, timeout: Timeout = None
@@ -520,6 +539,7 @@ class EventStore(EventLog):
             "kind": kind.__name__,
             "revision": kind.snapshot_revision,
             "version": version,
+            "code": code_of(kind),
             **self._inputs_of(kind).fields(),
         }
         state = call_plain(as_is, aggregate.snapshot)
@@ -551,7 +571,7 @@ class EventStore(EventLog):
 
     def _inputs_of(self, kind: type[AggregateRoot]) -> SnapshotInputs:
         """Raises `Misuse` if no empty aggregate can be made."""
-        return SnapshotInputs(sorted(AggregateRoot.snapshot(_empty(kind))), self.upcasters)
+        return SnapshotInputs(sorted(AggregateRoot.snapshot(_empty(kind))), self.upcasters, kind)
 
     async def _append_adoption(self, event: Event) -> None:
         deadline = self._engine.deadline(ADOPTION_TIMEOUT_S)

@@ -23,6 +23,9 @@ from aegis_cluster.errors import Misuse, SourceError, SourceUnavailable
 from aegis_cluster.event.projections import sqlite_rebuild
 
 PROGRESS_TABLE: Final = "aegis_projection"
+SKIPS_NOTE: Final = "skips"
+NOTES: Final = ("decoding", "layout", "dead letters", "left revision", SKIPS_NOTE)
+"""The kinds of all notes about a projection."""
 _WRONG_PATH: Final = ("SQLITE_CANTOPEN", "SQLITE_NOTADB", "SQLITE_READONLY")
 BUSY_S: Final = 30.0
 """Seconds that one writer of a file waits for another, which commits a thousand events at a
@@ -61,6 +64,39 @@ NOT_ITS_OWN: Final = (
 class OwnTarget(Addressed):
     """What SQLite and PostgreSQL have beyond `Target`. *Notes* about a projection are further rows
     in the table of positions, which releases up to 0.4 pass over."""
+
+    has_created_table = False
+    """Whether `open` has created the table of positions."""
+
+    def open(self) -> None:
+        raise NotImplementedError
+
+    def close(self) -> None:
+        raise NotImplementedError
+
+    def transaction(self) -> contextlib.AbstractContextManager[Any]:
+        raise NotImplementedError
+
+    def progress(self, name: str) -> tuple[int, str] | None:
+        raise NotImplementedError
+
+    def undo_open(self) -> None:
+        """Drop the table of positions again, after a first start that was rejected."""
+        if self.has_created_table:
+            with self.transaction():
+                self.drop_if_empty()
+
+    def forget(self, name: str) -> None:
+        """Delete the position and the notes of a projection, in the open transaction."""
+        raise NotImplementedError
+
+    def drop_if_empty(self) -> None:
+        """Drop the table of positions in the open transaction, if no projection has a row there."""
+        raise NotImplementedError
+
+    def relations(self) -> set[tuple[str, str]]:
+        """Return the kind and the name of each table and view, in the open transaction."""
+        raise NotImplementedError
 
     def note(self, kind: str, name: str, revision: int) -> str | None:
         """Return a note, unless an earlier release has rebuilt the projection since."""
@@ -236,6 +272,18 @@ class SQLiteTarget(OwnTarget):
         )
         self.write_note("layout", name, revision, layout)
 
+    def forget(self, name: str) -> None:
+        names = [(name,), *((note_name(kind, name),) for kind in NOTES)]
+        self._opened().executemany(f"DELETE FROM {PROGRESS_TABLE} WHERE name = ?", names)
+
+    def drop_if_empty(self) -> None:
+        if not self._opened().execute(f"SELECT 1 FROM {PROGRESS_TABLE} LIMIT 1").fetchall():
+            self._opened().execute(f"DROP TABLE {PROGRESS_TABLE}")
+
+    def relations(self) -> set[tuple[str, str]]:
+        sql = "SELECT type, name FROM sqlite_master WHERE type IN ('table', 'view')"
+        return set(self._opened().execute(sql))
+
     def stamp(self) -> object:
         """Each write gives its row a new rowid."""
         with self._outages():
@@ -272,6 +320,7 @@ class SQLiteTarget(OwnTarget):
         db.execute("PRAGMA journal_mode = WAL")
         # A power cut may undo the newest transactions with their progress. They are repeated then.
         db.execute("PRAGMA synchronous = NORMAL")
+        self.has_created_table = not db.execute(f"PRAGMA table_info({PROGRESS_TABLE})").fetchall()
         db.execute(
             f"CREATE TABLE IF NOT EXISTS {PROGRESS_TABLE}"
             " (name TEXT PRIMARY KEY, revision INTEGER, position TEXT)"

@@ -524,12 +524,13 @@ class Stream:
         limit: the most records of one key that may wait for partners in each stream.
         """
         _callable("join", function)
+        wait_ms = None if wait is None else span_ms(wait, "wait", least=0)
         if isinstance(other, Table):
             if within is not None:
                 raise ConfigError("A join with a table takes no within=.", key="within")
             _check_how(how, "inner", "left")
             _same_processor(self, (other.changes,))
-            return self._looked_up(other.changes, function, how, load_first, wait, name)
+            return self._looked_up(other.changes, function, how, load_first, wait_ms, name)
         _same_processor(self, (other,))
         if load_first or wait is not None:
             raise ConfigError("load_first= and wait= are for a join with a table.", key="wait")
@@ -588,7 +589,7 @@ class Stream:
         function: Callable[[Any, Any], Any],
         how: str,
         load_first: bool,
-        wait: Seconds | None,
+        wait_ms: int | None,
         name: str | None,
     ) -> Stream:
         topology = self.processor.topology
@@ -598,7 +599,6 @@ class Stream:
                 " them wait for their rows with wait=.",
                 key="load_first",
             )
-        wait_ms = None if wait is None else span_ms(wait, "wait", least=0)
         # Only records that pass a repartition topic have the stamps by which they wait.
         records = replace(self, is_rekeyed=True) if wait_ms else self
         lookup = spec.TableLookup(function, how, bool(load_first), wait_ms)

@@ -136,5 +136,10 @@ def state_directory(
     return Path(state_dir or _default_dir(), engine.cluster.metadata.cluster_id, folder)
 
 
+def temporary_state_directory(engine: StreamingEngine, application_id: str) -> Path:
+    """Return the one of workers that have neither a `state_dir` nor an embedded engine."""
+    return state_directory(engine, application_id, _default_dir())
+
+
 def _default_dir() -> Path:
     return Path(tempfile.gettempdir()) / f"aegis-streams-{system.user_id()}"

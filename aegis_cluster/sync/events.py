@@ -173,11 +173,12 @@ class ProjectionRunner(Job[event.ProjectionRunner]):
         on_error: Literal["stop", "skip", "dead_letter"] = "stop",
         dead_letter: str | None = None,
         strict_upcasters: bool = False,
+        on_edit: Literal["warn", "rebuild", "refuse"] = "warn",
     ) -> None:
         """See `aegis_cluster.event.ProjectionRunner`."""
         arguments.instance(store, EventStore, "store", "give an EventStore of aegis_cluster.sync")
         options: dict[str, Any] = {"on_error": on_error, "dead_letter": dead_letter}
-        options["strict_upcasters"] = strict_upcasters
+        options |= {"strict_upcasters": strict_upcasters, "on_edit": on_edit}
         runner = event.ProjectionRunner(inner_of(store), projection, target, **options)
         super().__init__(portal_of(store), runner)
         self._again = lambda: ProjectionRunner(store, projection, target, **options)

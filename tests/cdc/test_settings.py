@@ -104,7 +104,9 @@ def test_settings_for_a_renamed_table_or_column_are_refused_until_they_are_updat
 
 
 async def everything(engine: StreamingEngine) -> str:
-    """Return everything in the feed as text."""
+    """Return everything in the feed as text. A rejected first start leaves no feed."""
+    if "shop" not in await engine.list_topics():
+        return "[]"
     return repr([message.payload for message in await engine.history("shop", 1000)])
 
 

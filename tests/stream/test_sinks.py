@@ -284,7 +284,7 @@ def test_the_last_change_of_a_key_wins_even_if_the_table_ignores_case(db):
 
 def test_rows_may_swap_a_unique_value_but_not_share_it(db):
     db("CREATE TABLE t (id INTEGER PRIMARY KEY, value TEXT UNIQUE, note TEXT)")
-    driver = driver_for(TableSink(db.path, "t"), on_error="skip")
+    driver = driver_for(TableSink(db.path, "t"))
     driver.pipe("in", [[1, "a"], [2, "b"]])
     db("UPDATE t SET note = 'mine'")
     driver.pipe("in", [[1, "b"], [2, "a"]])

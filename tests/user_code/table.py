@@ -62,7 +62,7 @@ EXEMPT = {
         Sandbox.run_until_idle Scheduler.running Subscriber.pause Subscriber.resume
         TopologyTestDriver.query TopologyTestDriver.range process_span remove_job_hook simulated
         OutboxTask StreamingEngine.task TaskFunction.enqueue_blocking TaskFunction.handle_blocking
-        TaskFunction.outbox_task
+        TaskFunction.outbox_task release_column
     """,
     "It takes only a function, and `Worker`'s handler calls that; see test_task_queue.py.": """
         TaskQueue.task

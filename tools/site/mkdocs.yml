@@ -75,6 +75,7 @@ nav:
       - docs/operations/kubernetes.md
       - docs/operations/security.md
       - docs/operations/monitoring.md
+      - docs/operations/removal.md
       - docs/operations/troubleshooting.md
       - docs/operations/backup.md
       - docs/operations/upgrading.md

@@ -76,8 +76,8 @@ position at which a table was last emptied."""
 START: Final = Position(0, 0)
 _START_AGAIN: Final = (
     "The target is unchanged; copy what only it has. To start again, empty its tables, also"
-    f" {OFFSETS}. If retention has shortened the feed, then run `aegis cdc snapshot` for each"
-    " table."
+    f" {OFFSETS}, or run `aegis cdc remove-mirror` with --drop-tables. If retention has shortened"
+    " the feed, then run `aegis cdc snapshot` for each table."
 )
 
 log = logging.getLogger(__name__)

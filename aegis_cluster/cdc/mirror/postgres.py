@@ -90,14 +90,14 @@ _FOREIGN_KEYS: Final = (
     " superuser, or 'GRANT SET ON PARAMETER session_replication_role' to it (PostgreSQL 15), or"
     " drop them in the target."
 )
-_FOLLOWS_PATH: Final = "search_path:"
+FOLLOWS_PATH: Final = "search_path:"
 """Begins the key of a row in `public`'s offsets, which says that a writer is there by choice.
 Releases up to 0.4 wrote to `public`, whatever the search path was."""
 _WRITERS_ROWS: Final = f"""
-SELECT DISTINCT feed = '{_FOLLOWS_PATH}' || writer
+SELECT DISTINCT feed = '{FOLLOWS_PATH}' || writer
 FROM {{}}, (SELECT {PLACEHOLDER}::text) g (writer)
     WHERE writer IN (split_part(feed, '/', 1), 'sink:' || split_part(feed, '/', 2))
-        OR feed = '{_FOLLOWS_PATH}' || writer
+        OR feed = '{FOLLOWS_PATH}' || writer
 """
 
 
@@ -212,7 +212,7 @@ class PostgresTarget(Addressed, Target):
                 (),
             )
         if self._schema == "public" and (self._follows_path or self._address.schema):
-            self.move_offset(_FOLLOWS_PATH + writer, -1, 0)
+            self.move_offset(FOLLOWS_PATH + writer, -1, 0)
 
     def offsets(self, feed: str) -> dict[tuple[str, int], int]:
         """See `Target`."""

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _STORED: Final = "temp.aegis_cdc_stored"
+_CREATED: Final = "/* created by Aegis */ "
+"""SQLite keeps this comment with the statement of a table."""
 _INTEGERS: Final = range(-(2**63), 2**63)
 
 
@@ -130,7 +132,7 @@ class SQLiteTarget(Addressed, Target):
         names = frozenset(map(without_case, key))
         there = self._columns(table)
         if not there:
-            self._create(table, columns, key)
+            self._create(table, columns, key, _CREATED)
         elif names not in self.unique_keys(table):
             self._remake(table, columns, key)
         return _Known({without_case(column.name) for column in self._columns(table)}, names)
@@ -159,11 +161,16 @@ class SQLiteTarget(Addressed, Target):
         ]
         return [frozenset(map(without_case, key)) for key in (primary, *others)]
 
-    def _create(self, table: str, columns: Sequence[str], key: Sequence[str]) -> None:
+    def _create(self, table: str, columns: Sequence[str], key: Sequence[str], mark: str) -> None:
         listed = [*map(self._column, columns)]
         if key:
             listed.append(f"PRIMARY KEY ({', '.join(map(quoted, key))})")
-        self._connection.execute(f"CREATE TABLE {quoted(table)} ({', '.join(listed)})")
+        self._connection.execute(f"CREATE TABLE {quoted(table)} ({mark}{', '.join(listed)})")
+
+    def has_created(self, table: str) -> bool:
+        """Whether a mirror or a sink has created a table. Releases up to 0.5 do not say so."""
+        select = "SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = ? COLLATE NOCASE"
+        return any(_CREATED in sql for (sql,) in self._connection.execute(select, (table,)))
 
     def _remake(self, table: str, columns: Sequence[str], key: Sequence[str]) -> None:
         """Create a table again, since the source's table has another key and was emptied. A table
@@ -177,8 +184,9 @@ class SQLiteTarget(Addressed, Target):
                 (table,),
             ).fetchall()
             new = (column for column in columns if without_case(column) not in there)
+            mark = _CREATED if self.has_created(table) else ""
             self._connection.execute(f"DROP TABLE {quoted(table)}")
-            self._create(table, [*(column.name for column in there.values()), *new], key)
+            self._create(table, [*(column.name for column in there.values()), *new], key, mark)
             for (sql,) in others:
                 self._connection.execute(sql)
         elif key:

@@ -33,6 +33,10 @@ _SAVED: Final = list[tuple[str, str, int, tuple[str, ...], tuple[str | None, ...
 _STAMPED: Final = -1
 """Replaces the id in a row of the comment that has a table's stamp in the place of its key. Earlier
 releases pass over it, because the table's own row follows."""
+_ADOPTED: Final = -2
+"""The same for a row with the comment that an administrator's publication had."""
+_CREATED: Final = "Created by an Aegis connector."
+"""The comment until the first one with tables."""
 _OPERATIONS: Final = ("insert", "update", "delete", "truncate")
 _KNOWN: Final = frozenset({
     "oid", "pubname", "pubowner", "puballtables", "pubviaroot", "pubgencols",
@@ -83,6 +87,9 @@ class Publication:
         """The ids of tables that are published although they are not to be captured."""
         self.saved: dict[Name, Basis] = {}
         """The tables in the comment."""
+        self.adopted: str | None = None
+        """The comment with which a connector has found it; None: a connector has created it."""
+        self.comment = ""
         self._ask = ask
         self.slot = slot
         self.quoted = quoted(slot)
@@ -97,7 +104,11 @@ class Publication:
         """Create the publication with these tables."""
         listed = ", ".join(f"ONLY {table.quoted}" for table in tables)
         self._ask(f"SET lock_timeout = {PUBLISH_MS}")
-        self._ask(f"CREATE PUBLICATION {self.quoted} FOR TABLE {listed}")
+        self._ask(
+            f"CREATE PUBLICATION {self.quoted} FOR TABLE {listed};"
+            f" COMMENT ON PUBLICATION {self.quoted} IS '{_CREATED}'"
+        )
+        self.adopted = None
         self._ask(f"SET lock_timeout = {LOCK_MS}")
 
     def look(self) -> None:
@@ -185,6 +196,11 @@ class Publication:
         text = (comments[0][0] if comments else None) or ""
         is_ours = text.startswith(_MARK)
         rows = msgspec.json.decode(text.removeprefix(_MARK), type=_SAVED) if is_ours else []
+        self.comment = text
+        if is_ours:
+            self.adopted = next((key[0] for _, _, oid, key, _ in rows if oid == _ADOPTED), None)
+        else:
+            self.adopted = text if comments and text != _CREATED else None
         stamps = {
             (schema, table): msgspec.json.decode(key[0], type=Stamp)
             for schema, table, oid, key, _ in rows
@@ -200,6 +216,8 @@ class Publication:
         """Write the comment."""
         self.saved = dict(basis)
         rows: list[tuple[object, ...]] = []
+        if self.adopted is not None and basis:
+            rows.append((*min(basis), _ADOPTED, [self.adopted], []))
         for name, (oid, key, columns, stamp) in sorted(basis.items()):
             if stamp is not None:
                 rows.append((*name, _STAMPED, [msgspec.json.encode(stamp).decode()], []))

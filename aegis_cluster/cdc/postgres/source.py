@@ -24,6 +24,7 @@ from aegis_cluster.cdc.postgres.connection import (
 from aegis_cluster.cdc.postgres.output import Token
 from aegis_cluster.cdc.postgres.probe import PostgresProbe
 from aegis_cluster.cdc.postgres.reader import Options, Reader
+from aegis_cluster.cdc.postgres.removal import installation_in, uninstall_from
 from aegis_cluster.cdc.postgres.retention import PostgresLag, concern, given_up, kept
 from aegis_cluster.cdc.source_thread import LogSource
 from aegis_cluster.cdc.table_choice import TableChoice
@@ -32,7 +33,7 @@ from aegis_cluster.databases.names import name_of
 from aegis_cluster.errors import AegisError, ConfigError, SourceError, SourceUnavailable
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.source import PartitionPoint
+    from aegis_cluster.cdc.source import Installation, PartitionPoint
 
 SLOT_MS: Final = 20_000
 SLOT_MS_MAX: Final = 3_600_000
@@ -153,6 +154,14 @@ class PostgresSource(LogSource[Reader]):
         opened: gets what has to be closed.
         """
         return PostgresProbe(self._options, opened)
+
+    def installation(self) -> Installation:
+        """Return the slot and the publication that the capture has in the database."""
+        return installation_in(self._dsn, self._place, self._slot)
+
+    def uninstall(self) -> None:
+        """Drop them, as `aegis cdc remove --only database` does. No connector may be running."""
+        uninstall_from(self._dsn, self._slot)
 
     async def _interrupt(self) -> None:
         await super()._interrupt()

@@ -58,6 +58,14 @@ class Token:
     snapshots_done: int = 0
 
 
+def _marks_in(points: Sequence[PartitionPoint]) -> dict[int, list[Any]]:
+    return {
+        partition: msgpack.unpackb(point.mark, unicode_errors="surrogateescape")
+        for partition, point in enumerate(points)
+        if point.mark
+    }
+
+
 class Snapshots:
     """The snapshots that the log of one file has requested."""
 
@@ -76,17 +84,22 @@ class Snapshots:
         self._lacking: frozenset[int] = frozenset()
         """Partitions that lack the last chunk."""
 
+    def number_after(self, points: Sequence[PartitionPoint]) -> None:
+        """Give new snapshots higher numbers than those in the feed's marks. In a restored file, or
+        after a removal, one would otherwise continue behind the last chunk of another."""
+        numbers = [mark[0] for mark in _marks_in(points).values() if type(mark[0]) is int]
+        last = self._file.one("SELECT seq FROM sqlite_sequence WHERE name = ?", SNAPSHOTS)
+        if max(numbers, default=0) > (last or 0):
+            self._file.run("DELETE FROM sqlite_sequence WHERE name = ?", SNAPSHOTS)
+            self._file.run("INSERT INTO sqlite_sequence VALUES (?, ?)", SNAPSHOTS, max(numbers))
+
     def resume(self, points: Sequence[PartitionPoint]) -> None:
         """Find the unfinished snapshots in the file, and the last chunk in the feed's marks."""
         rows = self._file.run(
             f"SELECT id, schema FROM {SNAPSHOTS} WHERE NOT done AND started ORDER BY id"
         )
         self.pending = [(number, self._file.schema(schema)) for number, schema in rows.fetchall()]
-        marks = {
-            partition: msgpack.unpackb(point.mark, unicode_errors="surrogateescape")
-            for partition, point in enumerate(points)
-            if point.mark
-        }
+        marks = _marks_in(points)
         if not marks:
             return
         newest = max(marks.values(), key=lambda values: values[:2])

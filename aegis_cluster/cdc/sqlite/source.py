@@ -18,6 +18,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import shlex
 import sqlite3
 import uuid
 from collections.abc import Callable, Iterator, Sequence
@@ -30,6 +31,7 @@ from aegis_cluster.cdc.envelope import RowChange, changes_of_row
 from aegis_cluster.cdc.names import Tables, hint, without_case
 from aegis_cluster.cdc.source import (
     CHUNK_BYTES,
+    Installation,
     Room,
     SourceBatch,
     not_captured,
@@ -38,11 +40,11 @@ from aegis_cluster.cdc.source_thread import SourceThread
 from aegis_cluster.cdc.sqlite.commits import CommitWatcher
 from aegis_cluster.cdc.sqlite.file import BUSY_S, CANDIDATE, GONE, NEWS, START, CapturedFile
 from aegis_cluster.cdc.sqlite.probe import SQLiteProbe
+from aegis_cluster.cdc.sqlite.removal import installation_in, uninstall_from
 from aegis_cluster.cdc.sqlite.schema import (
     LOG,
     SETUP,
     SNAPSHOTS,
-    STATE,
     log_columns,
 )
 from aegis_cluster.cdc.sqlite.snapshots import Snapshots, Token
@@ -173,6 +175,19 @@ class SQLiteSource(SourceThread["_Database"]):
         """
         return SQLiteProbe(self._path, self._choice, opened)
 
+    @property
+    def path(self) -> Path:
+        """The database's file."""
+        return self._path
+
+    def installation(self) -> Installation:
+        """Return the triggers and tables that the capture has in the file."""
+        return installation_in(self._path)
+
+    def uninstall(self) -> None:
+        """Drop them, as `aegis cdc remove --only database` does. No connector may be running."""
+        uninstall_from(self._path)
+
     def _explained(self, error: Exception) -> AegisError | None:
         if isinstance(error, sqlite3.OperationalError):
             if "locked" in str(error) or "busy" in str(error):
@@ -198,6 +213,7 @@ class _Database:
         on_tables: Callable[[Tables], None],
         warnings: dict[str, str],
     ) -> None:
+        self._path = path
         self._file = CapturedFile(path, choice, points)
         self._triggers = Triggers(self._file, choice, on_tables, warnings)
         self._snapshots = Snapshots(self._file, rows_max)
@@ -228,6 +244,7 @@ class _Database:
                 self._file.run(statement)
             released = self._bind(feed)
             is_behind = self._has_passed_feed(points)
+            self._snapshots.number_after(points)
             self._reconcile(again=self._is_out_of_step() or released or is_behind)
         self._snapshots.resume(points)
 
@@ -239,12 +256,13 @@ class _Database:
             self._file.set_state("feed", feed)
             self._file.set_state("id", uuid.uuid4().hex)
         elif bound != feed:
+            address = shlex.quote(f"sqlite:{self._path}")
             raise SourceError(
                 f"{self._file.name} is captured into the feed {bound} already. If that is in an"
                 " application's directory, `aegis cluster up --from DIRECTORY` takes it to a"
                 " cluster with its position. If that feed is given up, run"
-                f" 'DELETE FROM {STATE}' in the database, and start again. All rows are then"
-                " captured again, so an outbox may repeat messages that it has published."
+                f" `aegis cdc remove {address} --only database`, and start again. All rows are"
+                " then captured again, so an outbox may repeat messages that it has published."
             )
         return bound is None and self._has_snapshots()
 

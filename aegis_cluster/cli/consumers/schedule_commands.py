@@ -1,4 +1,4 @@
-"""`aegis schedule list | delete`."""
+"""`aegis schedule list | delete | remove`."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import Output, on_cluster
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import note
+from aegis_cluster.cli.removal.commands import remove_schedule
 from aegis_cluster.errors import Forbidden
 from aegis_cluster.monitoring.lookup import forget_schedule
 
@@ -64,6 +65,9 @@ async def delete(engine: StreamingEngine, topic: str, name: str) -> Output:
     await ScheduleStore(engine, topic).delete(name)
     await forget_schedule(engine, topic, name)
     return {"deleted": name}, f"deleted {name}"
+
+
+schedule.add_command(remove_schedule)
 
 
 async def _schedules(engine: StreamingEngine, wanted: str | None) -> list[ScheduleDescription]:

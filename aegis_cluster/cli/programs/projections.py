@@ -41,8 +41,20 @@ class ProjectOptions:
     store: str | None
     on_error: Literal["stop", "skip", "dead_letter"]
     dead_letter: str | None
+    on_edit: Literal["warn", "rebuild", "refuse"]
     topic: str | None
     as_json: bool
+
+
+def load_projections(target: str) -> list[Projection]:
+    """Return the projections in a variable of a user's module. Raises `BadParameter`."""
+    loaded = load_variable(target, example="views:balances")
+    listed = list(loaded) if isinstance(loaded, list | tuple) else [loaded]
+    with users_code(target):
+        projections = [given() if isinstance(given, type) else given for given in listed]
+    if not listed or not all(isinstance(projection, Projection) for projection in projections):
+        raise click.BadParameter(f"{target} is not a Projection or a list of them")
+    return projections
 
 
 class ProjectionsProgram(Program):
@@ -54,12 +66,7 @@ class ProjectionsProgram(Program):
         self._services: dict[str, _CatchingUp] = {}
 
     def load(self) -> None:
-        loaded = load_variable(self.name, example="views:balances")
-        listed = list(loaded) if isinstance(loaded, list | tuple) else [loaded]
-        with users_code(self.name):
-            self._projections = [given() if isinstance(given, type) else given for given in listed]
-        if not listed or not all(isinstance(made, Projection) for made in self._projections):
-            raise click.BadParameter(f"{self.name} is not a Projection or a list of them")
+        self._projections = load_projections(self.name)
         if self._options.store is not None:
             self._given_store = load_variable(self._options.store, example="app:make_store")
 
@@ -112,6 +119,7 @@ class ProjectionsProgram(Program):
             options.path or postgres(),
             on_error=options.on_error,
             dead_letter=options.dead_letter,
+            on_edit=options.on_edit,
         )
 
     async def _store(self, engine: StreamingEngine) -> EventStore:

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
 
 from aegis_cluster.basics.concurrency.failure import unlogged
 from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.cdc import engine as capturing
-from aegis_cluster.cdc.configuration import POSTGRES, ConnectorConfig, source_at
-from aegis_cluster.cdc.postgres.source import default_slot
+from aegis_cluster.cdc.configuration import ConnectorConfig, source_at
 from aegis_cluster.cdc.source import NEW_FEED
 from aegis_cluster.cli.output.bars import Meter
 from aegis_cluster.cli.output.terminal import note
@@ -40,6 +40,11 @@ RETENTION: Final = "7d"
 """After a longer stop, the tables are read again."""
 
 
+def feed_of(application_id: str) -> str:
+    """Views have their own feed, since another one would lose the tables that no view names."""
+    return f"{application_id}-source"
+
+
 class ViewsProgram(Program):
     """Runs the views of a file.
 
@@ -57,6 +62,7 @@ class ViewsProgram(Program):
         refresh: Seconds | None,
         memory: str | None,
         skip: Sequence[str],
+        on_error: Literal["stop", "skip", "dead_letter"] = "stop",
     ) -> None:
         super().__init__(str(file))
         self.files = [file]
@@ -66,15 +72,17 @@ class ViewsProgram(Program):
         self._refresh = refresh
         self._memory = memory
         self._skip = skip
+        self._on_error = on_error
         self._application_id = application_id
         self._shared: list[str] = []
         """The views that have the name of a table of the source."""
-        self._feed = f"{application_id}-source"
-        """Its own, since another feed would lose the tables that no view names."""
+        self._feed = feed_of(application_id)
 
     def load(self) -> None:
         require("duckdb")
-        self._processor = StreamProcessor(None, self._application_id, view_memory=self._memory)
+        self._processor = StreamProcessor(
+            None, self._application_id, view_memory=self._memory, on_error=self._on_error
+        )
         queries = self._queries()
         for name, query in queries.items():
             view = self._processor.sql(query, name=name, feed=self._feed, refresh=self._refresh)
@@ -117,6 +125,8 @@ class ViewsProgram(Program):
             with unlogged(capturing.log), unlogged(membership.LOG):
                 await host.serve(engine, [ShownCapture(capture, config), views])
         except AegisError as error:
+            if capture.first_start is not None and views.is_rejected:
+                await capture.first_start.undo(with_records=True)
             if advice := self._advice_for(str(error)):
                 error.add_note(advice)
             raise
@@ -124,14 +134,10 @@ class ViewsProgram(Program):
     def _advice_for(self, error: str) -> str:
         """Errors name the settings of connectors and processors; say what this command has."""
         if NEW_FEED in error:
-            drop = ""
-            if self._source.startswith(POSTGRES):
-                slot = default_slot(self._feed)
-                drop = f" drop the slot with SELECT pg_drop_replication_slot('{slot}'),"
+            words = ["view", "reset", str(self._file), "--name", self._application_id]
             return (
-                f"Here, that is --name. To keep the name and the tables,{drop} run `aegis topic"
-                f" delete {self._feed}` and `aegis stream reset {self._application_id}`, and start"
-                " again."
+                "Here, that is --name. To keep the name and the tables, run"
+                f" `aegis {shlex.join(words)} --source URL`, and start again."
             )
         if "skip = [" in error:
             return "Here, that is --skip ID. This command cannot leave out columns."
@@ -140,7 +146,9 @@ class ViewsProgram(Program):
                 f"The views read a table {shared[0]}. If the target is the source's database, do"
                 " not delete those rows: give the view another name."
             )
-        if any(option in error for option in ("keep_rows=", "missing_ok=", "on_error=")):
+        if "on_error=" in error:
+            return "Here, that is --on-error."
+        if any(option in error for option in ("keep_rows=", "missing_ok=")):
             return "This command has no such option, so change the view or the table."
         return ""
 
@@ -160,11 +168,16 @@ class ShownViews(ShownProcessor):
 
     def __init__(self, processor: StreamProcessor, capture: capturing.CDCEngine) -> None:
         super().__init__(processor, until_end=False, closes_windows=False)
+        self.is_rejected = False
         self._capture = capture
         self._application_id = processor.application_id
 
     async def start(self, engine: StreamingEngine) -> None:
-        await super().start(engine)
+        try:
+            await super().start(engine)
+        except AegisError as error:
+            self.is_rejected = not error.retriable
+            raise
         await self.block.enter_async_context(meanwhile(self._show_load(engine)))
 
     async def _show_load(self, engine: StreamingEngine) -> None:

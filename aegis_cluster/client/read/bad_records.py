@@ -55,6 +55,8 @@ class BadRecords:
         if (place := self._place_of(error)) is None:
             return False
         partition, offset = place
+        if self._buffer.position(partition) != offset:  # it is one of the schema registry, say
+            return False
         if self._config.on_error == "stop":
             self._advise(error, f"{partition}@{offset}")
             return False
@@ -62,7 +64,8 @@ class BadRecords:
         why = f"{type(error).__name__}: {reason or error}"
         if self._config.on_error == "dead_letter":
             await self._send_dead_letter(partition, offset, why)
-        if self._buffer.pass_over(partition, offset):
+        if self._buffer.position(partition) == offset:  # a seek may have come in between
+            self._buffer.pass_over(partition, offset)
             self.skipped += 1
             self._warning.warn("skips", f"A subscriber skips {partition}@{offset}. {why}")
         return True

@@ -262,17 +262,14 @@ class ReadBuffer:
             return None
         return next(iter(block.columns.records_from(block.at)))
 
-    def pass_over(self, partition: TopicPartition, offset: int) -> bool:
-        """Go on behind a bad record. Returns False if it is no longer the next one."""
+    def pass_over(self, partition: TopicPartition, offset: int) -> None:
+        """Go on behind the next record of a partition, which has this offset."""
         if (block := self._block_at(partition, offset)) is not None:
             block.at += 1
-        elif self.position(partition) == offset:  # the fetcher cannot decode its batch
+        else:  # the fetcher cannot decode its batch
             self.reader().seek(partition, offset + 1)
-        else:
-            return False
         if self.membership is not None:
             self.membership.positions.handled_elsewhere(partition, offset)
-        return True
 
     def _block_at(self, partition: TopicPartition, offset: int) -> Block | None:
         blocks = chain(self._blocks, self._held.get(partition, ()))

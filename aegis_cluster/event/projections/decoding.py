@@ -40,6 +40,7 @@ class Decoding(msgspec.Struct, frozen=True):
     python: the version that has computed those digests.
     met: the types of all applied events, before and after each upcaster.
     fingerprints: by type. Release 0.5 drops them when it writes the record.
+    code: the fingerprint of the projection's own functions; empty if it is not known.
     """
 
     topic: str
@@ -48,9 +49,10 @@ class Decoding(msgspec.Struct, frozen=True):
     python: str = _PYTHON
     met: frozenset[str] = frozenset()
     fingerprints: dict[str, Fingerprints] = msgspec.field(default_factory=dict)
+    code: str = ""
 
     @classmethod
-    def of(cls, store: EventLog) -> Decoding:
+    def of(cls, store: EventLog, projection: object = None) -> Decoding:
         upcasters = {}
         fingerprints = {}
         for kind, upcaster in store.upcasters.items():
@@ -60,7 +62,9 @@ class Decoding(msgspec.Struct, frozen=True):
             )
         if store.subject_keys is not None:
             upcasters |= {_KEYS: ""}
-        return cls(store.topic, upcasters, frozenset(upcasters), fingerprints=fingerprints)
+        code = "" if projection is None else _code_of(projection)
+        needed = frozenset(upcasters)
+        return cls(store.topic, upcasters, needed, fingerprints=fingerprints, code=code)
 
     @classmethod
     def read(cls, text: str) -> Decoding:
@@ -102,6 +106,10 @@ class Decoding(msgspec.Struct, frozen=True):
                 return f"with other constants or helpers of {_option(kind)}"
         return ""
 
+    def is_edited(self, own: Decoding) -> bool:
+        """Whether the tables are known to come from other functions of the projection."""
+        return is_comparable(self.code) and self.code != own.code
+
     def _has_other_code(self, own: Decoding, kind: str) -> bool:
         if (stored := self._comparable(kind)) is not None:
             return stored.own_code != own.fingerprints[kind].own_code
@@ -116,7 +124,16 @@ class Decoding(msgspec.Struct, frozen=True):
         upcasters = self.upcasters | own.upcasters
         needed = self.needed | (own.needed & {_KEYS})
         fingerprints = self.fingerprints | own.fingerprints
-        return Decoding(own.topic, upcasters, needed, own.python, self.met | coming, fingerprints)
+        code = self.code if is_comparable(self.code) else own.code
+        met = self.met | coming
+        return Decoding(own.topic, upcasters, needed, own.python, met, fingerprints, code)
+
+
+def _code_of(projection: object) -> str:
+    functions = [getattr(projection, n, None) for n in ("create", "apply", "key", "begin", "fold")]
+    streams = getattr(projection, "streams", "*")
+    types = getattr(projection, "event_types", None) or ()
+    return fingerprint([*functions, streams, *sorted(types)], Reach.APPLICATION)
 
 
 def types_in(events: Iterable[Event], own: Decoding) -> frozenset[str]:

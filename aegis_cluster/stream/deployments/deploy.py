@@ -35,7 +35,7 @@ from aegis_cluster.stream.deployments.layout import (
     sources_of,
 )
 from aegis_cluster.stream.deployments.plan import Comparison, Plan, StepPlan
-from aegis_cluster.stream.deployments.sink_checks import checked_sinks
+from aegis_cluster.stream.deployments.sink_checks import checked_sinks, require_usable_sinks
 from aegis_cluster.stream.deployments.topology_warnings import topology_warnings
 from aegis_cluster.stream.runtime.catalogs import check_catalogs
 from aegis_cluster.stream.runtime.own_offsets import losses, read_entries
@@ -159,6 +159,7 @@ async def _deploy(
         LOG.warning("%s: %s", app.id, warning)
     if not stored.number:
         await check_topics(app.engine, comparison.topology)
+        await require_usable_sinks(comparison.topology)
         await app.make_topology_topic()  # before the changelogs: see `adoption`
     layout = await laid_out(app.engine, comparison.topology, settings)
     if comparison.deployment == stored:
@@ -191,7 +192,7 @@ class _Survey:
         """Compare the topologies, and check the table sinks. Raises `TopologyChanged` for what no
         change of the steps would mend.
 
-        A start looks at the databases only if it would replace a deployment. Otherwise it has
+        A start compares the databases only if it would replace a deployment. Otherwise it has
         nothing to lose, and its workers find the same faults.
         """
         comparison = await self._compare(is_preview=is_preview)

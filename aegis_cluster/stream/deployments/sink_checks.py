@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.errors import SourceError, SourceUnavailable
+from aegis_cluster.errors import ProcessingFailed, SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.stream.aggregates import Together
 from aegis_cluster.stream.tables.specs import GroupBy, TableOutput
@@ -45,15 +45,48 @@ async def checked_sinks(topology: Topology, stored: Deployment) -> SinkReport:
     return report
 
 
+async def require_usable_sinks(topology: Topology) -> None:
+    """Raise `ProcessingFailed` now, before a first start creates anything, for a table that its
+    first write would refuse."""
+    for node in (node for node in topology.nodes if isinstance(node.spec, WriteTable)):
+        with suppress(SourceUnavailable):  # its worker waits
+            await in_thread_to_end(partial(_require_usable, node, topology.application_id))
+
+
+def _require_usable(node: Node, app: str) -> None:
+    from aegis_cluster.stream.sinks import table_writer  # it imports all of CDC
+
+    sink = node.spec.target
+    with closing(table_writer.target_of(sink.address)) as target:
+        try:
+            if not sink.address.is_postgres and _is_new_file(sink.address.place):
+                return
+            target.open_to_read()
+            with target.reading():
+                may_have_rows = table_writer.offsets_of(target, sink, app) or sink.keep_rows
+                if not may_have_rows and table_writer.has_rows(target, sink.table):
+                    raise table_writer.foreign_rows(target, sink.table, app)
+        except SourceError as error:
+            text = f"{node.name} cannot write to {target.name}. {error}"
+            raise ProcessingFailed(text, step=node.name) from error
+
+
+def _is_new_file(path: str) -> bool:
+    """Whether a SQLite file has yet to be created. Raises `SourceError` if it cannot be."""
+    if not os.path.isdir(directory := os.path.dirname(path) or "."):
+        raise SourceError(
+            f"SQLite is unable to open it: there is no directory {directory}; create it."
+        )
+    return not os.path.exists(path)
+
+
 def _check(topology: Topology, node: Node, stored: Deployment, report: SinkReport) -> None:
     from aegis_cluster.stream.sinks import table_writer  # it imports all of CDC
 
     sink = node.spec.target
     app = topology.application_id
     blank = f"The database of {node.name} lacks the rows that {app} has written to {sink.table}."
-    if not sink.address.is_postgres and not os.path.exists(path := sink.address.place):
-        if not os.path.isdir(directory := os.path.dirname(path) or "."):
-            raise SourceError(f"There is no directory {directory}; create it.")
+    if not sink.address.is_postgres and _is_new_file(sink.address.place):
         report.blank[node.name] = blank
         return
     with closing(table_writer.target_of(sink.address)) as target:

@@ -34,10 +34,9 @@ def test_elsewhere_a_view_may_have_its_tables_name(tmp_path, into):
     assert [node.name for node in views._processor.topology.views] == ["orders"]
 
 
-def test_the_way_to_a_new_feed_includes_the_slot_of_postgresql(tmp_path):
+def test_the_way_to_a_new_feed_is_one_command(tmp_path):
     advice = program(tmp_path, SHOP, "sqlite:report.db")._advice_for(NEW_FEED)
-    assert "pg_drop_replication_slot('aegis_daily_views_source')" in advice
-    assert "slot" not in program(tmp_path, "sqlite:shop.db", SHOP)._advice_for(NEW_FEED)
+    assert advice.count("`aegis ") == advice.count("`aegis view reset ") == 1
 
 
 def test_through_a_pooler_it_warns_against_emptying_the_sources_table(tmp_path):

@@ -356,13 +356,13 @@ def test_the_advice_for_a_row_that_the_target_rejects_works(shop, rule, words, a
     shop.process(app())
     run(report, LARGE[rule])
     capture(shop, "UPDATE orders SET total = 100 + id WHERE id < 2")
-    with pytest.raises(ProcessingFailed, match=f"{words}.* alter the table") as caught:
+    with pytest.raises(ProcessingFailed, match=f"{words}.* Alter the table") as caught:
         shop.process(app())
     if alters:
         run(report, f"DROP {rule} large")
     else:
         capture(shop, "UPDATE orders SET total = 1 WHERE id = 1")
-        shop.aegis(str(caught.value).split("`")[-2].removeprefix("aegis ") + " --yes")
+        shop.aegis(str(caught.value).split("`")[-2].removeprefix("aegis "))
     shop.process(app())
     assert reported(shop) == [(0, 100), (1, 101 if alters else 1)]
 

@@ -1,0 +1,1 @@
+"""The commands that remove what a feature has set up."""

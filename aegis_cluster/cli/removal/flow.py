@@ -1,0 +1,95 @@
+"""The course of every removal: list, refuse or ask, and delete."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from aegis_cluster.cli import connection
+from aegis_cluster.cli.app import CommandFailed
+from aegis_cluster.cli.confirmation import confirm, yes_option
+from aegis_cluster.cli.output.terminal import say, write_json
+from aegis_cluster.client.reporter import GAP_S, LOOK_S
+from aegis_cluster.host import system
+
+if TYPE_CHECKING:
+    from aegis_cluster.removal.plan import Removal
+
+
+def removing(plan: Callable[..., Awaitable[Removal]]) -> Callable[..., None]:
+    """Make a command of a function that plans a removal. That gets the open engine, or None with
+    `only="database"`."""
+
+    @functools.wraps(plan)
+    def command(
+        *,
+        bootstrap: str | None,
+        timeout_ms: int,
+        yes: bool,
+        dry_run: bool,
+        as_json: bool,
+        **given: Any,
+    ) -> None:
+        async def visit(agreed: Removal | None) -> Removal:
+            async with AsyncExitStack() as stack:
+                engine = None
+                if given.get("only") != "database":
+                    engine = connection.connect(bootstrap, timeout_ms / 1000)
+                    await stack.enter_async_context(engine)
+                removal = await plan(engine, **given)
+                if removal.obstacles:  # a process that has just stopped may not have said so yet
+                    await asyncio.sleep(LOOK_S + GAP_S)
+                    removal = await plan(engine, **given)
+                if agreed is None:
+                    _show(removal, is_preview=dry_run, err=as_json)
+                elif not {*removal.artifacts} <= {*agreed.artifacts}:
+                    raise CommandFailed("Nothing was changed: there is more to delete by now.")
+                if removal.obstacles:
+                    raise CommandFailed(" ".join(["Nothing was changed.", *removal.obstacles]))
+                if not dry_run and (yes or agreed is not None):
+                    await removal.run()
+                return removal
+
+        removal = asyncio.run(visit(None))
+        if removal.artifacts and not (yes or dry_run):
+            _ask(f"Remove {removal.subject}?")
+            removal = asyncio.run(visit(removal))  # the answer may have taken long
+        if as_json:
+            deleted = [artifact._asdict() for artifact in removal.artifacts]
+            write_json({"dry_run": dry_run, "deleted": deleted, "notes": removal.notes})
+        elif removal.artifacts and not dry_run:
+            say(f"Removed {removal.subject}.")
+
+    dry_run_option = click.option(
+        "--dry-run", is_flag=True, help="Only list what would be deleted."
+    )
+    with_cluster = connection.bootstrap_option(
+        connection.timeout_option()(connection.json_option(command))
+    )
+    return dry_run_option(yes_option(with_cluster))
+
+
+def _show(removal: Removal, *, is_preview: bool, err: bool) -> None:
+    if removal.artifacts:
+        verb = "would delete" if is_preview or removal.obstacles else "deletes"
+        lines = (f"  {artifact}" for artifact in removal.artifacts)
+        say(f"Removing {removal.subject} {verb}:", *lines, err=err)
+    elif not removal.obstacles:
+        say(f"Nothing is left of {removal.subject}.", err=err)
+    if removal.notes:
+        say(*removal.notes, err=err)
+
+
+def _ask(question: str) -> None:
+    """Raise `CommandFailed` unless the user agrees, on a terminal or by `echo y |`."""
+    with suppress(OSError, ValueError):  # there is no such input
+        is_piped = not sys.stdin.isatty() and system.is_readable(sys.stdin)
+        if is_piped and sys.stdin.readline().strip().lower() in ("y", "yes"):
+            return
+    confirm(question)

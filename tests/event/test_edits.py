@@ -1,0 +1,77 @@
+"""Edited projections and aggregates, and snapshots that a subject's key does not cover."""
+
+from __future__ import annotations
+
+import pytest
+
+from aegis_cluster import sync
+from aegis_cluster.errors import Misuse
+from aegis_cluster.event import AggregateRoot, Event, StateProjection, SubjectKeys
+
+
+@pytest.fixture
+def engine(tmp_path):
+    with sync.StreamingEngine.open(tmp_path / "data") as engine:
+        yield engine
+
+
+def test_an_edited_projection_follows_on_edit(engine, tmp_path, caplog):
+    def total(factor, on_edit):
+        class Totals(StateProjection):
+            name = "totals"
+
+            def fold(self, state, event):
+                return (state or 0) + factor * event.data
+
+        with sync.ProjectionRunner(store, Totals(), tmp_path / "t.db", on_edit=on_edit) as runner:
+            runner.catch_up()
+            return runner.state("a")
+
+    store = sync.EventStore(engine, partitions=1)
+    store.append("a", Event("Paid", 5))
+    assert total(1, "refuse") == total(1, "warn") == 5
+    assert "other code" not in caplog.text
+    with pytest.raises(Misuse, match="built by other code"):
+        total(2, "refuse")
+    assert total(2, "warn") == total(2, "warn") == 5
+    assert caplog.text.count("built by other code") == 2
+    assert total(2, "rebuild") == total(2, "refuse") == 10
+
+
+def account(factor, on_edit="warn"):
+    class Account(AggregateRoot):
+        snapshot_on_edit = on_edit
+
+        def __init__(self):
+            self.total = 0
+
+        def apply(self, event):
+            getattr(self, f"on_{event.event_type}")(event)
+
+        def on_paid(self, event):
+            self.total += factor * event.data
+
+    return Account
+
+
+def test_a_snapshot_from_before_an_edit_is_ignored_or_gets_a_warning(engine, caplog):
+    store = sync.EventStore(engine, partitions=1, snapshot_every=1)
+    first = account(1)()
+    first.record(Event("paid", 5))
+    store.save("a", first)
+    assert store.load_aggregate("a", account(1)).total == 5
+    assert store.load_aggregate("a", account(2, "rebuild")).total == 10
+    assert "were edited" not in caplog.text
+    assert store.load_aggregate("a", account(2)).total == 5
+    assert "were edited" in caplog.text
+
+
+@pytest.mark.parametrize("subject", [None, "ann"])
+def test_snapshots_of_personal_events_need_a_subject(engine, tmp_path, caplog, subject):
+    keys = SubjectKeys(tmp_path / "keys.sqlite")
+    store = sync.EventStore(engine, partitions=1, snapshot_every=10, subject_keys=keys)
+    personal = account(1)()
+    personal.subject = subject
+    personal.record(Event("paid", 5, subject="ann"))
+    store.save("a", personal)
+    assert ("snapshots are not encrypted" in caplog.text) == (subject is None)
