@@ -547,6 +547,9 @@ DUPLICATES: Final = Addition(
 FAILED_BACKUPS: Final = Addition(
     "`__cluster` and its snapshots, requests", "how many backups have failed since the last one", 6
 )
+SCHEDULE_VERSIONS: Final = Addition(
+    "the states of schedules", "which of two versions with different timings ticks", 6
+)
 STREAM_RUNS: Final = Addition(
     "folders of partitions, and their snapshots",
     "the files `run-N` with the versions, settings and event ids of streams",

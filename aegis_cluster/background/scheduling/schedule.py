@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, Unpack
 from cronsim import CronSimError
 from msgspec.structs import replace
 
+from aegis_cluster import versions
 from aegis_cluster.background.block import Background
 from aegis_cluster.background.scheduling.store import ScheduleStore
 from aegis_cluster.background.scheduling.ticks import (
@@ -291,6 +292,10 @@ class Ticker(Work):
         ticks, state = advance(
             stored.state, timing, schedule._policy, started_ms=started_ms, now_ms=time_ms
         )
+        if not versions.may_write(
+            versions.SCHEDULE_VERSIONS, self._session.cluster.metadata.release
+        ):
+            state = replace(state, version_ms=0, probed_ms=0)
         self._check_clock(local_ms, time_ms, state)
         if state != stored.state:
             messages = [] if schedule.has_tasks else list(map(schedule._message, ticks))
