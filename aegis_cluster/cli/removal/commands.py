@@ -224,7 +224,7 @@ async def remove_views(
     from aegis_cluster.removal.processors import Footprint, plan_processor
 
     name = name or file.stem
-    removal = Removal(f"the views {name}")
+    removal = Removal(f"the views of {name!r}")
     footprint = Footprint(name, [_address(into)])
     consumers = await ConsumerIndex.of(engine)
     await plan_processor(removal, engine, consumers, footprint, drops_tables=not keep_tables)
@@ -258,7 +258,7 @@ async def reset_views(
     from aegis_cluster.stream import reset_application
 
     app = name or file.stem
-    removal = Removal(f"the feed and the state of the views {app}")
+    removal = Removal(f"the feed and the state of the views of {app!r}")
     consumers = await ConsumerIndex.of(engine)
     consumers.claim(removal, consumers.where(lambda c: c.subject == ("processor", "", app)))
     await plan_feed(removal, engine, consumers, source_at(source, name=feed_of(app)))
