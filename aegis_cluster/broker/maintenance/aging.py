@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import LogId
 
-GENERATION_MS: Final = 180_000
+GENERATION_MS: Final = 30_000
 """A frame leaves the cache after one to two generations. Readers that lag more use the disk."""
 HOUR_MS: Final = 3_600_000
 DAY_MS: Final = 24 * HOUR_MS

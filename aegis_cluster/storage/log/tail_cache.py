@@ -311,11 +311,13 @@ class TailCache:
         """Remove up to `limit` old frames, and return whether more can be removed."""
         old = len(self._by_age) - self._young_frames - self._previous_frames
         for _ in range(min(old, limit)):
-            freed = self._by_age[0].evict()
-            if freed is None:
-                return False
-            self._by_age.popleft()
-            self._bytes -= freed
+            tail = self._by_age.popleft()
+            freed = tail.evict()
+            if freed is None:  # a quiet log's frame waits long for its segment
+                self._by_age.append(tail)
+                self._young_frames += 1
+            else:
+                self._bytes -= freed
         return old > limit
 
     def trim(self) -> None:
