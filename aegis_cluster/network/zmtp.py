@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.limits import KIB, READ_AHEAD_BYTES_MAX
+from aegis_cluster.wire.codec import codec
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import Part
@@ -196,7 +197,7 @@ class Zmtp:
         self._large_flags = flags
         self.missing = size - len(first)
         if self._trusts_sizes:
-            self.large = memoryview(bytearray(size))
+            self.large = codec.new_buffer(size)
             self.large[: len(first)] = first
         else:
             self._pieces = [first]

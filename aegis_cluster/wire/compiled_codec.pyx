@@ -11,6 +11,7 @@ The rules it protects:
 cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_GET_SIZE
+from cpython.bytearray cimport PyByteArray_FromStringAndSize
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.float cimport PyFloat_AS_DOUBLE
 from cpython.long cimport PyLong_AsLongLongAndOverflow
@@ -87,6 +88,12 @@ cdef inline bint begins_with(Span span, Span prefix) noexcept:
 
 cdef inline bint is_equal(Span first, Span second) noexcept:
     return first.size == second.size and begins_with(first, second)
+
+
+def new_buffer(Py_ssize_t size):
+    if size < 0:
+        raise ValueError("negative count")
+    return memoryview(PyByteArray_FromStringAndSize(NULL, size))
 
 
 # ---- keys
@@ -271,6 +278,8 @@ cdef class RowQueue:
     cdef public Py_ssize_t left
     cdef public Py_ssize_t size_max
     cdef public bint needs_keys
+    cdef object time_ms  # one object for all rows of a millisecond
+    cdef int64_t since_ns
 
     def __init__(self, Py_ssize_t left, Py_ssize_t size_max, bint needs_keys):
         self.items = []
@@ -279,10 +288,21 @@ cdef class RowQueue:
         self.needs_keys = needs_keys
 
     def add_usual(self, value, key, headers, extra):
-        cdef tuple row = usual_row(now_ms(), value, key, headers)
+        cdef tuple row = usual_row(self.present_ms(), value, key, headers)
         if row is None:
             return False
         return self.append(row if extra is None else (row[0], row[1], row[2], row[3], extra))
+
+    cdef present_ms(self):
+        cdef int overflow = 0
+        now_ns = time.time_ns()
+        cdef int64_t small = PyLong_AsLongLongAndOverflow(now_ns, &overflow)
+        if overflow or small < 0:
+            return now_ns // 1_000_000
+        if self.time_ms is None or not 0 <= small - self.since_ns < 1_000_000:
+            self.time_ms = small // 1_000_000
+            self.since_ns = small - small % 1_000_000
+        return self.time_ms
 
     def add(self, row):
         return self.append(row)

@@ -17,6 +17,7 @@ import cramjam
 
 from aegis_cluster import limits
 from aegis_cluster.errors import ConfigError, CorruptRecord, InvalidBatch, invariant
+from aegis_cluster.wire.codec import codec as record_codec
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.layout import Bytes
@@ -91,7 +92,7 @@ def _decompress_growing(
     """Retry with a larger buffer until the output fits, because few formats state its size."""
     capacity = min(_first_guess(len(data)), most)
     while True:
-        output = memoryview(bytearray(capacity))
+        output = record_codec.new_buffer(capacity)
         try:
             return output[: into(data, output)]
         except cramjam.DecompressionError as cause:
@@ -104,7 +105,7 @@ def _decompress_growing(
 
 
 def _first_guess(size: int) -> int:
-    """Return a size that holds a usual batch. Larger buffers take longer to clear."""
+    """Return a size that holds a usual batch."""
     return max(2 * size, min(32 * size, _USUAL_BYTES_MAX), _GUESS_BYTES_MIN)
 
 

@@ -56,6 +56,11 @@ _words: Final = Struct("<I").iter_unpack
 _write_json: Final = msgspec.json.Encoder().encode
 
 
+def new_buffer(size: int) -> memoryview:
+    """Return a writable buffer. Its contents are undefined, so pass on only what was written."""
+    return memoryview(bytearray(size))
+
+
 # ---- keys
 
 
