@@ -530,7 +530,9 @@ def _found_out(written: dict[str, Written], file: Path | None) -> dict[str, Writ
     found = dict[str, object]()
     peers = given("peers") or ()
     others = given("join") or ()
-    fitting = [it for it in peers if host in (None, it.host) and port in (None, it.base_port)]
+    fitting = [
+        peer for peer in peers if host in (None, peer.host) and port in (None, peer.base_port)
+    ]
     is_remote = not all(is_loopback(peer.host) for peer in (*peers, *others))
     if host is None and is_remote and any(map(given, ("secret", "secret_file", "insecure"))):
         fitting = [peer for peer in fitting if is_this_machine(peer.host)]

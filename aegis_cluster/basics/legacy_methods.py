@@ -22,9 +22,9 @@ class _Earlier:
 
 def _listed(names: Iterable[str], kind: type) -> list[str]:
     """The names of a class or of its object, without the earlier ones."""
-    own = {name for base in kind.__mro__ if base is not LegacyMethods for name in vars(base)}
+    defined = {name for base in kind.__mro__ if base is not LegacyMethods for name in vars(base)}
     earlier = {name for name, value in vars(LegacyMethods).items() if isinstance(value, _Earlier)}
-    return [name for name in names if name in own or name not in earlier]
+    return [name for name in names if name in defined or name not in earlier]
 
 
 class _Unlisted(ABCMeta):

@@ -82,8 +82,10 @@ def as_in_feed(catalog: Catalog, settings: TableSettings) -> Catalog:
     """Return a catalog without what the settings leave out or mask."""
     database = next((source.database for source in settings.tables), "")
     tables = (
-        _as_in_feed(it, ChangeSource(database, it.schema, it.name, catalog.connector), settings)
-        for it in catalog.tables
+        _as_in_feed(
+            table, ChangeSource(database, table.schema, table.name, catalog.connector), settings
+        )
+        for table in catalog.tables
     )
     return replace(catalog, tables=tuple(tables))
 

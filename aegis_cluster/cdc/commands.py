@@ -67,7 +67,9 @@ ROWS: Final = "rows"
 async def statuses(engine: StreamingEngine) -> dict[str, dict[str, Any]]:
     """Return the newest status of every feed, by the feed's name. `silent_s` is its age in
     seconds."""
-    return {feed: status_in(it) for feed, it in (await newest_of_all(engine, STATUS)).items()}
+    return {
+        feed: status_in(message) for feed, message in (await newest_of_all(engine, STATUS)).items()
+    }
 
 
 def status_in(message: Any) -> dict[str, Any]:
@@ -110,10 +112,10 @@ async def wish(engine: StreamingEngine, feed: str, wishes: Sequence[Wish]) -> No
     """Send wishes to the connector of a feed. One that is repeated replaces itself."""
     messages = [
         Message(
-            key=f"{COMMAND}/{feed}/{uuid.uuid5(uuid.NAMESPACE_OID, str(it[:2])).hex[:12]}",
-            payload={"feed": feed, "command": ROWS, "wish": [*it]},
+            key=f"{COMMAND}/{feed}/{uuid.uuid5(uuid.NAMESPACE_OID, str(wish[:2])).hex[:12]}",
+            payload={"feed": feed, "command": ROWS, "wish": [*wish]},
         )
-        for it in wishes
+        for wish in wishes
     ]
     await engine.publish_many(await make_topic(engine, feed), messages)
 

@@ -368,10 +368,10 @@ def _source(directory: Path, values: dict[str, Any]) -> Source:
     if "databases" in values and not wanted.startswith(MYSQL):
         raise ConfigError("`cdc.databases` is for MySQL and MariaDB.")
     if wanted.startswith(POSTGRES):
-        own = {
+        specific = {
             name: values[name] for name in ("keeps_max", "descendants", "slot") if name in values
         }
-        return PostgresSource(wanted, **options, **own)
+        return PostgresSource(wanted, **options, **specific)
     if "keeps_max" in values:
         raise ConfigError("`cdc.keeps_max` is for PostgreSQL, which keeps its log for each feed.")
     if wanted.startswith(MYSQL):

@@ -101,15 +101,15 @@ async def topic_of(engine: StreamingEngine, feed: str) -> str:
 
 def known_topic_of(engine: StreamingEngine, feed: str) -> str:
     """As `topic_of`, by what the engine has last heard."""
-    own = control_topic_of(feed)
-    return own if own in engine.cluster.metadata.topics else CDC_TOPIC
+    feed_topic = control_topic_of(feed)
+    return feed_topic if feed_topic in engine.cluster.metadata.topics else CDC_TOPIC
 
 
 async def make_topic(engine: StreamingEngine, feed: str) -> str:
     """As `topic_of`, but create it if it does not exist. Raises `Forbidden`."""
     visible = await _visible(engine)
-    if (own := control_topic_of(feed)) in visible:
-        return own
+    if (feed_topic := control_topic_of(feed)) in visible:
+        return feed_topic
     try:
         if CDC_TOPIC not in visible:
             await engine.create_topic(CDC_TOPIC, _CONFIG, exist_ok=True)
@@ -129,15 +129,15 @@ async def separate(engine: StreamingEngine, feed: str) -> None:
 
     The status stays behind, so that one in the new topic shows that a connector listens there.
     """
-    own = control_topic_of(feed)
-    await engine.create_topic(own, _CONFIG, exist_ok=True)
+    feed_topic = control_topic_of(feed)
+    await engine.create_topic(feed_topic, _CONFIG, exist_ok=True)
     shared = await _read(engine, CDC_TOPIC)
-    there = await _read(engine, own)
+    there = await _read(engine, feed_topic)
     for (kind, name), message in shared.items():
         if feed_in(name) != feed or kind == STATUS:
             continue
         if (kind, name) not in there:
-            await engine.publish(own, Message(key=message.key, payload=message.payload))
+            await engine.publish(feed_topic, Message(key=message.key, payload=message.payload))
         if kind == COMMAND:  # or a repetition would bring it back after it is done
             await engine.publish(CDC_TOPIC, Message(key=message.key, payload=None))
 

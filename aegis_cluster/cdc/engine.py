@@ -421,8 +421,8 @@ class CDCEngine(BlockTask):
 
     def _watched(self, follower: Follower, subject: str) -> Follower:
         """Show a follower's failure in `state`, until one with the same subject starts."""
-        follower._failure.on_change = lambda it: (
-            self._connector.show(subject, it) if self._connector else None
+        follower._failure.on_change = lambda changed: (
+            self._connector.show(subject, changed) if self._connector else None
         )
         return follower
 

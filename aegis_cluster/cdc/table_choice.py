@@ -53,10 +53,10 @@ class TableChoice(NamedTuple):
             return False
         if self.tables is None:
             return True
-        own = {source.full_name, source.table if source.schema == usual_schema else ""}
-        own = {spelled(source, name) for name in own}
+        spellings = {source.full_name, source.table if source.schema == usual_schema else ""}
+        spellings = {spelled(source, name) for name in spellings}
         return any(
-            is_table(source, [name]) if _is_pattern(name) else spelled(source, name) in own
+            is_table(source, [name]) if _is_pattern(name) else spelled(source, name) in spellings
             for name in self.tables
         )
 

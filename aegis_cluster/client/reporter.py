@@ -248,7 +248,9 @@ def _fitted(report: Report, subject: Subject, cluster: ClusterClient) -> Report:
         reads=report.reads[:REPORT_NAMES_MAX],
         writes=report.writes[:REPORT_NAMES_MAX],
         source=_sentence(report.source, GROUP_NAME_CHARS_MAX),
-        sinks=tuple(_sentence(it, GROUP_NAME_CHARS_MAX) for it in report.sinks[:REPORT_NAMES_MAX]),
+        sinks=tuple(
+            _sentence(sink, GROUP_NAME_CHARS_MAX) for sink in report.sinks[:REPORT_NAMES_MAX]
+        ),
         identity=info.identity if info else 0,
     )
 

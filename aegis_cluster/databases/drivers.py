@@ -51,7 +51,7 @@ class Connector:
         patient = partial(watch.within, watch.QUIET_S, self._connect)
         with closing(patient() if self.is_postgres else self._connect()) as self.connection:
             self._drivers = {
-                it.__module__.partition(".")[0] for it in type(self.connection).__mro__
+                base.__module__.partition(".")[0] for base in type(self.connection).__mro__
             }
             version = getattr(getattr(self.connection, "info", None), "server_version", 0)
             self.is_postgres = bool(self._drivers & {"psycopg", "psycopg2"}) and version >= 100_000

@@ -140,12 +140,12 @@ def also_as(cause: BaseException | None, error: Own) -> Own:
 
 
 @cache
-def _joined(own: type[AegisError], drivers: type) -> type:
+def _joined(aegis_error: type[AegisError], drivers: type) -> type:
     members = dict.fromkeys(_CODES) | {
-        "__module__": own.__module__,
-        "__reduce__": lambda error: own(error.message, **error.details).__reduce__(),
+        "__module__": aegis_error.__module__,
+        "__reduce__": lambda error: aegis_error(error.message, **error.details).__reduce__(),
     }
-    return type(own.__name__, (own, drivers), members)
+    return type(aegis_error.__name__, (aegis_error, drivers), members)
 
 
 def _mysql_number(error: BaseException) -> int:

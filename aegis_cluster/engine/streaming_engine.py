@@ -403,12 +403,12 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         left = until - asyncio.get_running_loop().time()
         if leaving_s(kind) is not None:
             left = 0.0
-        own = (self._publisher, self._delayed_publisher, self._task_publisher)
+        publishers = (self._publisher, self._delayed_publisher, self._task_publisher)
         self._publisher = self._delayed_publisher = self._task_publisher = None
         await _each(
             # Callers of `publish` still wait for their receipts.
             producer.close(timeout=min(left, LEAVE_S))
-            if producer in own
+            if producer in publishers
             else producer._close(left, outwaits_quota=outwaits_quota)
             for producer in self.session.producers
         )

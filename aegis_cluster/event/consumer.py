@@ -219,7 +219,7 @@ class EventConsumer:
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) or is_transient(error):
                 unreadable = None
-            put_back(self.subscription, (it for it in messages if it is not unreadable))
+            put_back(self.subscription, (other for other in messages if other is not unreadable))
             if not is_transient(error):
                 raise
             await asyncio.sleep(RESTART.pause_s(0, error))

@@ -229,10 +229,10 @@ def copy_event(event: Event) -> Event:
 
 def _new_id() -> bytes:
     """The bytes of a random UUID, at a third of the cost of `uuid4`."""
-    made = bytearray(os.urandom(16))
-    made[6] = made[6] & 0x0F | 0x40
-    made[8] = made[8] & 0x3F | 0x80
-    return bytes(made)
+    raw = bytearray(os.urandom(16))
+    raw[6] = raw[6] & 0x0F | 0x40
+    raw[8] = raw[8] & 0x3F | 0x80
+    return bytes(raw)
 
 
 def _id_from(value: uuid.UUID | str) -> uuid.UUID:

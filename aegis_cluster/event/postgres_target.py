@@ -325,7 +325,9 @@ class PostgresTarget(OwnTarget):
             catalog = Catalog(self._database.execute, self._schema)
             before = {*catalog.objects()}
             create()
-            layout = layout_of(catalog.parts(it for it in catalog.objects() if it not in before))
+            layout = layout_of(
+                catalog.parts(item for item in catalog.objects() if item not in before)
+            )
         else:
             with as_lost():
                 layout = self._rebuild(

@@ -46,7 +46,7 @@ async def present_of(
 ) -> dict[int, Present]:
     """Return the present in each partition."""
     first = later = await list_offsets(cluster, info.name, deadline)
-    if any(it.last_stable_offset < it.high_watermark for it in first.values()):
+    if any(offsets.last_stable_offset < offsets.high_watermark for offsets in first.values()):
         later = await settled_offsets(cluster, info.name, deadline)  # most end within a moment
     present = {}
     for number, found in first.items():
@@ -61,7 +61,11 @@ async def _pending(
 ) -> list[int]:
     request = DescribeProducers(info.partitions[number].log_id)
     known = await ask_partition(cluster, info, number, request, deadline, try_s=TRY_S)
-    since = {it.producer: it.open_since for it in known.producers if it.open_since is not None}
+    since = {
+        writer.producer: writer.open_since
+        for writer in known.producers
+        if writer.open_since is not None
+    }
     take = Fetcher.next_stored
     ranges = {number: offsets}
     return [

@@ -828,19 +828,19 @@ class ProjectionRunner(Part, Work):
             return
         name = self._projection.name
         revision = self._projection.revision
-        own = self._decoding
+        current = self._decoding
         text = self._own.note("decoding", name, revision)
-        coming = types_in(events, own)
-        stored = own if text is None else Decoding.read(text)
-        lack = stored.lack(own, coming)
-        certain = lack or stored.difference(own, coming)
-        if difference := certain or stored.possible_difference(own):
+        coming = types_in(events, current)
+        stored = current if text is None else Decoding.read(text)
+        lack = stored.lack(current, coming)
+        certain = lack or stored.difference(current, coming)
+        if difference := certain or stored.possible_difference(current):
             built = f"The tables of projection {name!r} were built {difference}."
             advice = f"increase `revision`, or {_REBUILD}."
             if lack or (certain and self._is_strict):
                 raise Misuse(f"{built} Use the application's store. If that has changed, {advice}")
             self._warning.warn("decoding", f"{built} If that changes their rows, {advice}")
-        if stored.is_edited(own):
+        if stored.is_edited(current):
             edited = (
                 f"The tables of projection {name!r} were built by other code under the same"
                 f" revision. To apply all events again, increase `revision`, or {_REBUILD}."
@@ -848,7 +848,7 @@ class ProjectionRunner(Part, Work):
             if self._on_edit != "warn":
                 raise Misuse(edited)
             self._warning.warn("edit", f"{edited} With on_edit='rebuild', every edit does that.")
-        if (joined := stored.joined(own, coming)) != stored or text is None:
+        if (joined := stored.joined(current, coming)) != stored or text is None:
             self._own.write_note("decoding", name, revision, str(joined))
 
     async def _how_built(self) -> Decoding | None:

@@ -423,7 +423,7 @@ class EventSubscription(Work):
             stamp = max(answer.stamp for answer in stamped)
         elif self._from_now:
             present = await present_of(engine.cluster, info, engine.deadline(None))
-            starts = ends = {number: it.start for number, it in present.items()}
+            starts = ends = {number: point.start for number, point in present.items()}
         else:
             offsets = await list_offsets(engine.cluster, info.name, engine.deadline(None))
             starts = ends = {number: found.high_watermark for number, found in offsets.items()}
@@ -502,10 +502,12 @@ def _ends_of(spans: Mapping[int, Sequence[Span]]) -> dict[int, Point]:
 async def is_at_end(store: EventLog, chosen: Filter, checkpoint: Checkpoint) -> bool:
     """Whether none of these events follows. Offsets cannot tell, since markers have some too."""
     offsets = await store.engine.offsets(store.topic)
-    if any(it.last_stable_offset < it.high_watermark for it in offsets.values()):
+    if any(bounds.last_stable_offset < bounds.high_watermark for bounds in offsets.values()):
         return False
-    async with EventSubscription(store, chosen, start=checkpoint, from_now=False, live=False) as it:
-        return await it.next() is None
+    async with EventSubscription(
+        store, chosen, start=checkpoint, from_now=False, live=False
+    ) as subscription:
+        return await subscription.next() is None
 
 
 def _until(timeout: Any) -> float | None:

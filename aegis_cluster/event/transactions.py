@@ -178,8 +178,10 @@ class EventTransactions:
         within = InTransaction(writer.name, *identity, join, self._sticky)
         outbox = Outbox(self._session, messages, within)
         try:
-            own = {TopicPartition(self._link.topic, partition) for partition in group.parts}
-            await join(own | outbox.partitions())
+            store_partitions = {
+                TopicPartition(self._link.topic, partition) for partition in group.parts
+            }
+            await join(store_partitions | outbox.partitions())
             reserved = await self._reserve(group, hold_ms, deadline)
             written = await self._prepare(group, Within(writer.name, identity, reserved), deadline)
             if _is_repeated(group, written):

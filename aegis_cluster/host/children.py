@@ -64,9 +64,9 @@ def python_command(module: str, *arguments: str, outlives_parent: bool = False) 
 
 def _python() -> str:
     """The interpreter. Within a server such as uWSGI, `sys.executable` is that server."""
-    own = os.path.join(sys.exec_prefix, "bin", "python{}.{}".format(*sys.version_info))
+    versioned = os.path.join(sys.exec_prefix, "bin", "python{}.{}".format(*sys.version_info))
     is_python = "python" in os.path.basename(sys.executable or "").lower()
-    return own if not is_python and os.path.exists(own) else sys.executable
+    return versioned if not is_python and os.path.exists(versioned) else sys.executable
 
 
 def environment(given: Mapping[str, str] | None = None) -> dict[str, str]:

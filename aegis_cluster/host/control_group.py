@@ -61,14 +61,14 @@ class ControlGroup:
         memberships = [line.split(":", 2) for line in _lines(self._root / "proc/self/cgroup")]
         paths = {name: path for _, names, path in memberships for name in names.split(",")}
         is_first_version = controller in paths
-        own = PurePosixPath(paths.get(controller) or paths.get("", "/"))
+        group_path = PurePosixPath(paths.get(controller) or paths.get("", "/"))
         for line in _lines(self._root / "proc/self/mountinfo"):
             _, _, _, top, mounted_at, *_, kind, _, options = line.split(" ")
             has_controller = kind == "cgroup" and controller in options.split(",")
-            if (has_controller if is_first_version else kind == "cgroup2") and own.is_relative_to(
-                top
-            ):
-                inner = own.relative_to(top)
+            if (
+                has_controller if is_first_version else kind == "cgroup2"
+            ) and group_path.is_relative_to(top):
+                inner = group_path.relative_to(top)
                 for group in (inner, *inner.parents):
                     yield self._root / mounted_at.lstrip("/") / group
 

@@ -33,7 +33,9 @@ def declared_columns(catalog: Catalog, tables: Collection[str], names: Collectio
     wanted = {name.lower() for name in names}
     found: dict[str, list[Declared]] = {}
     for table in _asked(catalog, tables):
-        for column in (it for it in table.columns if it.name.lower() in wanted):
+        for column in (
+            candidate for candidate in table.columns if candidate.name.lower() in wanted
+        ):
             found.setdefault(column.name, []).append(of_column(catalog.connector, column))
     row = {name: first for name, (first, *rest) in found.items() if rest.count(first) == len(rest)}
     return {"before": row, "after": row} if row else None
@@ -45,7 +47,9 @@ def check_tables(records: Records, names: Collection[str]) -> None:
         for name in sorted(names):
             assert catalog is not None
             found = _asked(catalog, [name])
-            if any(not (it.obstacle or it.is_partitioned) for it in found) or _has(records, name):
+            if any(not (table.obstacle or table.is_partitioned) for table in found) or _has(
+                records, name
+            ):
                 continue
             if not found:
                 there = (table.name for table in catalog.tables)

@@ -87,7 +87,9 @@ def current_rows(source: Topics, feed: str, name: str, wanted: Wanted) -> tuple[
 def _table_in(catalog: Catalog, feed: str, name: str) -> CatalogTable:
     found = catalog.named(name)
     if not found:
-        there = (it.full_name if "." in name else it.name for it in catalog.tables)
+        there = (
+            candidate.full_name if "." in name else candidate.name for candidate in catalog.tables
+        )
         raise Misuse(f"Feed {feed} has no table {name!r}; {listed(name, there)}")
     if len(found) > 1:
         raise Misuse(f"Write {feed}.{found[0].full_name} or {feed}.{found[1].full_name}.")
@@ -224,10 +226,10 @@ def _columns(
 ) -> dict[str, Declared]:
     """Return the type of each column that a query may read, and at least of one."""
     names = {name.lower() for name in wanted.names}
-    used = [it for it in table.columns if wanted.takes_all or it.name.lower() in names]
+    used = [column for column in table.columns if wanted.takes_all or column.name.lower() in names]
     return {
-        it.name: of_column(catalog.connector, it) or inside(seen, it.name)
-        for it in used or table.columns[:1]
+        column.name: of_column(catalog.connector, column) or inside(seen, column.name)
+        for column in used or table.columns[:1]
     }
 
 

@@ -56,10 +56,10 @@ def _refuse_ambiguous(fields: Iterable[str], spelled: Collection[str]) -> None:
     for name in sorted(spelled):
         twins = alike.get(name.lower(), [])
         if len(twins) > 1 and sum(twin in spelled for twin in twins) != 1:
-            one, other, *_ = sorted(twins)
+            first, other, *_ = sorted(twins)
             raise Misuse(
-                f'SQL cannot tell the fields "{one}" and "{other}" apart. Spell one exactly;'
-                f' for both, write "{one}" and "{PREFIX}{other}".'
+                f'SQL cannot tell the fields "{first}" and "{other}" apart. Spell one exactly;'
+                f' for both, write "{first}" and "{PREFIX}{other}".'
             )
 
 

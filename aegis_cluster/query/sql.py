@@ -218,7 +218,7 @@ class _Query(NamedTuple):
             return self._run(take, as_text)
         except _OF_CASTS:
             cast = [(table, path) for table, path in typed if path[-1].lower() in statement.cast]
-            for more in [[one] for one in cast] + [cast] * (len(cast) > 1):
+            for more in [[column] for column in cast] + [cast] * (len(cast) > 1):
                 if not any(table.has_changed or table.failure for table in self.tables):
                     with suppress(duckdb.BinderException, *_OF_CASTS):
                         return self._run(take, as_text + more)
@@ -243,7 +243,7 @@ class _Query(NamedTuple):
 
     def _needed_as_text(self, every: list[_Field]) -> list[_Field]:
         """As few as a query such as `substr(paid, 1, 10)` needs."""
-        attempts = [every, *([one] for one in every)]
+        attempts = [every, *([column] for column in every)]
         needed = next(filter(self._binds, attempts), [])
         for one in list(needed):
             if self._binds(fewer := [other for other in needed if other != one]):

@@ -91,9 +91,9 @@ class TopicTable:
 
     def _users_types(self) -> dict[str, Any]:
         types = self._wanted.types or {}
-        if own := sorted(name for name in types if name.lower() in self._reserved):
+        if reserved := sorted(name for name in types if name.lower() in self._reserved):
             raise Misuse(
-                f"The column {own[0]} has a fixed type. A field of this name is {PREFIX}{own[0]}."
+                f"The column {reserved[0]} has a fixed type. A field of this name is {PREFIX}{reserved[0]}."
             )
         return {
             name.removeprefix(PREFIX) if stem_of(name) in self._reserved else name: kind

@@ -42,20 +42,20 @@ def tables_in(tree: Any) -> Iterator[Tree]:
     """Yield the nodes that name a table, unless a WITH before them has defined it."""
     ahead: list[tuple[Any, frozenset[str]]] = [(tree, frozenset())]
     while ahead:
-        node, own = ahead.pop()
+        node, visible = ahead.pop()
         if isinstance(node, list):
-            ahead += [(item, own) for item in node]
+            ahead += [(item, visible) for item in node]
         elif isinstance(node, dict):
             for defined in node.get("cte_map", {}).get("map", ()):
-                ahead.append((defined["value"], own))
-                own |= {defined["key"].lower()}
+                ahead.append((defined["value"], visible))
+                visible |= {defined["key"].lower()}
             for name, item in node.items():
                 if name == "right" and node.get("type") == "RECURSIVE_CTE_NODE":
-                    ahead.append((item, own | {node["cte_name"].lower()}))
+                    ahead.append((item, visible | {node["cte_name"].lower()}))
                 elif name != "cte_map":
-                    ahead.append((item, own))
+                    ahead.append((item, visible))
             is_table = node.get("type") == "BASE_TABLE"
-            if is_table and (node["schema_name"] or node["table_name"].lower() not in own):
+            if is_table and (node["schema_name"] or node["table_name"].lower() not in visible):
                 yield node
 
 
@@ -71,7 +71,7 @@ def point_at(query: Tree, table: Tree, path: Sequence[str]) -> None:
     old = [part.lower() for part in table["qualified_name"]["path"]]
     for node in nodes_in(query):
         names = node.get("column_names", ())
-        if len(names) > len(old) and [it.lower() for it in names[: len(old)]] == old:
+        if len(names) > len(old) and [name.lower() for name in names[: len(old)]] == old:
             node["column_names"] = names[len(old) - 1 :]
     rename_table(table, path)
 

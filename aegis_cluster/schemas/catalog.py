@@ -176,7 +176,7 @@ def may_be_indirect(name: str, indirect: str, *, needs_key: bool) -> bool:
     needs_key: a replica identity counts.
     """
     found = int.from_bytes(base64.b64decode(indirect))
-    return any(not _bits_of(name, is_by_key=it) & ~found for it in (False, needs_key))
+    return any(not _bits_of(name, is_by_key=is_by_key) & ~found for is_by_key in (False, needs_key))
 
 
 def _bits_of(name: str, *, is_by_key: bool) -> int:

@@ -68,18 +68,18 @@ def within_limits(walk: Callable[[int, Iterator[int]], Declared]) -> Declared:
     return declared
 
 
-def merged(one: Declared, other: Declared) -> Declared:
+def merged(first: Declared, other: Declared) -> Declared:
     """The type for the values of both."""
-    if one is None or other is None or one == other:
-        return other if one is None else one
-    kinds = {type(one), type(other)}
+    if first is None or other is None or first == other:
+        return other if first is None else first
+    kinds = {type(first), type(other)}
     if kinds == {dict}:
-        names = list(one | other)[:FIELDS_MAX]
-        return {name: merged(one.get(name), other.get(name)) for name in names}
+        names = list(first | other)[:FIELDS_MAX]
+        return {name: merged(first.get(name), other.get(name)) for name in names}
     if kinds <= {list, tuple}:
-        items = merged(inside(one), inside(other))
+        items = merged(inside(first), inside(other))
         return (items,) if tuple in kinds else [items]
-    return _merged_names(one, other) if kinds == {str} else ANY
+    return _merged_names(first, other) if kinds == {str} else ANY
 
 
 def _merged_names(one: str, other: str) -> str:

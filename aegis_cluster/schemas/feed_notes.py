@@ -71,8 +71,8 @@ async def feed_notes(cluster: ClusterClient, feed: str, deadline: float) -> Feed
     if not await has_lost_records(cluster, info, range(len(consistent)), deadline):
         return FeedNotes(consistent, False, {})
     await cluster.catch_up(None, deadline)  # a request for a hidden name is audited
-    own = control_topic_of(feed)
-    notes = _Notes(own if own in cluster.metadata.topics else CDC_TOPIC, info)
+    feed_topic = control_topic_of(feed)
+    notes = _Notes(feed_topic if feed_topic in cluster.metadata.topics else CDC_TOPIC, info)
     if notes.topic in cluster.metadata.topics:
         with suppress(Forbidden, TopicNotFound):
             await notes.catch_up(cluster, deadline)

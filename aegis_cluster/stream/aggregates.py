@@ -166,16 +166,16 @@ class Max(_By):
         return _kept(number) if is_new else state
 
 
-def _is_below(one: Any, other: Any) -> bool:
+def _is_below(first: Any, other: Any) -> bool:
     """Compare as a live table does, and the application's own classes by their operator."""
-    is_plain = {type(one), type(other)}.isdisjoint((TypedText, list, tuple))
-    if is_plain and one == one and other == other:
+    is_plain = {type(first), type(other)}.isdisjoint((TypedText, list, tuple))
+    if is_plain and first == first and other == other:
         with suppress(TypeError):
-            return bool(one < other)
+            return bool(first < other)
     try:
-        return ascending(one) < ascending(other)
+        return ascending(first) < ascending(other)
     except TypeError:
-        return bool(one < other)
+        return bool(first < other)
 
 
 def _kept(value: Any) -> Any:
@@ -227,11 +227,13 @@ class Together(Aggregator):
         return [part.initial() for part in self._parts]
 
     def add(self, state: list[Any], value: Any) -> list[Any]:
-        return [part.add(own, value) for part, own in zip(self._parts, state, strict=True)]
+        return [
+            part.add(part_state, value) for part, part_state in zip(self._parts, state, strict=True)
+        ]
 
     def result(self, state: list[Any]) -> dict[str, Any]:
         parts = zip(self._names, self._parts, state, strict=True)
-        return {name: part.result(own) for name, part, own in parts}
+        return {name: part.result(part_state) for name, part, part_state in parts}
 
 
 def aggregator_of(value: object) -> Aggregator | Callable[[Any], Any]:

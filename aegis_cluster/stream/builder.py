@@ -36,13 +36,13 @@ class TopologyBuilder:
         self.nodes.append(Node(number, chosen, what, inputs, is_named=bool(name)))
         return Port(number)
 
-    def table(self, made: Any, reader: spec.SpecialTopic, name: str) -> Port:
+    def table(self, table_spec: Any, reader: spec.SpecialTopic, name: str) -> Port:
         """Add a step that stores the rows of a source, unless it is there already."""
         for node in self.nodes:
-            if (node.name, node.spec) == (name, made):
+            if (node.name, node.spec) == (name, table_spec):
                 return Port(node.number)
         source = self.add("source", spec.Source((reader.topic,), reader=reader), (), None)
-        return self.add("table", made, (source,), name)
+        return self.add("table", table_spec, (source,), name)
 
     def accept_deletions(self, port: Port) -> None:
         """Let None fit the type of a source that is read as a table."""
@@ -68,7 +68,7 @@ class TopologyBuilder:
 
 def escaped(name: str) -> str:
     """Return a name with only those characters that steps may have."""
-    return "".join(it if it in _NAME_CHARS else f"-{ord(it):x}" for it in name)
+    return "".join(char if char in _NAME_CHARS else f"-{ord(char):x}" for char in name)
 
 
 def check_name(key: str, name: Any) -> None:

@@ -99,9 +99,9 @@ def feed_source(
         after = row_of(envelope.after, tags.get("after"))
         is_needed = after is None or not is_table  # a live table has the old row
         before = row_of(envelope.before, tags.get("before")) if is_needed else None
-        if own := types and types.get(f"{schema}.{table}" if schema else table):
-            before = before and with_types(before, own)
-            after = after and with_types(after, own)
+        if table_type := types and types.get(f"{schema}.{table}" if schema else table):
+            before = before and with_types(before, table_type)
+            after = after and with_types(after, table_type)
         return {
             "table": table,
             "op": _OPERATIONS[envelope.op],
@@ -198,7 +198,9 @@ def messages(topic: str) -> SpecialTopic:
 def stored_messages(partition: int, batch: RecordColumns) -> Iterator[list[Any]]:
     """Yield the records of a batch, except those that an event store keeps for itself."""
     batch = batch.after(0)  # a copy, since `events_in` changes it
-    is_of_store = bool(batch.annotation) and any(ID_HEADER in dict(it) for it in batch.headers)
+    is_of_store = bool(batch.annotation) and any(
+        ID_HEADER in dict(headers) for headers in batch.headers
+    )
     found = events_in(batch) if is_of_store else [{}] * len(batch)
     for (offset, time_ms, key, value, headers), event in zip(batch.records(), found, strict=True):
         if event is not None:

@@ -416,7 +416,9 @@ class Topology:
     @cached_property
     def behind_tables(self) -> set[int]:
         """All nodes that steps of live tables feed."""
-        return {node.number for node in self.behind(it for it in self.nodes if is_live(it.spec))}
+        return {
+            node.number for node in self.behind(node for node in self.nodes if is_live(node.spec))
+        }
 
     def is_read_as_changes(self, topic: str) -> bool:
         """Whether all sources of a topic take it for a feed."""
@@ -468,11 +470,11 @@ class Topology:
 
     def changelog_topic(self, topic: str) -> str:
         """Return the name of the changelog for the tasks of a topic."""
-        own = topic.removeprefix(f"{self.application_id}.")
+        short_name = topic.removeprefix(f"{self.application_id}.")
         # The name contains the number of dots in the id. Otherwise application "a" with topic "b.c"
         # and application "a.b" with topic "c" would share a changelog.
         dots = self.application_id.count(".")
-        return self._own(f".{own}", f".changelog{f'-{dots}' if dots else ''}")
+        return self._own(f".{short_name}", f".changelog{f'-{dots}' if dots else ''}")
 
     @cached_property
     def views(self) -> list[Node]:
@@ -580,13 +582,15 @@ class Topology:
     def _steps(self) -> dict[str, list[Node]]:
         """The steps of all topics, found in one pass over the nodes."""
         steps: dict[str, list[Node]] = {}
-        own = {node.number: topic for topic, node in self.repartitions.items()}
+        repartition_topics = {node.number: topic for topic, node in self.repartitions.items()}
         after: list[set[str]] = []  # for each node, the topics whose tasks get its outputs
         for node in self.nodes:
             topics = {topic for port in node.inputs for topic in after[port.node]}
             if isinstance(node.spec, Source):
                 topics = {*node.spec.topics}
-            after.append({own[node.number]} if node.number in own else topics)
+            after.append(
+                {repartition_topics[node.number]} if node.number in repartition_topics else topics
+            )
             for topic in sorted(topics | after[-1]):
                 steps.setdefault(topic, []).append(node)
         return steps
@@ -618,7 +622,12 @@ class Topology:
     def by_clock(self) -> set[str]:
         """The topics whose tasks use the time of processing, or follow tasks that do."""
         sources = (node.spec for node in self.nodes if isinstance(node.spec, Source))
-        topics = {topic for it in sources if it.timestamp is PROCESSING_TIME for topic in it.topics}
+        topics = {
+            topic
+            for source in sources
+            if source.timestamp is PROCESSING_TIME
+            for topic in source.topics
+        }
         for topic in self.repartitions:
             if not topics.isdisjoint(self.upstream(topic)):
                 topics.add(topic)

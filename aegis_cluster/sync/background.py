@@ -78,10 +78,10 @@ class Background(Job[background.Background]):
         grace: Seconds = "20s",
     ) -> None:
         portal, inner = parts_of(engine)
-        made = background.Background(
+        block = background.Background(
             inner, inner_parts(portal, parts), restart=restart, grace=grace
         )
-        super().__init__(portal, made)
+        super().__init__(portal, block)
         self._again = lambda: Background(engine, *parts, restart=restart, grace=grace)
 
     def wait(self) -> None:

@@ -111,10 +111,10 @@ class CDCEngine(Job[cdc.CDCEngine]):
     ) -> None:
         """See `aegis_cluster.cdc.CDCEngine`."""
         portal, inner = parts(engine)
-        made = cdc.CDCEngine(
+        capture = cdc.CDCEngine(
             inner, source, connector=connector, topic=topic, tables=tables, skip=skip, verify=verify
         )
-        super().__init__(portal, made)
+        super().__init__(portal, capture)
         self._again = lambda: CDCEngine(
             engine,
             source,

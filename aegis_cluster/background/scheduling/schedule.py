@@ -155,7 +155,7 @@ class Schedule(Part):
     @classmethod
     def check_together(cls, parts: Sequence[Self]) -> None:
         """Raise `Misuse` for two schedules that would take each other's ticks."""
-        for (topic, name), count in Counter((it.topic, it.name) for it in parts).items():
+        for (topic, name), count in Counter((part.topic, part.name) for part in parts).items():
             if count > 1:
                 raise Misuse(
                     f"{count} schedules of {topic} are named {name!r}; give each its own name."

@@ -115,7 +115,9 @@ class ScheduleStore:
 
     async def describe(self) -> list[ScheduleDescription]:
         found = (await self.read_all()).items()
-        return [_description(self._topic, name, it.state) for name, it in found if it.state]
+        return [
+            _description(self._topic, name, entry.state) for name, entry in found if entry.state
+        ]
 
 
 def _stream(name: str) -> str:

@@ -23,8 +23,8 @@ def line_of(error: BaseException) -> str:
     ]
     if not frames:
         return str(getattr(error, _KEPT, ""))
-    own = [frame for frame in frames if f"-packages{os.sep}" not in frame[0].co_filename]
-    code, line = own[-1] if own else frames[0]
+    user_frames = [frame for frame in frames if f"-packages{os.sep}" not in frame[0].co_filename]
+    code, line = user_frames[-1] if user_frames else frames[0]
     try:
         file = code.co_filename.removeprefix(os.getcwd() + os.sep)
     except OSError:  # the directory was removed

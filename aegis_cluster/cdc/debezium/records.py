@@ -208,14 +208,14 @@ class TableRecords:
     ) -> list[Schema]:
         """Return the schemas of all columns, even if the row lacks some. A row may be older than a
         column or its NOT NULL."""
-        row, own = half or (None, {})
+        row, row_tags = half or (None, {})
         declared = {name: field.schema for name, field in self._fields.items()}
         required = {name for name, value in self._empty.items() if value is not None} | set(key)
         if row is not None:
             required = {name for name in required if row.get(name) is not None}
         return [
             named(schema, name, optional=name not in required)
-            for name, schema in (declared | own).items()
+            for name, schema in (declared | row_tags).items()
         ]
 
 

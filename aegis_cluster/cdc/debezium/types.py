@@ -218,7 +218,7 @@ def written(value: Any, field: Field, decimals: str) -> tuple[Any, Schema]:
     try:
         return field.write(value), field.schema
     except _OTHER_TYPE:
-        own = natural_field(value, decimals)
+        natural = natural_field(value, decimals)
     with suppress(*_OTHER_TYPE):
-        return own.write(value), own.schema
+        return natural.write(value), natural.schema
     return str(value), values.TEXT.schema  # a list of several types

@@ -34,11 +34,11 @@ class Target(Protocol):
     def __init_subclass__(cls, **options: Any) -> None:
         """Let a member have both of its names, whichever a subclass gives it."""
         super().__init_subclass__(**options)
-        own = dict(vars(cls))
+        defined = dict(vars(cls))
         for earlier, now in _EARLIER_NAMES.items():
-            if earlier in own and now not in own:
-                setattr(cls, now, own[earlier])
-            elif earlier not in own:
+            if earlier in defined and now not in defined:
+                setattr(cls, now, defined[earlier])
+            elif earlier not in defined:
                 setattr(cls, earlier, getattr(cls, now))
 
     def open(self) -> None:

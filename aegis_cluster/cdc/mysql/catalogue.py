@@ -110,7 +110,7 @@ class CatalogueTable:
         """Return its entry in the feed's catalog."""
         if obstacle := self.refusal if is_wanted else NOT_CHOSEN:
             return CatalogTable(source.schema, source.table, obstacle=obstacle)
-        columns = tuple(it.described(name) for name, it in self.definitions.items())
+        columns = tuple(definition.described(name) for name, definition in self.definitions.items())
         return CatalogTable(source.schema, source.table, columns, self.key, self.key)
 
     @property

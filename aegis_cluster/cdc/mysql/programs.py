@@ -61,7 +61,7 @@ class Programs:
     def _of(self, name: Name) -> list[str | None]:
         if name not in self._texts:
             database = literal(name.database)
-            own = literal(name.name)
+            quoted_name = literal(name.name)
             self._texts[name] = [
                 text
                 for column, view, schema, table in (
@@ -72,7 +72,7 @@ class Programs:
                 for (text,) in ask(
                     self._connection,
                     f"SELECT {column} FROM information_schema.{view} WHERE {schema} = {database}"
-                    f" AND {table} = {own}",
+                    f" AND {table} = {quoted_name}",
                 )
             ]
         return self._texts[name]

@@ -155,7 +155,9 @@ class Catalogue:
             )
             # Settings may also name a column that the publication leaves out.
             columns = zip(sent, row.columns, row.generated, strict=True)
-            named = tuple(own if generated else column for own, column, generated in columns)
+            named = tuple(
+                column_name if generated else column for column_name, column, generated in columns
+            )
             self.there[name] = Basis(row.oid, tuple(row.key), named)
             reason = self._obstacle(row, sent) if self.is_wanted(name) else NOT_CHOSEN
             self._sending[row.oid] = Sending(sent, tuple(row.key), (reason or "").rstrip("."))

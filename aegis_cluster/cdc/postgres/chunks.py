@@ -98,7 +98,10 @@ class Snapshots:
         published = self._publication.tables
         names = {f"{schema}.{name}": (schema, name) for schema, name in published}
         meant = names.get(table) or names.get(f"public.{table}")
-        if meant is None and len(others := [it for it in published if it[1] == table]) == 1:
+        if (
+            meant is None
+            and len(others := [candidate for candidate in published if candidate[1] == table]) == 1
+        ):
             meant = others[0]
         if meant is None:
             raise not_captured(self._catalogue.database, table, table_hint(table, published))

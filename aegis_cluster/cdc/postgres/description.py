@@ -84,11 +84,11 @@ def described(ask: Ask, sending: Mapping[int, Sending]) -> Catalog:
     columns = _columns(ask, wanted, sending)
     keys = dict[int, tuple[str, ...]]()
     references: defaultdict[int, list[Reference]] = defaultdict(list)
-    for oid, other, own, targets in ask(_KEYS, wanted):
+    for oid, other, key_columns, targets in ask(_KEYS, wanted):
         if not other:
-            keys[oid] = tuple(own)
+            keys[oid] = tuple(key_columns)
         elif other in names:
-            references[oid].append(Reference(tuple(own), names[other], tuple(targets)))
+            references[oid].append(Reference(tuple(key_columns), names[other], tuple(targets)))
     tables = []
     for oid, schema, name, kind, parents in relations:
         _, record_key, obstacle = sending.get(oid, Sending((), (), "" if kind == "p" else IS_VIEW))

@@ -88,7 +88,7 @@ class TableWatch:
         if catalog != self._catalog or catalogue.there != known:
             self._on_tables(catalogue.since(known, catalog))
         has_some = any(
-            table.parents or table.is_partitioned or any(it.members for it in table.columns)
+            table.parents or table.is_partitioned or any(column.members for column in table.columns)
             for table in catalog.tables
         )
         self._catalog = catalog

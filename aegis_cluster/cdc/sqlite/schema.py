@@ -173,7 +173,9 @@ def unique_constraints(
             constraints.append(tuple(columns))
         elif is_unique and not is_partial:  # an expression may fail for rows outside of an index
             terms = zip(columns, _terms(connection, index), strict=True)
-            constraints.append(tuple((own or _EXPRESSION + sql, by) for (own, by), sql in terms))
+            constraints.append(
+                tuple((column_name or _EXPRESSION + sql, by) for (column_name, by), sql in terms)
+            )
     return sorted(constraints)
 
 

@@ -209,16 +209,20 @@ class Triggers:
             text = "Table %s of %s has no primary key, so it is read again after each VACUUM."
             log.warning(text, name, self._file.name)
         schema = self._file.new_schema(table)
-        made = trigger_sql(table, schema)
+        expected_sql = trigger_sql(table, schema)
         # Deletes may have been missed if a trigger was missing, or if another one fired first. If
         # the key's columns were renamed, each row has another key. So the table is truncated in the
         # feed.
         void = again or has_missed
         if known is not None:
-            void = void or len(present) < len(made) or self._file.schema(known).key != table.key
+            void = (
+                void
+                or len(present) < len(expected_sql)
+                or self._file.schema(known).key != table.key
+            )
         self._create((), present)
         widen_log(self._file.connection, len(table.columns))
-        self._create(made.values())
+        self._create(expected_sql.values())
         self._file.note(schema, START, void=void)
 
     def _create(self, triggers: Iterable[str], instead_of: Iterable[str] = ()) -> None:

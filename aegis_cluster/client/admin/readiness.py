@@ -74,8 +74,11 @@ def _of_links(survey: Survey, info: NodeInfo) -> Iterator[Shortfall]:
 
 
 def _logs(survey: Survey) -> Iterator[tuple[str, PartitionStatus]]:
-    own = survey.metadata
-    yield METADATA_TOPIC, own._replace(replicas=survey.identity.get("keepers") or own.replicas)
+    metadata = survey.metadata
+    yield (
+        METADATA_TOPIC,
+        metadata._replace(replicas=survey.identity.get("keepers") or metadata.replicas),
+    )
     for topic, rows in survey.topics.items():
         yield from ((f"{topic}/{number}", row) for number, row in enumerate(rows))
     yield from ((f"log {row.log}", row) for row in survey.hidden)

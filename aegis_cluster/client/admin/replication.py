@@ -42,7 +42,11 @@ async def replicate_all(
                 " AEGIS_STREAMING__SECURITY__KEY to the key of a user who may alter all topics."
                 " `aegis keys new NAME` creates one; copy its .pub file to nodes/keys/clients."
             )
-        rows = {f"{t}/{n}": row for t, its in survey.topics.items() for n, row in enumerate(its)}
+        rows = {
+            f"{t}/{n}": row
+            for t, partitions in survey.topics.items()
+            for n, row in enumerate(partitions)
+        }
         rows[METADATA_TOPIC] = survey.metadata
         for row in rows.values():
             if row.report is not None:
@@ -85,8 +89,12 @@ async def _widen_topics(cluster: ClusterClient, replicas: int, timeout: float) -
 
 
 def _copied(survey: Survey, sizes: dict[LogId, int]) -> int:
-    shards = (shard for its in survey.nodes.values() for shard in its if shard)
-    return sum(min(it.bytes or 0, sizes.get(it.group, 0)) for s in shards for it in s.replicas)
+    shards = (shard for statuses in survey.nodes.values() for shard in statuses if shard)
+    return sum(
+        min(replica.bytes or 0, sizes.get(replica.group, 0))
+        for s in shards
+        for replica in s.replicas
+    )
 
 
 def _why(survey: Survey, row: PartitionStatus) -> str:

@@ -246,12 +246,12 @@ async def ask_shard(
 
 def status_json(cluster: ClusterClient, survey: Survey) -> dict[str, Any]:
     """A survey in the shape of `aegis cluster status --json`, without the cluster view."""
-    own = partition_json(survey, 0, survey.metadata)
-    wanted = list(map(survey.name_of, survey.identity.get("keepers") or ())) or own["replicas"]
+    metadata = partition_json(survey, 0, survey.metadata)
+    wanted = list(map(survey.name_of, survey.identity.get("keepers") or ())) or metadata["replicas"]
     return {
         "cluster_id": cluster.metadata.cluster_id,
-        "controller": own["leader"] or survey.names.get(cluster.metadata.controller),
-        "metadata": own | {"wanted": wanted, "compaction": None, "limits": []},
+        "controller": metadata["leader"] or survey.names.get(cluster.metadata.controller),
+        "metadata": metadata | {"wanted": wanted, "compaction": None, "limits": []},
         "release": _release(cluster.metadata.release, survey),
         "nodes": [node_json(survey, info) for info in survey.nodes],
         "topics": _topics(survey),
@@ -381,8 +381,8 @@ def _add_view(status: dict[str, Any], views: Mapping[int, ViewAnswer]) -> None:
 
     views: by node id, in the order of `status["nodes"]`.
     """
-    for node, own in zip(status["nodes"], views.values(), strict=True):
-        node["view"] = {name: own.get(name) for name in ("state", "why", "role")}
+    for node, node_view in zip(status["nodes"], views.values(), strict=True):
+        node["view"] = {name: node_view.get(name) for name in ("state", "why", "role")}
     best = max(views.values(), key=_rank, default={"state": "down", "why": "no node was asked"})
     status["view"] = {"state": best.get("state"), "why": best.get("why")}
     if best.get("state") != "up":

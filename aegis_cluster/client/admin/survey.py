@@ -121,7 +121,8 @@ class Survey:
         self._shards = {info.node: shards for info, shards in nodes.items()}
         answers = [(n, shard) for n, shards in self._shards.items() for shard in shards if shard]
         self._newest = sorted(
-            (shard for _, shard in answers), key=lambda it: -it.identity.get("metadata_index", 0)
+            (shard for _, shard in answers),
+            key=lambda status: -status.identity.get("metadata_index", 0),
         )
         self.identity: Mapping[str, Any] = self._newest[0].identity if answers else {}
         """What the shard with the newest metadata says about itself and the cluster."""
@@ -203,14 +204,16 @@ class Survey:
     def _votes_as_another(self, node: NodeId, led: ReplicaReport) -> bool:
         """Whether the leader still counts an earlier disk of this node."""
         shard = next(filter(None, self._shards.get(node, ())), None)
-        own = shard and shard.identity.get("incarnation")
+        incarnation = shard and shard.identity.get("incarnation")
         voters = zip(led.voters, led.incarnations, strict=False)
-        return bool(own) and any(it == node and disk != own for it, disk in voters)
+        return bool(incarnation) and any(
+            voter == node and disk != incarnation for voter, disk in voters
+        )
 
     def _by_followers(self, log: LogId, replicas: Sequence[NodeId]) -> PartitionStatus:
         """A partition whose leader has not answered. It has one if a majority follows that."""
         heard = self._reports.get(log, {})
-        newest = max(heard.values(), key=lambda it: (it.term, it.leader), default=None)
+        newest = max(heard.values(), key=lambda report: (report.term, report.leader), default=None)
         if newest is None:
             return PartitionStatus(log, replicas)
         leader = newest.leader

@@ -30,7 +30,9 @@ async def advising(
         if not has_advice or "name" not in error.details:
             raise
         user, operation, kind, name = (error.details[key] for key in ("user", *Need._fields))
-        named = tuple((option, it) for option, names in resources.items() for it in names if it)
+        named = tuple(
+            (option, name) for option, names in resources.items() for name in names if name
+        )
         grant = Grant(user, job, value, named)
         need = Need(Operation(operation), Kind(kind), name)
         rules = grant.rules()

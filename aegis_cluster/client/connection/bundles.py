@@ -59,12 +59,12 @@ class Bundles:
         if request.api not in TOPIC_CHANGES:
             alone: R = await self._ask(endpoint, request, deadline)
             return alone
-        own = _Change(request, deadline, asyncio.get_running_loop().create_future())
+        pending = _Change(request, deadline, asyncio.get_running_loop().create_future())
         changes = self._gathering.setdefault(endpoint, [])
-        changes.append(own)
+        changes.append(pending)
         if len(changes) == 1:
             await self._send_gathered(endpoint)
-        outcome: R | AegisError = await own.outcome
+        outcome: R | AegisError = await pending.outcome
         if isinstance(outcome, AegisError):
             raise outcome
         return outcome

@@ -380,7 +380,7 @@ class ClusterClient:
         await self.refresh(topics, deadline)
         known = self.metadata
         if len(known.nodes) < 2 or all(
-            one in known.topics or one in known.hidden for one in topics
+            topic_name in known.topics or topic_name in known.hidden for topic_name in topics
         ):
             return
         index = known.index
@@ -425,7 +425,9 @@ class ClusterClient:
             self.refusal = next(filter(is_answer, failures), None) if reply is None else None
             if reply is not None:
                 return reply
-            if all(isinstance(it, NotAccepted | WrongCluster | WrongPort) for it in failures):
+            if all(
+                isinstance(failure, NotAccepted | WrongCluster | WrongPort) for failure in failures
+            ):
                 return failures[0]  # every node has refused permanently, so waiting does not help
             raise reduce(better, failures)
 

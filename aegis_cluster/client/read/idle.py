@@ -22,7 +22,9 @@ async def is_caught_up(consumer: TopicConsumer, ends: Mapping[TopicPartition, in
     wanted = {p for p in ends if any(fnmatchcase(p.topic, topic) for topic in topics)}
     if consumer.membership is not None and wanted - buffer.positions().keys():
         group = await ConsumerGroup(consumer.session, consumer.membership.group).describe()
-        others = (it for it in group.members if it.member_id != consumer.membership.member_id)
+        others = (
+            other for other in group.members if other.member_id != consumer.membership.member_id
+        )
         wanted.difference_update(*(member.assigned for member in others))
     positions = buffer.positions()
     wanted = wanted.difference(buffer.paused, buffer.delayed)

@@ -92,7 +92,10 @@ class MemberPositions:
     @property
     def has_uncommitted(self) -> bool:
         """Whether messages were delivered beyond the committed positions."""
-        return any(it.end > self.committed.get(p, it.start) for p, it in self.current.items())
+        return any(
+            handled.end > self.committed.get(p, handled.start)
+            for p, handled in self.current.items()
+        )
 
     @property
     def unacknowledged(self) -> int:

@@ -101,7 +101,9 @@ async def records_at(
         span = {number: range(min(offsets), max(offsets) + 1)}
         async for piece in scan(cluster, info, span, deadline, take, Isolation.UNCOMMITTED):
             records = (record for batch in piece.batches for record in batch.records())
-            found |= {(number, it.offset): it for it in records if it.offset in offsets}
+            found |= {
+                (number, stored.offset): stored for stored in records if stored.offset in offsets
+            }
     return found
 
 

@@ -231,7 +231,9 @@ class Searcher:
             kept |= {n: (matches + kept[n])[-count:] for n, matches in earlier.items()}
             unread = {n: rest[:-width] for n, rest in unread.items()}
             width = 4 * width
-        return in_order(heapq.nlargest(count, (it for some in kept.values() for it in some), _AGE))
+        return in_order(
+            heapq.nlargest(count, (match for some in kept.values() for match in some), _AGE)
+        )
 
     async def _matches(self, ranges: Ranges) -> AsyncGenerator[FoundMessage]:
         search = self._search

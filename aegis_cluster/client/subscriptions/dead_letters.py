@@ -128,13 +128,13 @@ def _letter(session: SubscriptionSession, original: Unwritten, info: TopicInfo) 
             where.append((letter_headers.TASK_OPTIONS, header.hex().encode()))
     # A letter may die again, and the error of its first death is not that of this one. Nor is
     # the letter of a task a task itself.
-    own = [
+    added = [
         header
         for header in record.headers
         if header[0] not in (letter_headers.ERROR, letter_headers.TRACEBACK, TASK_HEADER)
     ]
-    own = true_headers(record.value, own)  # the letter of a damaged message can be read
-    row = (record.timestamp_ms, record.key, record.value, [*own, *where])
+    added = true_headers(record.value, added)  # the letter of a damaged message can be read
+    row = (record.timestamp_ms, record.key, record.value, [*added, *where])
     keyless = lock.offset % count
     return _Letter(
         original, row, keyless if record.key is None else partition_for(record.key, count)

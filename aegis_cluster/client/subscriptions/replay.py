@@ -364,7 +364,9 @@ class DeadLetters:
                     why = f"The dead letters in {info.name} could not be read in time."
                     raise RequestTimeout(why + self._cluster.absent())
                 for batch in fetched[1]:
-                    for record in (it for it in batch.records() if first <= it.offset < end):
+                    for record in (
+                        stored for stored in batch.records() if first <= stored.offset < end
+                    ):
                         if letter := self._letter_in(partition, record, batch.appended_ms):
                             yield letter, record
         finally:
@@ -508,10 +510,12 @@ def meant_for(calls: SubscriptionCalls, records: list[Record]) -> list[Record]:
 
 def _as_message(stored: _Stored, info: TopicInfo, calls: SubscriptionCalls) -> tuple[int, Row]:
     _, time_ms, key, value, headers = stored.record
-    own = [header for header in headers if not header[0].startswith(letter_headers.PREFIX)]
-    own.insert(0, (letter_headers.REPLAYED_FOR, "/".join(calls.key).encode()))
+    original_headers = [
+        header for header in headers if not header[0].startswith(letter_headers.PREFIX)
+    ]
+    original_headers.insert(0, (letter_headers.REPLAYED_FOR, "/".join(calls.key).encode()))
     if (task_header := stored.task_header) is not None:
-        own.append((TASK_HEADER, task_header.encode()))
+        original_headers.append((TASK_HEADER, task_header.encode()))
     count = len(info.partitions)
     partition = stored.letter.partition % count if key is None else partition_for(key, count)
-    return partition, (time_ms, key, value, own)
+    return partition, (time_ms, key, value, original_headers)

@@ -224,7 +224,12 @@ def status_of(task_id: str, sighting: Sighting, time_ms: int) -> TaskStatus:
     progress = records.progress if outcome or view.state != State.EXPIRED else None
     history = _history(view, records, outcome)
     failed = next(
-        (it for it in reversed(history) if it.error and view.state != State.SUCCEEDED), None
+        (
+            attempt
+            for attempt in reversed(history)
+            if attempt.error and view.state != State.SUCCEEDED
+        ),
+        None,
     )
     is_delayed = (
         view.state == State.WAITING and position_in(view.key) is None and (due_ms or 0) > time_ms

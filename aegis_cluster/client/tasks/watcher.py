@@ -74,7 +74,7 @@ class Watcher:
         waiters = self._waiters
         self._waiters = {}
         self._name = ""
-        for future in (future for its in waiters.values() for future in its):
+        for future in (future for futures in waiters.values() for future in futures):
             if not future.done():
                 future.set_exception(error)
 

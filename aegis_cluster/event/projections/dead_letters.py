@@ -54,7 +54,11 @@ async def publish(store: EventStore, topic: str, projection: str, failed: list[F
         headers = {name: str(value) for name, value in event._asdict().items()}
         headers |= {"projection": projection, "topic": store.topic}
         loaded = await store.load(event.stream, from_version=event.version, limit=1)
-        data = [it.data for it in loaded if it.version == event.version and it.subject is None]
+        data = [
+            candidate.data
+            for candidate in loaded
+            if candidate.version == event.version and candidate.subject is None
+        ]
         try:
             await store.engine.publish_many(
                 topic, [Message(event.stream, data[0] if data else None, headers)]

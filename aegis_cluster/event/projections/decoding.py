@@ -78,55 +78,55 @@ class Decoding(msgspec.Struct, frozen=True):
         """What a store needs beside its topic, for people."""
         return ", ".join(map(_option, sorted(self.upcasters)))
 
-    def lack(self, own: Decoding, coming: frozenset[str]) -> str:
+    def lack(self, current: Decoding, coming: frozenset[str]) -> str:
         """Why a store may not add events of these types to the tables; empty if it may."""
-        if lacking := coming & self.needed - own.upcasters.keys():
+        if lacking := coming & self.needed - current.upcasters.keys():
             return f"with {_option(min(lacking))}, which this store lacks"
         return ""
 
-    def difference(self, own: Decoding, coming: frozenset[str]) -> str:
+    def difference(self, current: Decoding, coming: frozenset[str]) -> str:
         """How a store reads these or earlier events in another way; empty if it does not."""
-        if own.topic != self.topic:
-            return f"from the topic {self.topic}, but this store reads {own.topic}"
-        if lacking := (self.met | coming) & self.upcasters.keys() - own.upcasters.keys():
+        if current.topic != self.topic:
+            return f"from the topic {self.topic}, but this store reads {current.topic}"
+        if lacking := (self.met | coming) & self.upcasters.keys() - current.upcasters.keys():
             return f"with {_option(min(lacking))}, which this store lacks"
-        for kind in sorted(self.met & own.upcasters.keys()):
+        for kind in sorted(self.met & current.upcasters.keys()):
             if kind not in self.upcasters:
                 return f"without {_option(kind)}, which this store has"
-            if self._has_other_code(own, kind):
+            if self._has_other_code(current, kind):
                 return f"with another version of {_option(kind)}"
         return ""
 
-    def possible_difference(self, own: Decoding) -> str:
+    def possible_difference(self, current: Decoding) -> str:
         """How a store may read earlier events in another way; empty if it does not. That is no
         reason to stop, since an application's values may differ between its processes."""
-        for kind in sorted(self.met & own.fingerprints.keys()):
+        for kind in sorted(self.met & current.fingerprints.keys()):
             stored = self._comparable(kind)
-            if stored is not None and stored.application != own.fingerprints[kind].application:
+            if stored is not None and stored.application != current.fingerprints[kind].application:
                 return f"with other constants or helpers of {_option(kind)}"
         return ""
 
-    def is_edited(self, own: Decoding) -> bool:
+    def is_edited(self, current: Decoding) -> bool:
         """Whether the tables are known to come from other functions of the projection."""
-        return is_comparable(self.code) and self.code != own.code
+        return is_comparable(self.code) and self.code != current.code
 
-    def _has_other_code(self, own: Decoding, kind: str) -> bool:
+    def _has_other_code(self, current: Decoding, kind: str) -> bool:
         if (stored := self._comparable(kind)) is not None:
-            return stored.own_code != own.fingerprints[kind].own_code
-        return self.upcasters[kind] != own.upcasters[kind] and self.python == own.python
+            return stored.own_code != current.fingerprints[kind].own_code
+        return self.upcasters[kind] != current.upcasters[kind] and self.python == current.python
 
     def _comparable(self, kind: str) -> Fingerprints | None:
         stored = self.fingerprints.get(kind)
         return stored if stored is not None and is_comparable(stored.own_code) else None
 
-    def joined(self, own: Decoding, coming: frozenset[str]) -> Decoding:
+    def joined(self, current: Decoding, coming: frozenset[str]) -> Decoding:
         """Return the record after a store without a `lack` has added events."""
-        upcasters = self.upcasters | own.upcasters
-        needed = self.needed | (own.needed & {_KEYS})
-        fingerprints = self.fingerprints | own.fingerprints
-        code = self.code if is_comparable(self.code) else own.code
+        upcasters = self.upcasters | current.upcasters
+        needed = self.needed | (current.needed & {_KEYS})
+        fingerprints = self.fingerprints | current.fingerprints
+        code = self.code if is_comparable(self.code) else current.code
         met = self.met | coming
-        return Decoding(own.topic, upcasters, needed, own.python, met, fingerprints, code)
+        return Decoding(current.topic, upcasters, needed, current.python, met, fingerprints, code)
 
 
 def _code_of(projection: object) -> str:
@@ -136,11 +136,11 @@ def _code_of(projection: object) -> str:
     return fingerprint([*functions, streams, *sorted(types)], Reach.APPLICATION)
 
 
-def types_in(events: Iterable[Event], own: Decoding) -> frozenset[str]:
+def types_in(events: Iterable[Event], decoding: Decoding) -> frozenset[str]:
     types = {event.event_type for event in events}
     if any(event.subject is not None for event in events):
         types.add(_KEYS)
-    if own.upcasters:
+    if decoding.upcasters:
         types.update(kind for event in events for kind in getattr(event, "_upcast_from", ()))
     return frozenset(types)
 

@@ -99,7 +99,9 @@ class Rebuild:
         self._drop = drop
         self._is_same_revision = is_same_revision
         self._has_layout = stored is not None
-        self._old: Layout = {(name, what): it for name, what, it in json.loads(stored or "[]")}
+        self._old: Layout = {
+            (name, what): definition for name, what, definition in json.loads(stored or "[]")
+        }
         self._there = self._catalog.named(self._catalog.objects())
         self._dropped: set[str] = set()
         """The objects that `drop` removes."""
@@ -133,12 +135,18 @@ class Rebuild:
         self._clear([])
         before = {*self._catalog.objects()}
         create()
-        made = self._catalog.named(it for it in self._catalog.objects() if it not in before)
-        new = self._catalog.parts(made.values())
+        created = self._catalog.named(
+            item for item in self._catalog.objects() if item not in before
+        )
+        new = self._catalog.parts(created.values())
         if not self._has_layout:
             self._old = self._guessed(new, live)
-        self._carry_over(made, new, live, checks_rows=True)
-        kept = {key: it for key, it in self._old.items() if self._there.get(key[0]) in before}
+        self._carry_over(created, new, live, checks_rows=True)
+        kept = {
+            key: definition
+            for key, definition in self._old.items()
+            if self._there.get(key[0]) in before
+        }
         return kept | layout_of(new)
 
     # ---- what there is
@@ -149,14 +157,16 @@ class Rebuild:
             self._drop()
             left = {*self._catalog.objects()}
             written = {(RELATIONS, oid) for (oid,) in self._execute(WRITTEN).fetchall()}
-            self._dropped = {name for name, it in self._there.items() if it not in left}
-            self._claimed = self._dropped | {n for n, it in self._there.items() if it in written}
+            self._dropped = {name for name, item in self._there.items() if item not in left}
+            self._claimed = self._dropped | {
+                n for n, item in self._there.items() if item in written
+            }
 
     def _look(self, new: Collection[str]) -> dict[Key, Part]:
         """Return the parts of the projection's objects, and of the views on them."""
         names = {*new, *(name for name, _ in self._old)}
         names |= {name for name in self._dropped if name.startswith(("table ", "sequence "))}
-        self._own = [it for name, it in self._there.items() if name in names]
+        self._own = [item for name, item in self._there.items() if name in names]
         self._views = self._catalog.views_on(self._own)
         return self._catalog.parts([*self._own, *self._views])
 
@@ -257,28 +267,36 @@ class Rebuild:
 
     def _rank(self, given: Object) -> tuple[int, int]:
         """Views are dropped first, then tables with their sequences, and then the rest."""
-        (name,) = (name for name, it in self._there.items() if it == given)
+        (name,) = (name for name, item in self._there.items() if item == given)
         return 2 if "view " in name[:18] else name.startswith("table "), given[1]
 
     def _carry_over(
         self,
-        made: Mapping[str, Object],
+        created: Mapping[str, Object],
         new: Mapping[Key, Part],
         live: Mapping[Key, Part],
         *,
         checks_rows: bool,
     ) -> None:
         left = self._catalog.named(self._there.values()).keys()
-        views = {name for name, it in self._there.items() if it in self._views}
+        views = {name for name, item in self._there.items() if item in self._views}
         others = left | (views - {name for name, _ in self._old})
-        wanted = {key: it for key, it in live.items() if key[0] in others and key[0] not in made}
+        wanted = {
+            key: definition
+            for key, definition in live.items()
+            if key[0] in others and key[0] not in created
+        }
         for key in dict.fromkeys([*live, *new]):
-            if key[0] in made and (key[0], "") in live and (part := self._merged(key, new, live)):
+            if (
+                key[0] in created
+                and (key[0], "") in live
+                and (part := self._merged(key, new, live))
+            ):
                 wanted[key] = part
         for name in self._partitions:
-            if checks_rows and name not in made and (name, "") not in self._old:
+            if checks_rows and name not in created and (name, "") not in self._old:
                 raise Lost(f"the {name} is a partition that the projection does not create")
-        self._welcome([it for name, it in made.items() if (name, "") not in live], live)
+        self._welcome([item for name, item in created.items() if (name, "") not in live], live)
         self._catalog.restore(wanted, checks_rows=checks_rows)
 
     def _merged(self, key: Key, new: Mapping[Key, Part], live: Mapping[Key, Part]) -> Part | None:

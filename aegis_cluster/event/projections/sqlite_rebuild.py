@@ -34,8 +34,8 @@ def rebuild(
     drop()
     left = _objects(db)
     create()
-    new = {name: it for name, it in _objects(db).items() if name not in left}
-    layout = {name: it.sql for name, it in new.items()}
+    new = {name: item for name, item in _objects(db).items() if name not in left}
+    layout = {name: item.sql for name, item in new.items()}
     old: dict[str, str] = layout if stored is None else json.loads(stored)
     is_known = stored is not None or is_same_revision
     for name, was in live.items():
@@ -59,7 +59,7 @@ def rebuild(
 
 def _put_back(db: sqlite3.Connection, name: str, was: _Object) -> None:
     """A table keeps the rows, indexes and triggers that `create` has given it."""
-    attached = [it.sql for of, it in _objects(db).items() if it.table == name != of]
+    attached = [item.sql for of, item in _objects(db).items() if item.table == name != of]
     rows = db.execute(f"SELECT * FROM {quoted(name)}") if was.kind == "table" else None
     values = rows.fetchall() if rows else []
     db.execute(f"DROP {was.kind} IF EXISTS {quoted(name)}")

@@ -136,7 +136,10 @@ class Backend(KeyValueStoreBackend):
         # As in Celery's own backends, nothing replaces a success.
         how = {"is_final": state in states.READY_STATES, "is_sealed": state == states.SUCCESS}
         try:
-            self._run(lambda it: it.set(key, value, ttl_s, **how), is_patient=request is not None)
+            self._run(
+                lambda results: results.set(key, value, ttl_s, **how),
+                is_patient=request is not None,
+            )
         except MessageTooLarge as error:  # after any other error, the task would stay PENDING
             raise EncodeError(f"The result cannot be stored: {error}") from error
         return result
@@ -229,7 +232,9 @@ class Backend(KeyValueStoreBackend):
     def _last_look(self, left: Collection[str]) -> Iterator[tuple[str, bytes]]:
         keys = list(left)
         with suppress(TimeoutError):
-            values = self._run(lambda it: asyncio.wait_for(it.get_many(keys), LAST_LOOK_S))
+            values = self._run(
+                lambda results: asyncio.wait_for(results.get_many(keys), LAST_LOOK_S)
+            )
             yield from ((key, value) for key, value in zip(keys, values, strict=True) if value)
 
     # ---- chords
@@ -240,7 +245,7 @@ class Backend(KeyValueStoreBackend):
         chord, members = header_result_args[:2]
         if type(members) in (list, tuple) and any(isinstance(m, ResultSet) for m in members):
             header = _bytes(self.encode(self.app.GroupResult(*header_result_args).as_tuple()))
-            self._with_chord(chord, lambda it: it.keep_header(header))
+            self._with_chord(chord, lambda stored: stored.keep_header(header))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         self._with_chord(group_id, lambda chord: chord.set_size(chord_size))
@@ -259,7 +264,9 @@ class Backend(KeyValueStoreBackend):
         if len(value) > TASK_VALUE_BYTES_MAX and state in states.EXCEPTION_STATES:
             value = _bytes(self.encode([index, request.id, state, self._short_error(returned)]))
         try:
-            outcome = self._with_chord(chord, lambda it: it.count(member, value), is_patient=True)
+            outcome = self._with_chord(
+                chord, lambda stored: stored.count(member, value), is_patient=True
+            )
         except MessageTooLarge as error:  # Celery then reports the member as failed
             raise EncodeError(f"The result cannot be stored: {error}") from error
         if outcome is None:
@@ -270,7 +277,7 @@ class Backend(KeyValueStoreBackend):
         except exceptions.ChordError as error:
             log.exception("The chord %s has failed.", chord)
             self.chord_error_from_stack(callback, error)
-        self._with_chord(chord, lambda it: it.finish(outcome), is_patient=True)
+        self._with_chord(chord, lambda stored: stored.finish(outcome), is_patient=True)
 
     def _call_back(self, callback: Any, outcome: Outcome) -> None:
         """Raises `ChordError`, with the texts that applications know from Celery's own backends."""
@@ -337,8 +344,8 @@ def _seconds(given: float | timedelta | None, otherwise: int | None = None) -> i
     return otherwise if given is None else math.ceil(float(given)) or None
 
 
-def _longest(one: int | None, other: int | None) -> int | None:
-    return max(one, other) if one and other else None
+def _longest(first: int | None, other: int | None) -> int | None:
+    return max(first, other) if first and other else None
 
 
 def _text(key: object) -> str:

@@ -116,5 +116,5 @@ class Bindings:
     async def _write(self, change: str, bindings: Sequence[Binding]) -> None:
         from aegis_cluster.event.model import Event
 
-        await self._store.append(STREAM, [Event(change, one._asdict()) for one in bindings])
+        await self._store.append(STREAM, [Event(change, binding._asdict()) for binding in bindings])
         self._read_at = -math.inf

@@ -81,11 +81,11 @@ class Broker:
         await self.bindings.add(binding)
 
     async def unbind(self, name: str, exchange: str, key: str) -> None:
-        def is_meant(one: Binding) -> bool:
-            return (one.queue, one.exchange, one.key) == (name, exchange, key)
+        def is_meant(binding: Binding) -> bool:
+            return (binding.queue, binding.exchange, binding.key) == (name, exchange, key)
 
         if (mailbox := self.mailboxes.get(name)) is not None:
-            mailbox.bindings -= {one for one in mailbox.bindings if is_meant(one)}
+            mailbox.bindings -= {binding for binding in mailbox.bindings if is_meant(binding)}
         else:
             await self.bindings.remove(filter(is_meant, await self.bindings.all()))
 
@@ -169,7 +169,7 @@ class Broker:
     ) -> list[str]:
         for age_s in (NOTICE_AGE_S, 0) if envelope.is_notice else (0,):
             bindings = await self.bindings.all(age_s=age_s, timeout=timeout)
-            if names := {one.queue for one in bindings if one.takes(exchange, key)}:
+            if names := {binding.queue for binding in bindings if binding.takes(exchange, key)}:
                 break
         return sorted(names)
 
@@ -232,6 +232,6 @@ class Broker:
     async def _mailbox(self, name: str) -> Mailbox | None:
         """One that is used without a binding gets the replies that are sent to its name."""
         mailbox = self.mailboxes.get(name)
-        if mailbox is not None and not any(one.exchange for one in mailbox.bindings):
+        if mailbox is not None and not any(other.exchange for other in mailbox.bindings):
             await self.mailboxes.bind(Binding("", "direct", name, name))
         return mailbox

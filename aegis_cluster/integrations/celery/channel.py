@@ -215,9 +215,9 @@ class Channel(base.StdChannel):
         from aegis_cluster.integrations.celery.bindings import MAILBOXES
 
         return [
-            {"source": one.exchange, "destination": one.queue, "routing_key": one.key}
-            for one in self._run(self._broker.bindings.all())
-            if one.queue != MAILBOXES
+            {"source": binding.exchange, "destination": binding.queue, "routing_key": binding.key}
+            for binding in self._run(self._broker.bindings.all())
+            if binding.queue != MAILBOXES
         ]
 
     # ---- sending
@@ -290,7 +290,7 @@ class Channel(base.StdChannel):
         return consumer_tag
 
     def basic_cancel(self, consumer_tag: str) -> None:
-        for consumer in [one for one in self._consumers if one.tag == consumer_tag]:
+        for consumer in [other for other in self._consumers if other.tag == consumer_tag]:
             self._consumers.remove(consumer)
             self.no_ack_consumers.discard(consumer_tag)
             if self._portal.is_open:

@@ -45,10 +45,14 @@ class Envelope(NamedTuple):
         body = message.payload
         with suppress(KeyError, TypeError, ValueError, RecursionError):
             fields = json.loads(message.headers[HEADER])
-            made = cls(body, *(fields[name] for name in cls._fields[1:]))
-            dicts = made.headers, made.properties, dict(made.properties)["delivery_info"]
-            if isinstance(body, bytes) and all(isinstance(one, dict) for one in dicts):
-                return made
+            envelope = cls(body, *(fields[name] for name in cls._fields[1:]))
+            dicts = (
+                envelope.headers,
+                envelope.properties,
+                dict(envelope.properties)["delivery_info"],
+            )
+            if isinstance(body, bytes) and all(isinstance(part, dict) for part in dicts):
+                return envelope
         return cls(repr(body).encode(), "application/data", "binary", {}, {"delivery_info": {}})
 
     def stored(self) -> tuple[bytes, dict[str, str]]:

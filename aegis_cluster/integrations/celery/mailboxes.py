@@ -119,7 +119,9 @@ class Mailboxes:
 
     def delete(self, name: str) -> None:
         self._boxes.pop(name, None)
-        wanted = {one.exchange for mailbox in self._boxes.values() for one in mailbox.bindings}
+        wanted = {
+            binding.exchange for mailbox in self._boxes.values() for binding in mailbox.bindings
+        }
         for exchange in self._following.keys() - wanted:
             self._following.pop(exchange).cancel()
 
@@ -163,7 +165,7 @@ class Mailboxes:
         except AegisError as error:
             self._following.pop(exchange, None)
             for name, mailbox in list(self._boxes.items()):
-                if any(one.exchange == exchange for one in mailbox.bindings):
+                if any(binding.exchange == exchange for binding in mailbox.bindings):
                     mailbox.fail(error)
                     self.delete(name)
 
@@ -172,5 +174,5 @@ class Mailboxes:
         for name, mailbox in list(self._boxes.items()):
             if mailbox.is_expired:
                 self.delete(name)
-            elif any(one.takes(exchange, key) for one in mailbox.bindings):
+            elif any(binding.takes(exchange, key) for binding in mailbox.bindings):
                 mailbox.put(message)

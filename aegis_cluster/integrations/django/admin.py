@@ -61,7 +61,11 @@ class TaskAdmin(admin.ModelAdmin):
         asked = request.GET
         topic = asked.get("topic") or next(iter(topics), "")
         state = asked.get("state") or None
-        is_any_name = (it for it in _backends() if not it.queues and _has(it, topic))
+        is_any_name = (
+            candidate
+            for candidate in _backends()
+            if not candidate.queues and _has(candidate, topic)
+        )
         backend = topics.get(topic) or next(is_any_name, None)
         if backend is None or state not in (None, *STATUSES):
             raise Http404("There is no such queue or state.")
@@ -90,7 +94,7 @@ class TaskAdmin(admin.ModelAdmin):
 
     def task_view(self, request: Any, task_id: str) -> Any:
         self._check(request)
-        backend = next((it for it in _backends() if _has(it, task_id)), None)
+        backend = next((candidate for candidate in _backends() if _has(candidate, task_id)), None)
         if backend is None:
             raise Http404("There is no such task.")
         try:
@@ -100,7 +104,9 @@ class TaskAdmin(admin.ModelAdmin):
         if (record := record_of(status, backend.prefix)) is None:
             raise Http404("There is no such task, or its result has expired.")
         values = {"args": record.args, "kwargs": record.kwargs, "result": record.return_value}
-        shown = {name: json.dumps(it, indent=2, ensure_ascii=False) for name, it in values.items()}
+        shown = {
+            name: json.dumps(value, indent=2, ensure_ascii=False) for name, value in values.items()
+        }
         return self._page(request, "task", title=record.task, status=status, **shown)
 
     def _check(self, request: Any) -> None:

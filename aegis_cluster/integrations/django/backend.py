@@ -128,9 +128,11 @@ class TaskBackend(BaseTaskBackend):
         """Raises `ConfigError`."""
         check_names(self.options, [*OWN_OPTIONS, *WORKER_OPTIONS])
         given = {name: value for name, value in self.options.items() if name in WORKER_OPTIONS}
-        own = arguments.instance(self._of_queues.get(queue, {}), dict, queue, "give a dict")
-        check_names(own, [*WORKER_OPTIONS])
-        return {"on_mismatch": "update", "keep_unfinished": "if_new", **given, **own}
+        queue_options = arguments.instance(
+            self._of_queues.get(queue, {}), dict, queue, "give a dict"
+        )
+        check_names(queue_options, [*WORKER_OPTIONS])
+        return {"on_mismatch": "update", "keep_unfinished": "if_new", **given, **queue_options}
 
     @property
     def _of_queues(self) -> dict[str, Any]:
@@ -154,13 +156,13 @@ class TaskBackend(BaseTaskBackend):
         as_tasks: otherwise their ticks are plain messages, as before `finalize`.
         """
         given = self.options.get("schedules", {})
-        made = []
+        entries = []
         for name, entry in arguments.instance(given, dict, "schedules", "give a dict").items():
             try:
-                made.append(self._schedule(name, as_tasks, **entry))
+                entries.append(self._schedule(name, as_tasks, **entry))
             except (AegisError, InvalidTask, TypeError) as error:
                 raise ConfigError(f"The schedule {name!r} is not valid: {error}") from error
-        return made
+        return entries
 
     def _schedule(
         self,
@@ -179,10 +181,10 @@ class TaskBackend(BaseTaskBackend):
         if "cron" in when:
             when.setdefault("timezone", settings.TIME_ZONE or "UTC")
         options: dict[str, Any] = {"priority": "normal"} if as_task else {}
-        own = options_of(found)
-        if (key := own.key_of(found, args, kwargs or {})) is not None:
+        task_options = options_of(found)
+        if (key := task_options.key_of(found, args, kwargs or {})) is not None:
             options["key"] = key
-        options |= own.terms | when
+        options |= task_options.terms | when
         return Schedule(f"{self.prefix}.{found.queue_name}", name, as_json(call), **options)
 
     def check(self, **_: object) -> list[checks.Error]:
@@ -224,12 +226,12 @@ class TaskBackend(BaseTaskBackend):
             run_after=run_after,
             enqueued_at=datetime.now(UTC),
         )
-        own = options_of(task)
-        terms = _terms(own, record, own.key_of(task, args, kwargs))
+        task_options = options_of(task)
+        terms = _terms(task_options, record, task_options.key_of(task, args, kwargs))
         if (outbox := self.outbox) is not None and outbox.is_in_transaction:
             return self._enqueue_at_commit(outbox, task, record, terms)
         topic = self.topic_of(record.queue)
-        if terms or own.give_up_on or self.can_store_tasks():
+        if terms or task_options.give_up_on or self.can_store_tasks():
             name = secrets.token_urlsafe(ID_BYTES)
             record.id = id_for(f"{topic}:{name}")  # see `_outcome`
             handle = self.engine.enqueue(
@@ -240,7 +242,7 @@ class TaskBackend(BaseTaskBackend):
                 **terms,
             )
             record.id = handle.id
-            if own.unique and not handle.is_new:
+            if task_options.unique and not handle.is_new:
                 return self.result_of(self.load(handle.id) or record)
         else:
             record.id = new_id(run_after)
@@ -422,15 +424,15 @@ class TaskBackend(BaseTaskBackend):
         return result
 
 
-def _terms(own: OwnOptions, record: TaskRecord, key: str | None) -> dict[str, Any]:
+def _terms(task_options: OwnOptions, record: TaskRecord, key: str | None) -> dict[str, Any]:
     """Return the options of `engine.enqueue` for a call."""
-    terms = dict(own.terms)
+    terms = dict(task_options.terms)
     if record.run_after and not isinstance(expires := terms.get("expires"), datetime | None):
         begins = max(record.run_after, datetime.now(UTC))
         terms["expires"] = begins + timedelta(seconds=arguments.seconds(expires, "expires"))
     if key is not None:
         terms["key"] = key
-    if own.unique:
+    if task_options.unique:
         terms["unique"] = _unique_name(record, terms.get("priority"), key)
     return terms
 

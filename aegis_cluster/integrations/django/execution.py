@@ -81,7 +81,11 @@ class Executor:
                 for queue, topic in zip(queues, topics, strict=True)
             ),
             Worker(dead, QUEUE, self.report_dead_letter, lost="skip"),
-            *(one for one in backend.schedules(as_tasks=has_tasks) if one.topic in topics),
+            *(
+                schedule
+                for schedule in backend.schedules(as_tasks=has_tasks)
+                if schedule.topic in topics
+            ),
             *(() if outbox is None else (outbox.send_leftovers,)),
         ]
 

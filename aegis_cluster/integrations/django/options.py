@@ -92,7 +92,9 @@ def task_options(
 
 def options_of(task: Any) -> OwnOptions:
     """Return the options of one of Django's tasks, with its priority."""
-    own: OwnOptions = getattr(task.func, _ATTRIBUTE, OwnOptions({}))
+    options: OwnOptions = getattr(task.func, _ATTRIBUTE, OwnOptions({}))
     if not task.priority:
-        return own
-    return own._replace(terms=own.terms | {"priority": "high" if task.priority > 0 else "low"})
+        return options
+    return options._replace(
+        terms=options.terms | {"priority": "high" if task.priority > 0 else "low"}
+    )

@@ -65,7 +65,11 @@ def record_of(status: TaskStatus, prefix: str) -> TaskRecord | None:
     except msgspec.ValidationError:
         return None
     history = status.history
-    errors = [error_entry(it.error, it.traceback, it.error_class) for it in history if it.error]
+    errors = [
+        error_entry(attempt.error, attempt.traceback, attempt.error_class)
+        for attempt in history
+        if attempt.error
+    ]
     if status.state == "cancelled":
         errors.append(_ending(TaskCancelled("The task was cancelled.")))
     elif status.state == "expired":
@@ -80,7 +84,8 @@ def record_of(status: TaskStatus, prefix: str) -> TaskRecord | None:
         last_attempted_at=history[-1].started_at if history else None,
         finished_at=status.finished_at,
         # Django counts attempts by these.
-        worker_ids=[""] * (status.attempts - len(history)) + [it.worker for it in history],
+        worker_ids=[""] * (status.attempts - len(history))
+        + [attempt.worker for attempt in history],
         errors=errors,
         return_value=status.result,
     )

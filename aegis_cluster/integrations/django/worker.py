@@ -38,10 +38,10 @@ def _jobs_of_backend(cluster_id: str) -> Sequence[object]:
     from aegis_cluster.sync.engine import parts
 
     backend = task_backends[_GIVEN.get("backend", "default")]
-    made = Executor(backend).jobs(_GIVEN.get("queues", []))
+    jobs = Executor(backend).jobs(_GIVEN.get("queues", []))
     if parts(backend.engine)[1].cluster.metadata.cluster_id != cluster_id:
         raise ConfigError(f"TASKS names another cluster; give --bootstrap {backend.bootstrap}.")
-    return made
+    return jobs
 
 
 def _log_once() -> None:

@@ -364,7 +364,11 @@ def _compare_fields(
     compared: Comparison[Type], reader: Type, writer: Type, path: str
 ) -> Iterator[str]:
     written = {theirs.name: theirs for theirs in writer.fields}
-    claimed = Counter(name for own in reader.fields for name in {own.name, *own.aliases})
+    claimed = Counter(
+        name
+        for reader_field in reader.fields
+        for name in {reader_field.name, *reader_field.aliases}
+    )
     for own in reader.fields:
         names = sorted({own.name, *own.aliases} & written.keys())
         here = f"{path}/{own.name}"

@@ -124,7 +124,9 @@ class _Proof:
 
     def _alternatives(self, reader: Node, writer: Parts, path: str) -> Iterator[str]:
         for key in ("anyOf", "oneOf"):
-            if key not in reader or any(self._same(reader[key], own) for own in _all(writer, key)):
+            if key not in reader or any(
+                self._same(reader[key], written) for written in _all(writer, key)
+            ):
                 continue
             others = list(reader[key])
             taken = next((way for way in others if not self._inner(way, writer, path)), None)
@@ -209,13 +211,13 @@ class _Proof:
         of the others. It is enough if one part limits them all."""
         problems: list[str] = []
         for part in writer:
-            own = part.get("patternProperties", {})
+            patterns = part.get("patternProperties", {})
             possible = [
                 schema
-                for key, schema in own.items()
+                for key, schema in patterns.items()
                 if key not in others and not (pattern and are_apart(key, pattern))
             ]
-            if pattern not in own:
+            if pattern not in patterns:
                 possible.append(part.get("additionalProperties", ANY))
             problems = [why for schema in possible for why in self._inner(expected, [schema], path)]
             if not problems:

@@ -82,17 +82,23 @@ def compiled(text: str, imported: Mapping[str, Any]) -> Any:
     starts = [start for start, _ in imports_in(text)]
     pieces = (text[start:end] for start, end in zip([0, *starts], [*starts, None], strict=True))
     with TemporaryDirectory(prefix="aegis-") as temporary:
-        source, given, made, said = (Path(temporary, name) for name in (_NAME, "in", "out", "said"))
+        source, given, compiled, said = (
+            Path(temporary, name) for name in (_NAME, "in", "out", "said")
+        )
         source.write_bytes(f'"{_FOLDER}" '.join(pieces).encode())
         given.write_bytes(files.SerializeToString())
-        options = f"--descriptor_set_in={given}", f"--descriptor_set_out={made}", "--retain_options"
+        options = (
+            f"--descriptor_set_in={given}",
+            f"--descriptor_set_out={compiled}",
+            "--retain_options",
+        )
         with _errors_to(said):
             code = protoc.main(["protoc", f"-I{_NAME}={source}", *options, _NAME])
         if code:
             lines = said.read_text(errors="replace").replace(_FOLDER, "").splitlines()
             errors = [row.replace(str(source), "line") for row in lines if "warning: " not in row]
             raise InvalidSchema(f"protoc rejects the schema: {' '.join(errors[:3])}")
-        (file,) = descriptor_pb2.FileDescriptorSet.FromString(made.read_bytes()).file
+        (file,) = descriptor_pb2.FileDescriptorSet.FromString(compiled.read_bytes()).file
     file.ClearField("name")
     file.dependency[:] = [name.removeprefix(_FOLDER) for name in file.dependency]
     return file

@@ -42,10 +42,10 @@ async def adopted(
     read = sorted({partition.topic for partition in positions})
     repartitions, changelogs = await app.topics([*read, *topology.task_topics])
     saved = {topic: await _saved_steps(app, topic) for topic in changelogs}
-    own = {p: at.offset for p, at in positions.items() if at.offset and not at.is_reset}
+    committed = {p: at.offset for p, at in positions.items() if at.offset and not at.is_reset}
     if any(saved.values()):
         _require_unmoved(app, topology, stored, positions)
-    elif not own and not await app.workers():
+    elif not committed and not await app.workers():
         return stored
     steps = _steps_in_use(app, topology, saved)
     unused = {step.name for found in saved.values() for step in found} - steps.keys()
@@ -56,7 +56,8 @@ async def adopted(
         sinks=sinks,
         repartitions=tuple(topic for topic in repartitions if topic in used),
         dropped=dict.fromkeys(sorted(unused), 1),
-        floors=stored.floors | {log: own[p] for p, log in app.logs(read).items() if p in own},
+        floors=stored.floors
+        | {log: committed[p] for p, log in app.logs(read).items() if p in committed},
     )
 
 

@@ -309,8 +309,8 @@ class _Survey:
     async def _has_written(self) -> bool:
         """Whether the stored deployment may have state."""
         topics = {step.topic for step in self._stored.steps}
-        own = {*map(self._topology.changelog_topic, topics), *self._stored.repartitions}
-        return any(kept.stop for kept in (await self._offsets(own)).values())
+        internal = {*map(self._topology.changelog_topic, topics), *self._stored.repartitions}
+        return any(kept.stop for kept in (await self._offsets(internal)).values())
 
     async def _used_sinks(self) -> tuple[str, ...]:
         """Return the sinks that may have had results."""

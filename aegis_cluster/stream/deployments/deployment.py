@@ -196,7 +196,9 @@ def origins_of(topology: Topology) -> dict[int, set[str]]:
             origins[node.number] = {f"{topic} {part}" for topic in spec.topics for part in parts}
         else:
             ports = node.inputs[:1] if isinstance(spec, TableLookup) else node.inputs
-            origins[node.number] = {one for port in ports for one in _at(topology, origins, port)}
+            origins[node.number] = {
+                origin for port in ports for origin in _at(topology, origins, port)
+            }
     return origins
 
 

@@ -69,9 +69,13 @@ def _with_stored_outputs(topology: Topology, stored: Deployment) -> Topology:
         else:
             new.append(node)
     readers = [names_behind(topology, node) if left else () for node in new]
-    for node, own in zip(new, readers, strict=True):
+    for node, node_readers in zip(new, readers, strict=True):
         name = f"{node.name}/{node.spec.inputs[0].lineage}" if node.number in later else node.name
-        found = [old for old, behind in left.items() if behind == own and "/changes" in old]
-        is_successor = own and "/changes" in name and len(found) == readers.count(own) == 1
+        found = [
+            old for old, behind in left.items() if behind == node_readers and "/changes" in old
+        ]
+        is_successor = (
+            node_readers and "/changes" in name and len(found) == readers.count(node_readers) == 1
+        )
         nodes[node.number] = replace(node, name=found[0] if is_successor else name)
     return Topology(topology.application_id, tuple(nodes))

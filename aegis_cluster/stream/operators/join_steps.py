@@ -469,9 +469,9 @@ class StreamJoinStep(_PairingStep):
             pair = (value, theirs) if side == _LEFT else (theirs, value)
             # The function gets copies, because both values are kept for other pairs.
             results.append(await self._paired(*map(copy_value, pair)))
-        own = self._sides[side].position(time, origin)
-        self._sides[side].put(name, own, [value, bool(partners)])
-        self._ends.put(due, bytes([side]) + name + own, True)
+        own_position = self._sides[side].position(time, origin)
+        self._sides[side].put(name, own_position, [value, bool(partners)])
+        self._ends.put(due, bytes([side]) + name + own_position, True)
         for (position, (theirs, has_met)), result in zip(partners, results, strict=True):
             if not has_met:
                 other.put(name, position, [theirs, True])
@@ -484,9 +484,9 @@ class StreamJoinStep(_PairingStep):
         for due, rest, _ in self._ends.take_until(mark):
             side = rest[0]
             name = rest[1:-_POSITION_BYTES]
-            own = rest[-_POSITION_BYTES:]
-            kept = self._sides[side].get(name, own)
-            self._sides[side].delete(name, own)
+            own_position = rest[-_POSITION_BYTES:]
+            kept = self._sides[side].get(name, own_position)
+            self._sides[side].delete(name, own_position)
             if kept is None or kept[1] or not self._sends_unpaired[side]:
                 continue
             key = split_key(name)[0]

@@ -81,11 +81,11 @@ def _together(aggregate: Together, parts: list[Folding]) -> Folding:
         return [None if None in row else row for row in zip(*columns, strict=True)]
 
     def takes(state: list[Any]) -> bool:
-        return all(part.takes(own) for part, own in zip(parts, state, strict=True))
+        return all(part.takes(part_state) for part, part_state in zip(parts, state, strict=True))
 
     def add(state: list[Any], rows: Sequence[Any]) -> list[Any]:
         columns = zip(parts, state, zip(*rows, strict=True), strict=True)
-        return [part.add(own, column) for part, own, column in columns]
+        return [part.add(part_state, column) for part, part_state, column in columns]
 
     fields = joined_fields(part.fields for part in parts)
     return Folding(fields, terms, aggregate.initial, takes, add)

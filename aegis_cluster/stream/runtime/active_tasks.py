@@ -270,7 +270,9 @@ class ActiveTasks(dict[TopicPartition, Task]):
     @property
     def view_failures(self) -> dict[str, str]:
         """Why views show an earlier result, by their names."""
-        return {name: it for task in self.values() for name, it in task.view_failures.items()}
+        return {
+            name: failure for task in self.values() for name, failure in task.view_failures.items()
+        }
 
     def _require_all_partitions(self, topic: str) -> None:
         """Raise `ConfigError` if keys have left the partitions that have their state."""

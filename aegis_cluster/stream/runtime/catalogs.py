@@ -60,7 +60,7 @@ async def check_catalogs(
 
 
 def _refused(refusals: Iterable[Refusal]) -> ConfigError:
-    return ConfigError(" ".join(dict.fromkeys(it.text for it in refusals)), key="table")
+    return ConfigError(" ".join(dict.fromkeys(refusal.text for refusal in refusals)), key="table")
 
 
 class Catalogs:
@@ -272,7 +272,9 @@ class Catalogs:
         since = None
         if feed in self._readers:
             since = await self._read(feed, task.source.partition, self._engine.deadline(timeout_s))
-        for other in sorted({it for view in task.views for it in view.node.spec.feeds}):
+        for other in sorted(
+            {feed_name for view in task.views for feed_name in view.node.spec.feeds}
+        ):
             if other not in self._catalogs:
                 await self._read(other, 0, self._engine.deadline(timeout_s))
         known = self._shapes, since, bool(self.refusals)
@@ -285,7 +287,9 @@ class Catalogs:
         consistency.is_refused = bool((task.captured or task.views) and self._common_refusals)
         if task.views:
             task.context.catalogs = {**self._catalogs}
-            task.context.refusals = {view: it.text for it in self.refusals for view in it.views}
+            task.context.refusals = {
+                view: refusal.text for refusal in self.refusals for view in refusal.views
+            }
             consistency.is_settled = False
         if feed not in self._readers:
             return False

@@ -381,8 +381,10 @@ def result_columns(batch: Batch) -> list[Columns] | None:
     start = 0
     for window, count in windows:
         some = slice(start, start + count)
-        own = headers + _header_rows(window)
-        parts.append(Columns(_TIME_MS_LEAST, keys and keys[some], values[some], own, times[some]))
+        all_headers = headers + _header_rows(window)
+        parts.append(
+            Columns(_TIME_MS_LEAST, keys and keys[some], values[some], all_headers, times[some])
+        )
         start += count
     return parts
 

@@ -188,7 +188,11 @@ class FeedRows:
             for table, full_name in self._tables.items()
         }
         # A table that has moved to another schema has left a note under its old name.
-        return {table: max(own, key=lambda it: it.begin) for table, own in found.items() if own}
+        return {
+            table: max(notes, key=lambda note: note.begin)
+            for table, notes in found.items()
+            if notes
+        }
 
     async def _has_connector(self) -> bool:
         assert self._control is not None

@@ -47,10 +47,10 @@ class KeyMoves:
                     self._tasks.cycle.add(task)
 
     async def _have_all_deleted(self, output: OutputStep) -> bool:
-        own = output.context.source
+        source = output.context.source
         with suppress(AegisError):  # the next round retries
-            for number in range(self._tasks.layout.partitions[own.topic]):
-                keys = await self._committed(TopicPartition(own.topic, number), output.node.name)
+            for number in range(self._tasks.layout.partitions[source.topic]):
+                keys = await self._committed(TopicPartition(source.topic, number), output.node.name)
                 if keys.shown not in (None, output.keys.shown):
                     return False
             return True

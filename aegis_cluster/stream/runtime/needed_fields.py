@@ -62,11 +62,11 @@ def _of_step(topology: Topology, node: Node) -> Needs:
     if isinstance(spec, FlatMap):
         return _of_function(spec.function)
     if isinstance(spec, Call):
-        own = _of_function(spec.function, position=int(spec.with_key))
+        used = _of_function(spec.function, position=int(spec.with_key))
         if spec.key_field:
-            own = DictKeys([spec.key_field])
+            used = DictKeys([spec.key_field])
         replaces_values = spec.apply is Columns.with_values
-        return own if replaces_values else joined_fields([own, *_of_followers(topology, node)])
+        return used if replaces_values else joined_fields([used, *_of_followers(topology, node)])
     keeps_no_values = isinstance(spec, RunningAggregate) or (
         isinstance(spec, WindowAggregate)
         and isinstance(spec.window, Tumbling | Hopping)

@@ -263,32 +263,34 @@ class OwnOffsets:
     async def _right_offset(
         self, partition: TopicPartition, task: Task, group: GroupPosition
     ) -> int:
-        own = self._own_offset(partition, task)
-        if own is None or own == group.offset:
+        state_offset = self._own_offset(partition, task)
+        if state_offset is None or state_offset == group.offset:
             return group.offset
         kept = await stored_offsets(self._app.engine, partition)
-        if own > kept.stop:
-            raise loss(self._app.id, partition, own, kept)
-        if own > group.offset:
-            return own
-        if own < kept.start == group.offset and (own or not task.is_behind_repartition):
-            await self._pass_deleted(partition, own, group)
+        if state_offset > kept.stop:
+            raise loss(self._app.id, partition, state_offset, kept)
+        if state_offset > group.offset:
+            return state_offset
+        if state_offset < kept.start == group.offset and (
+            state_offset or not task.is_behind_repartition
+        ):
+            await self._pass_deleted(partition, state_offset, group)
         if not group.is_reset and not task.position:
             return group.offset  # a worker of an earlier release commits to the group alone
-        skipped = range(max(own, kept.start), min(group.offset, kept.stop))
+        skipped = range(max(state_offset, kept.start), min(group.offset, kept.stop))
         records, _ = await read_some(self._app.engine, partition, skipped, records=1)
         return skipped.start if records or group.offset > kept.stop else group.offset
 
     async def _pass_deleted(
-        self, partition: TopicPartition, own: int, group: GroupPosition
+        self, partition: TopicPartition, state_offset: int, group: GroupPosition
     ) -> None:
         """A reset to the oldest record gives up the deleted ones. A deleted group does not."""
         if not group.is_reset:
-            await _require_continuity(self._app, partition, Point(own))
+            await _require_continuity(self._app, partition, Point(state_offset))
             return
         LOG.warning(
             "%s continues without the deleted offsets %d to %d of %s, since its group was reset.",
-            *(self._app.id, own, group.offset - 1, partition),
+            *(self._app.id, state_offset, group.offset - 1, partition),
         )
 
     def _own_offset(self, partition: TopicPartition, task: Task) -> int | None:

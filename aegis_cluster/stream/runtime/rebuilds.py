@@ -234,7 +234,11 @@ class Rebuilds:
             return
         self._guard_at = self._engine.cluster.now() + GUARD_EVERY_S
         topology = tasks.layout.topology
-        rebuilding = [it for it in tasks.layout.stateful_tasks if topology.has_tables(it.topic)]
+        rebuilding = [
+            partition
+            for partition in tasks.layout.stateful_tasks
+            if topology.has_tables(partition.topic)
+        ]
         with suppress(AegisError):  # the next round retries, or the next worker
             stored = await self._app.deployment()
             if not stored.is_guarded or stored.generation != tasks.layout.deployment.generation:

@@ -227,7 +227,7 @@ class EventTime:
     async def follow_fastest(self, task: Task) -> None:
         """Move a task as if all partitions were idle, because they are read to their ends."""
         standings = self._board.of_others(asyncio.get_running_loop().time()) | self._standings()
-        idle = {source: Standing(it.mark, True) for source, it in standings.items()}
+        idle = {source: Standing(standing.mark, True) for source, standing in standings.items()}
         for moved, end, mark in list(self._moves(idle, self._tasks.sources())):
             if moved is task:
                 await self._move(task, end, mark)

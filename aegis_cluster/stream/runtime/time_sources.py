@@ -30,10 +30,10 @@ def followed_topics(topology: Topology, topic: str) -> dict[int | None, set[str]
             sources = (topology.nodes[number].spec for number in _sources(topology, waiting))
             ends[end.number] = {topic}.union(*(source.topics for source in sources))
     if timed:
-        own = {topic}.union(*(ends.get(node.number, ()) for node in after_timed))
+        reachable = {topic}.union(*(ends.get(node.number, ()) for node in after_timed))
     else:
-        own = {*topology.source_topics}.intersection(*ends.values())
-    return {None: own, **{end: topics for end, topics in ends.items() if topics - own}}
+        reachable = {*topology.source_topics}.intersection(*ends.values())
+    return {None: reachable, **{end: topics for end, topics in ends.items() if topics - reachable}}
 
 
 def moves_time(topology: Topology, source: Node, roots: Iterable[Node]) -> bool:

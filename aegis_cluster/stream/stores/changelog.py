@@ -120,11 +120,11 @@ async def adopt(engine: StreamingEngine, changelog: TopicPartition, store: Sqlit
     That has the offset and the times of the last record, which another history does not repeat."""
     if store.fingerprint:
         return
-    own = {record_key(key): value for key in (SAVED, STORED) if (value := store.get(key))}
-    if not own:
+    bookkeeping = {record_key(key): value for key in (SAVED, STORED) if (value := store.get(key))}
+    if not bookkeeping:
         return
     end = {changelog.partition: (await stored_offsets(engine, changelog)).stop}
-    if own == await last_values(engine, changelog, own):
+    if bookkeeping == await last_values(engine, changelog, bookkeeping):
         (point,) = (await engine.check_checkpoint(changelog.topic, end)).require().points.values()
         store.commit(point.offset, None, point.fingerprint)
 

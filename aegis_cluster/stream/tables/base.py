@@ -117,7 +117,7 @@ class LiveStep(Step):
     async def _take(self, side: int, key: Any, row: Any) -> Exception | None:
         """Store a row, or leave it out and return its error."""
         _, transforms, match, route_of, is_routed = self._inputs[side]
-        own = key if match is None else match(key)
+        match_key = key if match is None else match(key)
         route = None
         value = row
         if self._has_failed:
@@ -129,10 +129,10 @@ class LiveStep(Step):
                 route, value = value
             elif value is not None and route_of is not None:
                 route = route_of(key, value)
-            self._store(side, own, route, value)
+            self._store(side, match_key, route, value)
         except Exception as error:  # noqa: BLE001 - functions and values are the user's
             self._keep_failure(side, key, row, error)
-            self._store(side, own, None, None)
+            self._store(side, match_key, None, None)
             return error
         return None
 

@@ -302,7 +302,7 @@ class CapturedStep(QueriedStep):
         if not old.is_indirect:
             old = old._replace(parts=(self.table,) if self.table else ())
         new = new._replace(is_indirect=new.is_indirect or old.is_indirect)
-        if self._is_blind and not all(is_among(it, [self.node.spec.table]) for it in new.parts):
+        if self._is_blind and not all(is_among(part, [self.node.spec.table]) for part in new.parts):
             self.context.rebuild.progress.reload([self.node.name])  # it has passed over their rows
         self._is_blind = False
         self._columns_since = since if new.columns else NEVER

@@ -48,7 +48,11 @@ TextTypes = Mapping[str, tuple[str, tuple[str, ...]]]
 
 def text_types(connector: str, columns: Iterable[Column]) -> TextTypes:
     types = _TYPES.get(connector, {})
-    return {it.name: (types[it.base], it.members) for it in columns if it.base in types}
+    return {
+        column.name: (types[column.base], column.members)
+        for column in columns
+        if column.base in types
+    }
 
 
 def with_types(row: dict[str, Any], types: TextTypes) -> dict[str, Any]:
@@ -125,7 +129,7 @@ def interval_sum(total: Any, interval: str, weight: int = 1) -> TypedText:
     if total != 0 and not is_interval(total):
         raise TypeError(f"an interval cannot be added to {total!r:.80}")
     parts = zip(times.span_of(total or "00:00"), times.span_of(interval), strict=True)
-    months, days, nanos = (one + weight * other for one, other in parts)
+    months, days, nanos = (first + weight * other for first, other in parts)
     return _interval(months, days, nanos // 1000)
 
 

@@ -38,13 +38,15 @@ class GroupStep(QueriedStep):
         super().__init__(node, context)
         aggregate = node.spec.aggregate
         parts = aggregate.parts if isinstance(aggregate, Together) else {None: aggregate}
-        made = {
+        results = {
             name: accumulator_for(part, self._state, self._prefix(b"i") + number.to_bytes(2))
             for number, (name, part) in enumerate(parts.items())
         }
         self._names = [*parts]
-        self._built_in = {name: each for name, each in made.items() if each is not None}
-        self._custom = {name: guarded(part) for name, part in parts.items() if made[name] is None}
+        self._built_in = {name: each for name, each in results.items() if each is not None}
+        self._custom = {
+            name: guarded(part) for name, part in parts.items() if results[name] is None
+        }
         self._terms = self._prefix(b"r")
         self._members = self._prefix(b"m")
         self._open: dict[bytes, _Group] = {}

@@ -107,12 +107,12 @@ def partner_name(foreign_key: Any) -> bytes:
     return b"" if has_null(foreign_key) else key_bytes(foreign_key)
 
 
-def _is_alike(one: Any, other: Any) -> bool:
-    kinds = {type(one), type(other)}
+def _is_alike(first: Any, other: Any) -> bool:
+    kinds = {type(first), type(other)}
     if kinds == {tuple}:
-        return len(one) == len(other) and all(map(_is_alike, one, other))
+        return len(first) == len(other) and all(map(_is_alike, first, other))
     if kinds == {str}:  # those of a char(n) end in spaces
-        return len(one) == len(other) or not (one.endswith(" ") or other.endswith(" "))
+        return len(first) == len(other) or not (first.endswith(" ") or other.endswith(" "))
     return len(kinds) == 1 or kinds <= {int, float, Decimal}
 
 

@@ -38,8 +38,8 @@ class _Copy:
         self.nodes.append(replace(old, number=number, inputs=tuple(inputs)))
         return Port(number)
 
-    def add(self, name: str, made: Any, *inputs: Port) -> Port:
-        self.nodes.append(Node(len(self.nodes), name, made, inputs, is_named=True))
+    def add(self, name: str, step_spec: Any, *inputs: Port) -> Port:
+        self.nodes.append(Node(len(self.nodes), name, step_spec, inputs, is_named=True))
         return Port(len(self.nodes) - 1)
 
     def repartition(self, *inputs: Port, is_single: bool = False) -> list[Port]:
@@ -54,7 +54,9 @@ class _Copy:
             if isinstance(node.spec, spec.Source | spec.Repartition):
                 self._topics.append({*getattr(node.spec, "topics", [""])})
             else:
-                self._topics.append({it for port in node.inputs for it in self._topics[port.node]})
+                self._topics.append(
+                    {topic for port in node.inputs for topic in self._topics[port.node]}
+                )
         return {topic for port in ports for topic in self._topics[port.node]}
 
 
@@ -109,8 +111,8 @@ def _routes(copy: _Copy, node: Node, inputs: list[Port]) -> list[Port]:
         is_live = isinstance(copy.nodes[port.node].spec, specs.TableSpec)
         if is_live and "" not in copy.topics([port]):  # later tasks know nothing of the feed
             port = copy.add(f"{node.name}/input-{side}", specs.TableOutput((Input("rows"),)), port)
-        made = specs.Route((given._replace(lineage=""),))
-        routes.append(copy.add(f"{node.name}/route-{side}", made, port))
+        route = specs.Route((given._replace(lineage=""),))
+        routes.append(copy.add(f"{node.name}/route-{side}", route, port))
     return routes
 
 
@@ -225,8 +227,8 @@ def _waits(topology: Topology) -> dict[tuple[int, int], list[Node]]:
 
 
 def _captured(topology: Topology, lookup: Node) -> list[specs.CapturedTable]:
-    made = (node.spec for node in _upstream(topology, lookup.inputs[1]))
-    return [table for table in made if isinstance(table, specs.CapturedTable)]
+    specs_upstream = (node.spec for node in _upstream(topology, lookup.inputs[1]))
+    return [table for table in specs_upstream if isinstance(table, specs.CapturedTable)]
 
 
 def _upstream(topology: Topology, port: Port) -> list[Node]:
