@@ -106,7 +106,7 @@ CORES = (
     "cluster/internal_logs.py",
     "broker/*/commands.py",
     "broker/*/decisions.py",
-    "broker/metadata/fold.py",
+    "broker/metadata/state_machine.py",
     "broker/*/table.py",
     "broker/replica/log_time.py",
     "broker/replica/producers.py",

@@ -92,7 +92,7 @@ class LogCopy:
         is_bloated = kept.size > 2 * cut.size + 4 * RUN_BYTES
         if not is_before or is_bloated or not (runs or begin.chain == first.chain):
             return LogCopy.empty(cut)
-        if self.state is not None and begin.index <= self.state.folded <= kept.end.index:
+        if self.state is not None and begin.index <= self.state.state_index <= kept.end.index:
             kept.state = self.state
         return kept
 
@@ -107,14 +107,14 @@ class LogCopy:
         """Whether to fetch the state at the cut. An earlier one serves while the frames after it
         can be applied, and are not much larger than it is."""
         state = self.state
-        if state is None or state.folded < min(self.compacted_to, self.end.index):
+        if state is None or state.state_index < min(self.compacted_to, self.end.index):
             return True
-        later_bytes = sum(run.size for run in self.runs if run.end.index > state.folded)
+        later_bytes = sum(run.size for run in self.runs if run.end.index > state.state_index)
         return later_bytes > sum(chunk.size for chunk in state.chunks) + RUN_BYTES // 16
 
     def saved(self, cut: LogCut, state: State) -> SavedLog:
         name = (cut.log, cut.topic, cut.partition)
-        compacted_to = min(self.compacted_to, state.folded)
+        compacted_to = min(self.compacted_to, state.state_index)
         return SavedLog(*name, self.begin, self.runs, state, compacted_to, self.doubtful_from)
 
 

@@ -52,13 +52,13 @@ class Run(Chunk, frozen=True):
 
 
 class State(msgspec.Struct, array_like=True, frozen=True):
-    """The state of a log up to the index `folded`.
+    """The state of a log up to the index `state_index`.
 
     package: see `broker.replica.snapshots`.
     chunks: each a compressed list of slices.
     """
 
-    folded: int
+    state_index: int
     package: bytes
     chunks: list[Chunk]
 

@@ -190,7 +190,7 @@ class Backup:
 
     def package(self, log: SavedLog) -> Package:
         """Return the start of the log, and what describes its state. The state may be older than
-        the cut; no frame after `folded` is then rewritten or a gap."""
+        the cut; no frame after `state_index` is then rewritten or a gap."""
         with self.checking(log):
             package = decode_package(log.state.package)
             begin = log.begin

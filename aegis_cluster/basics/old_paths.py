@@ -37,9 +37,10 @@ PACKAGES = {
     "broker.maintenance": "broker.upkeep=__init__ broker.upkeep.settling"
     " broker.upkeep.leadership broker.upkeep.backups broker.upkeep.compaction"
     " broker.upkeep.scavenging broker.upkeep.scrub broker.upkeep.retention broker.upkeep.disks",
+    "broker.metadata": "broker.metadata.fold=state_machine",
     "broker.network": "broker.network.crowd=connection_limit",
-    "broker.replica": "broker.replica.patrol=check_rotation"
-    " broker.replica.offers=snapshot_offers broker.replica.pace=move_throttle",
+    "broker.replica": "broker.replica.patrol=check_rotation broker.replica.offers=snapshot_offers"
+    " broker.replica.pace=move_throttle broker.replica.fold=state_machine",
     "cdc": "client.feeds=feed_log cdc.tracker=column_filter cdc.control=commands",
     "cdc.postgres": "cdc.pgoutput cdc.postgres_rows=rows cdc.postgres_snapshot=snapshot"
     " cdc.postgres_stream=stream cdc.postgres_types=types",

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
 
-from aegis_cluster.broker.replica.fold import Fold, FoldLoader
+from aegis_cluster.broker.replica.state_machine import SliceLoader, StateMachine
 from aegis_cluster.errors import AegisError, CorruptRecord, NotLeader, ProducerFenced
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, ProducerId
 from aegis_cluster.wire.batch import batch_header, decode_batch, encode_batch
@@ -63,7 +63,7 @@ T = TypeVar("T", bound=CommandTable)
 A = TypeVar("A", bound=TableAhead)
 
 
-class CommandFold(Fold, Generic[T]):
+class CommandStateMachine(StateMachine, Generic[T]):
     """The committed table of one partition.
 
     new: creates an empty table.
@@ -100,9 +100,9 @@ class CommandFold(Fold, Generic[T]):
     def slices(self) -> Iterator[list[Any]]:
         return self.table.slices()
 
-    def loader(self) -> FoldLoader:
+    def loader(self) -> SliceLoader:
         table = self._new()
-        return FoldLoader(table.add, partial(self._replace, table))
+        return SliceLoader(table.add, partial(self._replace, table))
 
     def _replace(self, table: T) -> None:
         self.table = table
@@ -114,7 +114,7 @@ class _Ahead(NamedTuple):
     index: LogIndex  # type: ignore[assignment] # hides tuple.index
 
 
-class FoldAhead(CommandFold[A]):
+class StateMachineAhead(CommandStateMachine[A]):
     """The committed table, and the leader's view that includes uncommitted commands."""
 
     def __init__(
@@ -149,16 +149,16 @@ class FoldAhead(CommandFold[A]):
 
 # ---- coordinators
 
-F = TypeVar("F", bound=CommandFold[Any])
-G = TypeVar("G", bound=FoldAhead[Any])
+F = TypeVar("F", bound=CommandStateMachine[Any])
+G = TypeVar("G", bound=StateMachineAhead[Any])
 
 
 class Coordinator(Generic[F]):
     """Decides, appends and answers for one partition during one term of its leadership."""
 
-    def __init__(self, partition: Partition, fold: F) -> None:
+    def __init__(self, partition: Partition, state_machine: F) -> None:
         self.partition = partition
-        self.fold = fold
+        self.state_machine = state_machine
         self.term = partition.replica.term
 
     @property
@@ -186,7 +186,9 @@ class Coordinator(Generic[F]):
     ) -> Stamp:
         """Append one decision to the log. Raises `NotLeader`, `Throttled`."""
         now_ms = self.partition.time.now()
-        rows: list[Row] = [(now_ms, None, self.fold.encode(command), []) for command in commands]
+        rows: list[Row] = [
+            (now_ms, None, self.state_machine.encode(command), []) for command in commands
+        ]
         batch = encode_batch(rows, compression=compression)
         frees = any(command.frees_room for command in commands)
         return self.partition.append(batch, batch_header(batch), annotation, frees_room=frees)
@@ -238,8 +240,8 @@ class Coordinator(Generic[F]):
 class CoordinatorAhead(Coordinator[G]):
     """A coordinator that decides on the uncommitted state, separately for each name."""
 
-    def __init__(self, partition: Partition, fold: G, now_ms: int) -> None:
-        super().__init__(partition, fold)
+    def __init__(self, partition: Partition, state_machine: G, now_ms: int) -> None:
+        super().__init__(partition, state_machine)
         self._now_ms = now_ms
 
     def at(self, now_ms: int) -> None:
@@ -248,24 +250,24 @@ class CoordinatorAhead(Coordinator[G]):
     def append(self, name: str, commands: Sequence[Any], compression: str = "none") -> LogIndex:
         """Append a decision about one name to the log. Raises `NotLeader`, `Throttled`."""
         stamp = self.write(commands, compression)
-        self.fold.appended(stamp.index, name, commands, stamp.time_ms)
+        self.state_machine.appended(stamp.index, name, commands, stamp.time_ms)
         return stamp.index
 
     def append_all(self, decisions: Mapping[str, Sequence[Any]]) -> None:
         """Append decisions about several names in one frame. Raises `NotLeader`, `Throttled`."""
         stamp = self.write([command for commands in decisions.values() for command in commands])
         for name, commands in decisions.items():
-            self.fold.appended(stamp.index, name, commands, stamp.time_ms)
+            self.state_machine.appended(stamp.index, name, commands, stamp.time_ms)
 
     def answer(
         self, name: str, exchange: Exchange, fields: Sequence[Any], *, own: bool = False
     ) -> None:
         """Reply once all pending commands for this name are committed."""
-        self.answer_at(self.fold.index_of(name), exchange, fields, own=own)
+        self.answer_at(self.state_machine.index_of(name), exchange, fields, own=own)
 
     def refuse(self, name: str, exchange: Exchange, error: AegisError) -> None:
         """Refuse once all pending commands for this name are committed."""
-        self.refuse_at(self.fold.index_of(name), exchange, error)
+        self.refuse_at(self.state_machine.index_of(name), exchange, error)
 
 
 C = TypeVar("C", bound=Coordinator[Any])

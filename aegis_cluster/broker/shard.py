@@ -25,16 +25,16 @@ from aegis_cluster.broker.api.listeners import ClientListeners, PeerListener
 from aegis_cluster.broker.api.status import Status
 from aegis_cluster.broker.audit import Audit
 from aegis_cluster.broker.delayed.arrivals import Arrivals
-from aegis_cluster.broker.delayed.clock import DelayFold
+from aegis_cluster.broker.delayed.clock import DelayStateMachine
 from aegis_cluster.broker.delayed.requests import DelayRequests
 from aegis_cluster.broker.environment import Environment
 from aegis_cluster.broker.events.maintenance import TableMaintenance
 from aegis_cluster.broker.events.requests import EventRequests
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.feeds.requests import FeedRequests
 from aegis_cluster.broker.feeds.table import FeedTable
 from aegis_cluster.broker.groups.requests import GroupRequests
-from aegis_cluster.broker.groups.table import GroupFold
+from aegis_cluster.broker.groups.table import GroupStateMachine
 from aegis_cluster.broker.maintenance.aging import Aging
 from aegis_cluster.broker.maintenance.backups import Backups
 from aegis_cluster.broker.maintenance.cache_budget import CacheBudget
@@ -50,11 +50,11 @@ from aegis_cluster.broker.metadata import founders
 from aegis_cluster.broker.metadata.addresses import AddressKeeper
 from aegis_cluster.broker.metadata.controller import Controller
 from aegis_cluster.broker.metadata.finalizing import Finalizing
-from aegis_cluster.broker.metadata.fold import MetadataFold
 from aegis_cluster.broker.metadata.joining import Joining
 from aegis_cluster.broker.metadata.known import Metadata
 from aegis_cluster.broker.metadata.removal import Removal
 from aegis_cluster.broker.metadata.requests import MetadataRequests
+from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine
 from aegis_cluster.broker.metadata.users import UserRequests
 from aegis_cluster.broker.moves import parts as moves
 from aegis_cluster.broker.network.clients import Clients
@@ -83,11 +83,11 @@ from aegis_cluster.broker.replica.producer_memory import ProducerMemory
 from aegis_cluster.broker.replica.replicas import ReplicaManager
 from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
-from aegis_cluster.broker.subscriptions.table import SubscriptionFold
+from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
 from aegis_cluster.broker.subscriptions.tasks.requests import TaskRequests
 from aegis_cluster.broker.transactions.admission import Admission
 from aegis_cluster.broker.transactions.requests import TransactionRequests
-from aegis_cluster.broker.transactions.table import TransactionFold
+from aegis_cluster.broker.transactions.table import TransactionStateMachine
 from aegis_cluster.broker.witness import Witness
 from aegis_cluster.errors import AegisError, StorageFailed
 from aegis_cluster.ids import (
@@ -112,8 +112,8 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.machine_clock import MachineClock
     from aegis_cluster.broker.network.supervisor_line import SupervisorLine
     from aegis_cluster.broker.network.transport import Listener, PeerKey, Transport
-    from aegis_cluster.broker.replica.fold import Fold
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.broker.replica.state_machine import StateMachine
     from aegis_cluster.cluster.address_book import AddressBook
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.raft.messages import InstallSnapshot
@@ -128,11 +128,11 @@ IDLE_TICK_MS: Final = 3 * RAFT_TICK_MS
 log = logging.getLogger(__name__)
 
 
-FOLDS: Final[Mapping[str, Callable[[], Fold]]] = {
-    METADATA_TOPIC: MetadataFold,
-    GROUPS_TOPIC: GroupFold,
-    SUBSCRIPTIONS_TOPIC: SubscriptionFold,
-    TRANSACTIONS_TOPIC: TransactionFold,
+STATE_MACHINES: Final[Mapping[str, Callable[[], StateMachine]]] = {
+    METADATA_TOPIC: MetadataStateMachine,
+    GROUPS_TOPIC: GroupStateMachine,
+    SUBSCRIPTIONS_TOPIC: SubscriptionStateMachine,
+    TRANSACTIONS_TOPIC: TransactionStateMachine,
 }
 """The state machine of each internal topic."""
 
@@ -145,12 +145,12 @@ def state_of(name: TopicPartition) -> PartitionState:
     arrivals of delayed messages. They cost nothing while they are empty.
     """
     if name.topic == SUBSCRIPTIONS_TOPIC:
-        return PartitionState(FOLDS[name.topic](), noted={"arrivals": Arrivals()})
-    if name.topic in FOLDS:
-        return PartitionState(FOLDS[name.topic]())
+        return PartitionState(STATE_MACHINES[name.topic](), noted={"arrivals": Arrivals()})
+    if name.topic in STATE_MACHINES:
+        return PartitionState(STATE_MACHINES[name.topic]())
     if name.topic == LATER_TOPIC:
-        return PartitionState(noted={"later": DelayFold(), "arrivals": Arrivals()})
-    noted = {"events": EventFold(), "feed": FeedTable(), "arrivals": Arrivals()}
+        return PartitionState(noted={"later": DelayStateMachine(), "arrivals": Arrivals()})
+    noted = {"events": EventStateMachine(), "feed": FeedTable(), "arrivals": Arrivals()}
     return PartitionState(noted=noted)
 
 

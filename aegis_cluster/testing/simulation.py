@@ -51,7 +51,7 @@ from aegis_cluster.testing.simulator.operations import Operations
 from aegis_cluster.testing.simulator.programs import Programs
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND, Runaway, Scheduler
 from aegis_cluster.testing.simulator.threads import Interruptions
-from aegis_cluster.testing.simulator.watch import ReplicaWatch, check_folds, whole_logs
+from aegis_cluster.testing.simulator.watch import ReplicaWatch, check_states, whole_logs
 from aegis_cluster.testing.verdicts.checkers import check_history, check_logs, settled
 from aegis_cluster.testing.verdicts.history import History, Outcome
 from aegis_cluster.testing.verdicts.transactions import check_transactions
@@ -662,7 +662,7 @@ class Simulation:
             compacted = log_id in self.watch.compacted
             problems = check_logs(whole_logs(self.nodes, log_id, compacted=compacted))
             problems += self.watch.check_tables(self.nodes, log_id)
-            self.report.check(problems + check_folds(self.nodes, log_id))
+            self.report.check(problems + check_states(self.nodes, log_id))
         if self.event_writer is not None:
             self._check_events(self.event_writer)
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import limits
 from aegis_cluster.broker.api import listeners
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.replica import last_snapshot, producers
 from aegis_cluster.broker.subscriptions import table as subscription_table
 from aegis_cluster.broker.transactions import table as transaction_table
@@ -123,7 +123,7 @@ def can_lower_limits() -> bool:
 def small_limits(plan: Plan) -> AbstractContextManager[None]:
     """Lower the limits of tables that keep their newest entries, so that they are full in the youth
     of a run, as they are after months of real load. No limit of time is changed."""
-    streams = {**(EventFold.__init__.__kwdefaults__ or {}), "remembered": 4}
+    streams = {**(EventStateMachine.__init__.__kwdefaults__ or {}), "remembered": 4}
     return replaced(
         [
             (controller, "INTERNAL_PARTITIONS", 3),
@@ -142,6 +142,6 @@ def small_limits(plan: Plan) -> AbstractContextManager[None]:
             (leaders, "LINKS_PER_SHARD", 2),
             (membership, "NAMES_KEPT", 2),
             (listeners, "PEERS_MAX", 3),
-            (EventFold.__init__, "__kwdefaults__", streams),
+            (EventStateMachine.__init__, "__kwdefaults__", streams),
         ]
     )

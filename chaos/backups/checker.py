@@ -86,15 +86,15 @@ class BackupWatch(ReplicaWatch):
             yield "it ends with a frame that was never committed"
             return
         committed, saved = known.slice(1, log.end.index), b"".join(backup.frames(log))
-        true_state, state = _folded(log, committed), state_of(log.name)
+        true_state, state = _state_index(log, committed), state_of(log.name)
         loader = state.loader()
         for data in backup.slices(log):
             loader.add(data)
         loader.finish()
-        _folded(log, saved, state, backup.package(log).folded)
+        _state_index(log, saved, state, backup.package(log).state_index)
         if content_of(state) != content_of(true_state):
             yield "its state is not that of its frames"
-        if log.log_id == METADATA_LOG or state.fold is not None:
+        if log.log_id == METADATA_LOG or state.state_machine is not None:
             return
         if max(log.begin.offset, _log_start(saved)) != _log_start(committed):
             yield f"it does not start at offset {_log_start(committed)}"
@@ -106,7 +106,7 @@ class BackupWatch(ReplicaWatch):
                 yield f"its table has {key!r} at {table.get(key)}, not at {true_table.get(key)}"
 
 
-def _folded(
+def _state_index(
     log: SavedLog, frames: bytes, state: PartitionState | None = None, loaded: int = 0
 ) -> PartitionState:
     """Apply the frames after the index `loaded`, as a replica does. Raises `Corruption`."""

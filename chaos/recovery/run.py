@@ -31,7 +31,7 @@ from aegis_cluster.testing.load.clients import Topic
 from aegis_cluster.testing.simulator.disk import SimulatedCrash
 from aegis_cluster.testing.simulator.node import bootstrap_of
 from aegis_cluster.testing.simulator.operations import Operations
-from aegis_cluster.testing.simulator.watch import check_folds
+from aegis_cluster.testing.simulator.watch import check_states
 from aegis_cluster.wire.messages.moves import ChangeNode, LimitMoves
 from chaos.recovery.clients import KEYS, ORDERS, PARTITIONS, SHRINKING, TRANSFERS, Clients
 
@@ -342,7 +342,7 @@ class _Run:
             if len({(each.applied, each.log.last_chain) for each in members}) != 1:
                 return False
             nodes = [self.world.nodes[each.replica.me.node - 1] for each in members]
-            self.problems += check_folds(nodes, log_id)
+            self.problems += check_states(nodes, log_id)
         return True
 
 

@@ -38,6 +38,9 @@ RENAMED: Final = {
     b".stands": b".is_usable",
     b"def stands(self": b"def is_usable(self",
     b"direct_group": b"direct_log",
+    b"self.fold = ": b"self.fold = self.state_machine = ",
+    b"self.folds = ": b"self.folds = self.state_machines = ",
+    b"folded": b"state_index",
 }
 """Words of a release that shared modules, settings and the simulator spell differently today."""
 

@@ -157,7 +157,7 @@ def test_a_large_state_is_not_written_again_for_a_few_frames(site):
     publish(1)
     assert state() == first
     publish(20)
-    assert state().folded > first.folded
+    assert state().state_index > first.state_index
 
 
 def test_many_small_backups_do_not_leave_as_many_files(site, monkeypatch):

@@ -49,10 +49,10 @@ def cut_of(first=0, last=10, **fields):
     return replace(LogCut(7, "t", 0, 2, [], POINTS[first], POINTS[last], 10**6, 0, 0, 77), **fields)
 
 
-def copy_of(*sizes, folded=4, compacted_to=3):
+def copy_of(*sizes, state_index=4, compacted_to=3):
     """Its runs end at the frames 2, 4, 6 and so on."""
     runs = [Run(bytes([n]), size, POINTS[2 * n]) for n, size in enumerate(sizes, start=1)]
-    return LogCopy(LOG_BEGIN, runs, State(folded, b"", [Chunk(b"s", 100)]), compacted_to, 8)
+    return LogCopy(LOG_BEGIN, runs, State(state_index, b"", [Chunk(b"s", 100)]), compacted_to, 8)
 
 
 def gap(first, last):
@@ -95,15 +95,15 @@ def test_an_earlier_copy_stays_as_far_as_it_leads_to_the_cut(sizes, cut, points,
 
 
 @pytest.mark.parametrize(
-    ("last_size", "folded", "compacted_to", "needs"),
+    ("last_size", "state_index", "compacted_to", "needs"),
     [(120, 4, 4, False), (121, 4, 4, True), (1, 4, 5, True), (1, 6, 9, False)],
 )
 def test_a_state_serves_while_the_frames_after_it_are_few_and_whole(
-    last_size, folded, compacted_to, needs
+    last_size, state_index, compacted_to, needs
 ):
-    copy = copy_of(RUN, RUN, last_size, folded=folded, compacted_to=compacted_to)
+    copy = copy_of(RUN, RUN, last_size, state_index=state_index, compacted_to=compacted_to)
     assert copy.needs_state() is needs
-    assert copy.saved(cut_of(), copy.state).compacted_to == folded
+    assert copy.saved(cut_of(), copy.state).compacted_to == state_index
 
 
 def test_a_copy_ends_before_its_first_damaged_chunk():

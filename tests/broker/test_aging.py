@@ -7,12 +7,12 @@ import random
 import pytest
 
 from aegis_cluster.broker.api.table_sizes import table_sizes
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.maintenance import aging
 from aegis_cluster.limits import RAFT_TICK_MS
 from aegis_cluster.wire.event_frames import NO_STREAM
-from tests.broker.events.test_event_fold import ids
 from tests.broker.events.test_runs_in_a_cluster import fill, finalized, restart
+from tests.broker.events.test_state_machine import ids
 from tests.broker.groups.test_failover import Group, ready
 from tests.broker.harness import Client, Cluster, batch
 
@@ -81,7 +81,7 @@ def test_streams_leave_memory_and_keep_their_versions():
     store = finalized()
     host = store.client.host
     fill(store, 10)
-    events = host.partition(store.log_id).state.of(EventFold)
+    events = host.partition(store.log_id).state.of(EventStateMachine)
     assert events.rows_in_memory >= 10
     store.cluster.tick(DAY_TICKS + 20)
     assert events.rows_in_memory == 0

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster.broker.events.rows import StreamSettings
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.ids import INTERNAL_TOPICS, LATER_TOPIC
 from aegis_cluster.wire.batch import batch_header
@@ -165,7 +165,7 @@ def test_a_setting_without_its_number_is_refused_but_accepted_in_an_old_log() ->
     partition = client.host.partition(log.log_id)
     partition.append(data, batch_header(data), encode_annotation([said]))
     cluster.tick(2)
-    assert partition.state.of(EventFold).settings("s") == StreamSettings(max_count=7)
+    assert partition.state.of(EventStateMachine).settings("s") == StreamSettings(max_count=7)
 
 
 def test_a_malformed_metadata_request_does_not_wait_for_newer_metadata() -> None:

@@ -148,7 +148,7 @@ def test_a_snapshot_holds_the_feed_position(point: FeedPoint) -> None:
     assert copy.of(FeedTable).committed == point
 
 
-def test_a_feed_ignores_the_annotations_of_other_folds() -> None:
+def test_a_feed_ignores_the_annotations_of_other_state_machines() -> None:
     table = FeedTable()
     table.apply(SimpleNamespace(index=1), None, memoryview(b"\x81\xa1x\x01"))  # {"x": 1}
     assert table.committed == FeedPoint()

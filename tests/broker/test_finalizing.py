@@ -141,12 +141,12 @@ def test_a_snapshot_of_the_metadata_keeps_the_release() -> None:
     cluster = upgraded()
     finalize(cluster)
     state = cluster.elect().partition(0).state
-    again = type(state)(type(state.fold)())
+    again = type(state)(type(state.state_machine)())
     loader = again.loader()
     for piece in state.slices():
         loader.add(piece)
     loader.finish()
-    assert again.fold.table.release == versions.NEWEST
+    assert again.state_machine.table.release == versions.NEWEST
     assert list(again.slices()) == list(state.slices())
 
 

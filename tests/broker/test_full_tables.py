@@ -1,6 +1,6 @@
 """Full tables forget the same oldest entries on every replica, whatever its past.
 
-A replica may have folded its whole log or started from a snapshot. If they forgot different
+A replica may have applied its whole log or started from a snapshot. If they forgot different
 entries, one leader would recognize a repeat that the next one stores again.
 """
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import pytest
 
 from aegis_cluster.broker.events import table
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.replica.producers import ProducerTable
 from aegis_cluster.broker.subscriptions import table as subscription_table
 from aegis_cluster.broker.subscriptions.commands import Create, Key, Rules, Settle
@@ -22,7 +22,7 @@ from aegis_cluster.wire.batch import batch_header
 from aegis_cluster.wire.event_frames import StreamEvents, encode_annotation
 from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
 from aegis_cluster.wire.markers import Marker
-from tests.broker.events import test_event_fold as events
+from tests.broker.events import test_state_machine as events
 from tests.broker.harness import batch
 
 if TYPE_CHECKING:
@@ -78,26 +78,26 @@ class Producers:
 
 class EventIds:
     def __init__(self) -> None:
-        self.fold = EventFold(remembered=ROOM)
+        self.state_machine = EventStateMachine(remembered=ROOM)
 
     def apply(self, step: int, chosen: int) -> None:
         name = f"stream {chosen % 4}"
-        state = self.fold.stream(name)
+        state = self.state_machine.stream(name)
         count = 1 + chosen % 3
         ids = events.ids(*range(10 * step, 10 * step + count))
         placed = StreamEvents(name, 0 if state is None else state.version + 1, ids)
-        events.apply(self.fold, step, 10 * step, encode_annotation([placed]), count)
+        events.apply(self.state_machine, step, 10 * step, encode_annotation([placed]), count)
 
     def restarted(self) -> EventIds:
         found = EventIds()
-        loader = found.fold.loader()
-        for piece in self.fold.slices():
+        loader = found.state_machine.loader()
+        for piece in self.state_machine.slices():
             loader.add(piece)
         loader.finish()
         return found
 
     def body(self) -> Any:
-        return list(self.fold.slices())
+        return list(self.state_machine.slices())
 
 
 class Settlements:
@@ -164,13 +164,13 @@ def snapshots_sort_producers(patch: pytest.MonkeyPatch) -> None:
 
 
 def snapshots_forget_the_order_of_ids(patch: pytest.MonkeyPatch) -> None:
-    right = table.EventFold.slices
+    right = table.EventStateMachine.slices
 
     def slices(self: Any) -> Any:
         for kind, rows in right(self):
             yield [kind, rows[::-1] if kind == "known" else rows]
 
-    patch.setattr(table.EventFold, "slices", slices)
+    patch.setattr(table.EventStateMachine, "slices", slices)
 
 
 def snapshots_sort_consumers(patch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster.broker import command_log
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.ids import METADATA_LOG
 from aegis_cluster.wire.descriptions import TopicSettings
@@ -63,7 +63,7 @@ def events() -> Write:
     fields = [[[log_id, [["a", NO_STREAM, bytes(16), None]]]]]
 
     def is_there(partition: Partition) -> bool:
-        return partition.state.of(EventFold).stream("a") is not None
+        return partition.state.of(EventStateMachine).stream("a") is not None
 
     return Write(cluster, log_id, Api.EVENT_APPEND, fields, is_there, [batch(b"once")], True)
 
@@ -84,8 +84,8 @@ def a_topic() -> Write:
     cluster.registered()
 
     def is_there(partition: Partition) -> bool:
-        fold: Any = partition.state.fold
-        return "new" in fold.table.topics
+        state_machine: Any = partition.state.state_machine
+        return "new" in state_machine.table.topics
 
     return Write(cluster, METADATA_LOG, Api.CREATE_TOPIC, topic_fields("new"), is_there)
 
@@ -104,8 +104,8 @@ def a_member() -> Write:
     fields = ["g", "me", "session", False, ["t"], 60_000, "here", 0, {}]
 
     def is_there(partition: Partition) -> bool:
-        fold: Any = partition.state.fold
-        return "g" in fold.table.groups
+        state_machine: Any = partition.state.state_machine
+        return "g" in state_machine.table.groups
 
     return Write(cluster, log_id, Api.GROUP_BEAT, fields, is_there)
 
@@ -117,8 +117,8 @@ def a_transactional_id() -> Write:
     fields = ["x", 60_000, "here", "token", None]
 
     def is_there(partition: Partition) -> bool:
-        fold: Any = partition.state.fold
-        return "x" in fold.table.transactions
+        state_machine: Any = partition.state.state_machine
+        return "x" in state_machine.table.transactions
 
     return Write(cluster, log_id, Api.TRANSACTION_INIT, fields, is_there)
 
@@ -130,8 +130,8 @@ def a_subscription() -> Write:
     fields = ["t", "s", "have", "token", rules, [[log, 0]], True]
 
     def is_there(partition: Partition) -> bool:
-        fold: Any = partition.state.fold
-        return ("t", "s") in fold.table.subscriptions
+        state_machine: Any = partition.state.state_machine
+        return ("t", "s") in state_machine.table.subscriptions
 
     return Write(cluster, log_id, Api.SUBSCRIPTION_OPEN, fields, is_there)
 
@@ -174,7 +174,8 @@ def test_a_lost_write_succeeds_when_it_is_repeated(make: Callable[[], Write]) ->
 def test_the_repeat_fails_if_a_deposed_leader_forgets_nothing(
     make: Callable[[], Write], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The planted mistake: deposed leaders forget nothing, in folds and in coordinators."""
+    """The planted mistake: deposed leaders forget nothing, in state machines and in
+    coordinators."""
     monkeypatch.setattr(PartitionState, "leadership_lost", lambda self: None)
     monkeypatch.setattr(command_log.Coordinator, "is_current", True)
     monkeypatch.setattr(command_log.Coordinators, "tick", lambda self: None)

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pytest
 
-from aegis_cluster.broker.metadata.fold import MetadataFold
-from aegis_cluster.broker.transactions.table import TransactionFold
+from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine
+from aegis_cluster.broker.transactions.table import TransactionStateMachine
 from aegis_cluster.errors import InvariantBroken
 from aegis_cluster.wire.protocol import Api
 from tests.broker.groups.test_failover import TIMEOUT_MS as SESSION_MS
@@ -134,11 +134,13 @@ def test_every_node_can_apply_simultaneous_decisions(thing: Callable[[Cluster], 
 
 
 def transactions_are_decided_on_what_is_committed(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(TransactionFold, "get", lambda self, name: self.table.transactions.get(name))
+    patch.setattr(
+        TransactionStateMachine, "get", lambda self, name: self.table.transactions.get(name)
+    )
 
 
 def topics_are_decided_on_what_is_committed(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(MetadataFold, "ahead", property(lambda self: self.table.copy()))
+    patch.setattr(MetadataStateMachine, "ahead", property(lambda self: self.table.copy()))
 
 
 MISTAKES = [

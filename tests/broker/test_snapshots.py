@@ -1,4 +1,4 @@
-"""Snapshots are written, sent and loaded in pieces, and folded logs are cut to them."""
+"""Snapshots are written, sent and loaded in pieces, and applied logs are cut to them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from aegis_cluster.broker.metadata.fold import MetadataFold
+from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine
 from aegis_cluster.broker.reconcile import snapshot_transfer
 from aegis_cluster.broker.replica import last_snapshot
 from aegis_cluster.broker.replica.producers import SLICE_PRODUCERS, ProducerTable
@@ -118,7 +118,7 @@ def test_many_small_messages_make_a_snapshot_due(monkeypatch: pytest.MonkeyPatch
 
 
 def test_malformed_slices_are_refused_and_change_nothing() -> None:
-    state = PartitionState(MetadataFold())
+    state = PartitionState(MetadataStateMachine())
     before = list(state.slices())
     for bad in (b"", b"\xc1", pack_body([]), pack_body([3, "fold", []]), pack_body([2, "?", []])):
         loader = state.loader()

@@ -12,9 +12,9 @@ from aegis_cluster.broker.replica import check_rotation
 from aegis_cluster.limits import KIB
 from aegis_cluster.wire.descriptions import TopicSettings
 from aegis_cluster.wire.event_frames import ANY, DELETED, MAX_AGE_MS, MAX_COUNT, SETTINGS_PREFIX
-from tests.broker.events.test_event_fold import ids
 from tests.broker.events.test_requests import Store
 from tests.broker.events.test_scavenging import records
+from tests.broker.events.test_state_machine import ids
 from tests.broker.harness import Cluster
 from tests.broker.test_compaction import COMPACTED, VALUE, Feed, pass_time, stored
 from tests.broker.test_finalizing import finalize

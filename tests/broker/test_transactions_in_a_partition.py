@@ -33,7 +33,7 @@ def batch(
 
 
 class Log:
-    """A leader with its log, and the state to which its frames fold."""
+    """A leader with its log, and the state that its frames build."""
 
     def __init__(self) -> None:
         self.state = PartitionState()

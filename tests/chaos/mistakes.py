@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics.changes import Changes
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.maintenance.retention import Retention
 from aegis_cluster.broker.reconcile.members import MemberReconciler
 from aegis_cluster.broker.reconcile.replicas import ReplicaReconciler
@@ -367,24 +367,24 @@ def records_go_before_their_time(patch: pytest.MonkeyPatch) -> None:
 
 def the_oldest_event_that_is_shown_goes_too(patch: pytest.MonkeyPatch) -> None:
     """Scavenging treats its exclusive bound as an inclusive one."""
-    right = EventFold.hidden
+    right = EventStateMachine.hidden
 
-    def hidden(self: EventFold, ago: Any) -> Hidden:
+    def hidden(self: EventStateMachine, ago: Any) -> Hidden:
         found = right(self, ago)
         return replace(found, below={name: below + 1 for name, below in found.below.items()})
 
-    patch.setattr(EventFold, "hidden", hidden)
+    patch.setattr(EventStateMachine, "hidden", hidden)
 
 
 def emptied_frames_are_not_folded(patch: pytest.MonkeyPatch) -> None:
     """A replica that rebuilds its state from the log lacks the versions and ids of these events."""
-    right = EventFold.apply
+    right = EventStateMachine.apply
 
-    def apply(self: EventFold, header: Any, batch: Any, annotation: Any) -> None:
+    def apply(self: EventStateMachine, header: Any, batch: Any, annotation: Any) -> None:
         if batch.count:
             right(self, header, batch, annotation)
 
-    patch.setattr(EventFold, "apply", apply)
+    patch.setattr(EventStateMachine, "apply", apply)
 
 
 # ---- the broker around Raft

@@ -76,7 +76,7 @@ def aim_at_decisions(simulation: Simulation, patch: pytest.MonkeyPatch) -> None:
 
     def aimed(self: TransactionCoordinator, index: LogIndex, name: str) -> None:
         run = simulation.transactions
-        if run._active and self.fold.get(name).phase is Phase.COMMITTING:
+        if run._active and self.state_machine.get(name).phase is Phase.COMMITTING:
             replica = self.partition.replica
             me = int(replica.me.node)
             others = {int(member.node) for member in replica.membership.members} - {me}

@@ -36,7 +36,7 @@ def markers_leave_before_the_decision_is_durable(patch: pytest.MonkeyPatch) -> N
     right = TransactionCoordinator._after_commit
 
     def after_commit(self: TransactionCoordinator, index: LogIndex, name: str) -> None:
-        one = self.fold.get(name)
+        one = self.state_machine.get(name)
         assert one is not None
         marker = one.marker(self.term % 2**31)
         self._sender.send([MarkerToSend(part, marker, lambda _: None) for part in one.participants])

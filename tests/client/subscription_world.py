@@ -167,12 +167,12 @@ class World:
     @property
     def parked(self) -> dict[int, int]:
         """The delivery counts of the parked messages, by offset."""
-        found = self.model.partition.fold.table.subscriptions[KEY].of(LOG).parked
+        found = self.model.partition.state_machine.table.subscriptions[KEY].of(LOG).parked
         return {offset: one.count for offset, one in found.items()}
 
     @property
     def is_done(self) -> bool:
-        progress = self.model.partition.fold.table.subscriptions[KEY].of(LOG)
+        progress = self.model.partition.state_machine.table.subscriptions[KEY].of(LOG)
         return progress.position == self.count and not progress.open
 
     def tell(self, consumer: Consumer, request: SubscriptionRequest[Any]) -> None:

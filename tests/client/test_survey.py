@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from aegis_cluster import GroupDescription, Offset, StreamingEngine, TopicPartition
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.cli.consumers.lags import group_lags
 from aegis_cluster.client.admin.status import cluster_status
 from aegis_cluster.client.admin.survey import Bounds, keeping_up
@@ -113,7 +113,7 @@ def test_the_limit_of_streams_is_explained():
         log = engine.cluster.metadata.topic("e").partitions[0].log_id
         for running in node.running():
             if log in running.env.partitions:
-                running.env.partitions[log].state.of(EventFold)._streams_max = 1
+                running.env.partitions[log].state.of(EventStateMachine)._streams_max = 1
         assert (await gather.partition(look, "e/0")).findings[0].code == "limit_streams"
 
     on_one_node(test)

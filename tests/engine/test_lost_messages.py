@@ -9,7 +9,7 @@ import pytest
 
 from aegis_cluster import PersistentConfig, TopicPartition
 from aegis_cluster.broker.subscriptions import consumers, coordinator, dispatcher, live
-from aegis_cluster.broker.subscriptions.table import SubscriptionFold
+from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.client.subscriptions import record_reader
 from aegis_cluster.errors import (
@@ -352,7 +352,9 @@ def test_the_state_of_such_a_queue_is_dropped(world, run, monkeypatch):
 
     run(work)
     homes = [one for _, one in world.nodes[0].partitions() if one.name.topic == SUBSCRIPTIONS_TOPIC]
-    kept = [key for one in homes for key in one.state.of(SubscriptionFold).table.subscriptions]
+    kept = [
+        key for one in homes for key in one.state.of(SubscriptionStateMachine).table.subscriptions
+    ]
     assert kept == [("stays", "workers")]
 
 

@@ -87,7 +87,7 @@ def test_rounds_written_after_a_failed_sync_are_not_replayed() -> None:
     assert findings.round_max == 13
 
 
-def fold(*builders: RoundBuilder, synced: int = 0) -> JournalFindings:
+def read_rounds(*builders: RoundBuilder, synced: int = 0) -> JournalFindings:
     rounds = []
     for number, builder in enumerate(builders, start=11):
         parts = builder.encode(generation=5, number=number, synced_up_to=number - 1)
@@ -108,12 +108,12 @@ def test_a_replayed_truncation_removes_frames_and_lowers_the_watermark() -> None
     made = frames(4)
     first.add_frames(LOG_ID, LogIndex(1), made)
     second.add_truncate(LOG_ID, LogIndex(3))
-    log_id = replay(fold(first, second, synced=12), checkpoint())[LOG_ID]
+    log_id = replay(read_rounds(first, second, synced=12), checkpoint())[LOG_ID]
     assert sorted(log_id.frames) == [1, 2]
     assert (log_id.durable, log_id.lowest_cut, log_id.open_cut) == (2, 3, 3)
     replaced = frames(1, term=2, start=after(after(LOG_BEGIN, made[0]), made[1]))
     third.add_frames(LOG_ID, LogIndex(3), replaced)
-    log_id = replay(fold(first, second, third, synced=12), checkpoint())[LOG_ID]
+    log_id = replay(read_rounds(first, second, third, synced=12), checkpoint())[LOG_ID]
     assert bytes(log_id.frames[3]) == replaced[0]
     assert (log_id.durable, log_id.lowest_cut, log_id.open_cut) == (2, 3, None)
 
@@ -121,16 +121,16 @@ def test_a_replayed_truncation_removes_frames_and_lowers_the_watermark() -> None
 def test_only_synced_rounds_raise_the_watermark() -> None:
     first, second = RoundBuilder(), RoundBuilder([Claim(LOG_ID, LogIndex(9))])
     first.add_frames(LOG_ID, LogIndex(1), frames(4))
-    assert replay(fold(first, synced=10), checkpoint())[LOG_ID].durable == 0
-    assert replay(fold(first, synced=11), checkpoint())[LOG_ID].durable == 4
-    assert replay(fold(first, second, synced=11), checkpoint())[LOG_ID].durable == 9
+    assert replay(read_rounds(first, synced=10), checkpoint())[LOG_ID].durable == 0
+    assert replay(read_rounds(first, synced=11), checkpoint())[LOG_ID].durable == 4
+    assert replay(read_rounds(first, second, synced=11), checkpoint())[LOG_ID].durable == 9
 
 
 def test_replay_keeps_the_hard_state_with_the_highest_term() -> None:
     first, second = RoundBuilder(), RoundBuilder()
     first.add_hard_state(LOG_ID, HardState(Term(4), VOTERS[0]))
     second.add_hard_state(LOG_ID, HardState(Term(3), VOTERS[1]))
-    assert replay(fold(first, second), checkpoint())[LOG_ID].hard_state == (4, VOTERS[0])
+    assert replay(read_rounds(first, second), checkpoint())[LOG_ID].hard_state == (4, VOTERS[0])
 
 
 def test_a_replayed_reset_discards_earlier_frames_and_truncations() -> None:
@@ -139,6 +139,6 @@ def test_a_replayed_reset_discards_earlier_frames_and_truncations() -> None:
     first.add_frames(LOG_ID, LogIndex(1), frames(4))
     first.add_truncate(LOG_ID, LogIndex(2))
     second.add_reset(LOG_ID, begin)
-    log_id = replay(fold(first, second, synced=12), checkpoint())[LOG_ID]
+    log_id = replay(read_rounds(first, second, synced=12), checkpoint())[LOG_ID]
     assert (log_id.reset, log_id.durable) == (begin, 50)
     assert (log_id.frames, log_id.lowest_cut, log_id.open_cut) == ({}, None, None)

@@ -13,9 +13,9 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.events.table import EventFold
-from aegis_cluster.broker.replica.fold import Restore
-from aegis_cluster.broker.transactions.table import TransactionFold
+from aegis_cluster.broker.events.table import EventStateMachine
+from aegis_cluster.broker.replica.state_machine import Restore
+from aegis_cluster.broker.transactions.table import TransactionStateMachine
 from aegis_cluster.ids import (
     ProducerId,
     is_internal_topic,
@@ -42,8 +42,8 @@ class Endings:
 
     def end(self, log: Replay) -> None:
         """End all that is open in a log whose saved frames are applied."""
-        if isinstance(log.state.fold, TransactionFold):
-            for log_id, marker in log.state.fold.commits():
+        if isinstance(log.state.state_machine, TransactionStateMachine):
+            for log_id, marker in log.state.state_machine.commits():
                 self._commits[log_id].append(marker)
         for marker in self._commits.pop(log.log_id, ()):
             if log.state.producers.decide_marker(marker) is None:
@@ -52,8 +52,10 @@ class Endings:
             known, _ = log.state.producers.epoch_of(producer)
             _add_marker(log, Marker(producer, max(known, epoch) + 1, False, 0))
             self.aborted.add(producer)
-        for fold in log.state.folds.values():
-            if payload := fold.restored(Restore(log.end.offset, log.time_ms, self._new_id)):
+        for state_machine in log.state.state_machines.values():
+            if payload := state_machine.restored(
+                Restore(log.end.offset, log.time_ms, self._new_id)
+            ):
                 log.add(FrameKind.POSITION, payload)
 
     def _new_id(self) -> ProducerId:
@@ -65,13 +67,13 @@ def _open_transactions(log: Replay) -> Iterator[tuple[ProducerId, int]]:
     """Yield the producers and epochs that have records, offsets or dead letters pending here."""
     for producer, (epoch, _) in log.state.producers.open_transactions.items():
         yield producer, epoch
-    for fold in log.state.folds.values():
-        yield from fold.open_transactions()
+    for state_machine in log.state.state_machines.values():
+        yield from state_machine.open_transactions()
 
 
 def _add_marker(log: Replay, marker: Marker) -> None:
     annotation = b""
     if marker.committed and not is_internal_topic(log.name.topic):
-        prepared = log.state.of(EventFold).prepared_by(ProducerId(marker.producer_id))
+        prepared = log.state.of(EventStateMachine).prepared_by(ProducerId(marker.producer_id))
         annotation = b"" if prepared is None else encode_committed(prepared.index)
     log.add_batch(encode_marker(marker, log.time_ms), annotation)

@@ -13,8 +13,8 @@ from aegis_cluster.backup.restore.endings import Endings
 from aegis_cluster.backup.restore.metadata import table_for
 from aegis_cluster.backup.restore.replay import Replay
 from aegis_cluster.backup.restore.replicas import NewReplica
-from aegis_cluster.broker.events.table import EventFold
-from aegis_cluster.broker.metadata.fold import MetadataFold
+from aegis_cluster.broker.events.table import EventStateMachine
+from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine
 from aegis_cluster.cluster.internal_logs import keepers
 from aegis_cluster.errors import CorruptLog
 from aegis_cluster.ids import METADATA_LOG, TRANSACTIONS_TOPIC, is_internal_topic, is_table_topic
@@ -52,7 +52,7 @@ class SavedCluster:
     def __init__(self, backup: Backup) -> None:
         self.backup = backup
         self._logs = {log.log_id: log for log in backup.manifest.logs}
-        self.table = self.replay(METADATA_LOG).run().state.of(MetadataFold).table
+        self.table = self.replay(METADATA_LOG).run().state.of(MetadataStateMachine).table
 
     def log(self, log_id: LogId) -> SavedLog:
         with self.backup.checking():
@@ -126,7 +126,7 @@ class NewCluster:
         """Write a user's log, and yield the bytes that are done."""
         replicas = self._replicas(log, members, settings)
         if settings.holds_events:
-            log.state.of(EventFold).attach(replicas[0].backing())
+            log.state.of(EventStateMachine).attach(replicas[0].backing())
         size = 0
         for frames in log.frames():
             for replica in replicas:
@@ -153,7 +153,7 @@ class NewCluster:
         log.begin_term(Membership.of(members))
         self._table.index = log.end.index
         self._table.next_producer_id = self._endings.next_producer_id
-        log.state.of(MetadataFold).table = self._table
+        log.state.of(MetadataStateMachine).table = self._table
         self._write_state(log, members)
 
     def _replicas(

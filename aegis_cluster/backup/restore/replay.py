@@ -60,7 +60,7 @@ class Replay:
         """The frames behind the saved ones."""
         self._backup = backup
         self._saved = saved
-        self._folded = package.folded
+        self._state_index = package.state_index
         self._time = LogTime(MachineClock(read_wall_ms=lambda: 0, steady_ms=lambda: 0))
         self._time.begin(self.time_ms, package.marks or ())
         self._timeline = Timeline()
@@ -79,7 +79,7 @@ class Replay:
                     frames.append(run[position : position + header.size])
                     self._apply(header, frames[-1])
                 yield frames
-            if self.end.index < self._folded:
+            if self.end.index < self._state_index:
                 raise CorruptLog("its state is ahead of its frames")
 
     def run(self) -> Replay:
@@ -93,7 +93,7 @@ class Replay:
         self.time_ms = max(self.time_ms, header.time_ms)
         if header.kind is FrameKind.LOG_START:
             self.start_offset = max(self.start_offset, read_log_start(frame))
-        if header.index <= self._folded:
+        if header.index <= self._state_index:
             return
         payload = frame_payload(frame, header)
         if header.kind is FrameKind.DATA:

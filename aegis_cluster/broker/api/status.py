@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
 from aegis_cluster.broker.api.table_sizes import table_sizes
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.majority import missing_majority, wanted_voters
 from aegis_cluster.broker.metadata.founders import unstarted
 from aegis_cluster.broker.replica.replicas import LEFT
@@ -148,7 +148,10 @@ def _limits(partition: Partition) -> list[str]:
     reached = []
     if len(state.producers.open_transactions) >= OPEN_TRANSACTIONS_PER_PARTITION_MAX:
         reached.append("transactions")
-    if any(isinstance(fold, EventFold) and fold.is_full for fold in state.noted.values()):
+    if any(
+        isinstance(state_machine, EventStateMachine) and state_machine.is_full
+        for state_machine in state.noted.values()
+    ):
         reached.append("streams")
     return reached
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.events.table import EventFold
-from aegis_cluster.broker.groups.table import GroupFold
-from aegis_cluster.broker.subscriptions.table import SubscriptionFold
-from aegis_cluster.broker.transactions.table import TransactionFold
+from aegis_cluster.broker.events.table import EventStateMachine
+from aegis_cluster.broker.groups.table import GroupStateMachine
+from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
+from aegis_cluster.broker.transactions.table import TransactionStateMachine
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -69,22 +69,22 @@ def _count(state: PartitionState, sizes: Counter[str]) -> None:
     sizes["producers_on_disk"] += state.producers.archived
     sizes["aborted_transactions"] += len(state.producers.aborted_ranges)
     for events in state.noted.values():
-        if isinstance(events, EventFold) and not events.is_empty:
+        if isinstance(events, EventStateMachine) and not events.is_empty:
             sizes["event_rows_in_memory"] += events.rows_in_memory
             sizes["event_rows_on_disk"] += events.rows_on_disk
-    fold = state.fold
-    if isinstance(fold, TransactionFold):
-        sizes["transactional_ids"] += len(fold.table.transactions)
-    elif isinstance(fold, GroupFold):
-        sizes["groups"] += len(fold.table.groups)
-        sizes["group_configs"] += len(fold.table.configs)
-        sizes["consumer_reports"] += len(fold.table.reports)
-    elif isinstance(fold, SubscriptionFold):
-        sizes["queues"] += len(fold.table.subscriptions)
-        sizes["deleted_queues"] += len(fold.table.left)
-        for queue in fold.table.subscriptions.values():
+    state_machine = state.state_machine
+    if isinstance(state_machine, TransactionStateMachine):
+        sizes["transactional_ids"] += len(state_machine.table.transactions)
+    elif isinstance(state_machine, GroupStateMachine):
+        sizes["groups"] += len(state_machine.table.groups)
+        sizes["group_configs"] += len(state_machine.table.configs)
+        sizes["consumer_reports"] += len(state_machine.table.reports)
+    elif isinstance(state_machine, SubscriptionStateMachine):
+        sizes["queues"] += len(state_machine.table.subscriptions)
+        sizes["deleted_queues"] += len(state_machine.table.left)
+        for queue in state_machine.table.subscriptions.values():
             sizes["unsettled_messages"] += queue.unsettled
             sizes["parked_messages"] += queue.parked
-        for tasks in fold.table.task_tables.values():
+        for tasks in state_machine.table.task_tables.values():
             sizes["task_results_in_memory"] += len(tasks.rows)
             sizes["unique_task_names"] += len(tasks.claims)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.delayed.commands import Note, decode_note
-from aegis_cluster.broker.replica.fold import Fold, FoldLoader
+from aegis_cluster.broker.replica.state_machine import SliceLoader, StateMachine
 from aegis_cluster.broker.transactions.leaders import Leaders
 from aegis_cluster.errors import AegisError, Unavailable
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex
@@ -25,9 +25,9 @@ from aegis_cluster.wire.messages.delayed import Shipped
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.exchange import Exchange
-    from aegis_cluster.broker.replica.fold import Restore
     from aegis_cluster.broker.replica.frames import Stamp
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.broker.replica.state_machine import Restore
     from aegis_cluster.ids import ProducerId
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
@@ -38,7 +38,7 @@ SHIP_TIMEOUT_MS: Final = 2_000
 _KEY: Final = b"arrived"
 
 
-class Arrivals(Fold):
+class Arrivals(StateMachine):
     """The term and index of the last shipment that one log has got from each source.
 
     The term comes first, because a recovery from a lost majority may use an index again.
@@ -77,14 +77,14 @@ class Arrivals(Fold):
         """Yield nothing for a log without shipments, whose snapshots release 0.2 can read."""
         return iter([[source, *last] for source, last in sorted(self._last.items())])
 
-    def loader(self) -> FoldLoader:
+    def loader(self) -> SliceLoader:
         pieces: list[list[Any]] = []
 
         def finish() -> None:
             self._last = {source: (term, index) for source, term, index in pieces}
             self._ahead.clear()
 
-        return FoldLoader(pieces.append, finish)
+        return SliceLoader(pieces.append, finish)
 
 
 def receive(

@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.broker.delayed.commands import Moment, decode_note
 from aegis_cluster.broker.machine_clock import UTC
-from aegis_cluster.broker.replica.fold import Fold, FoldLoader
 from aegis_cluster.broker.replica.log_time import OFF_MS
+from aegis_cluster.broker.replica.state_machine import SliceLoader, StateMachine
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.machine_clock import MachineClock
-    from aegis_cluster.broker.replica.fold import Restore
     from aegis_cluster.broker.replica.log_time import LogTime
+    from aegis_cluster.broker.replica.state_machine import Restore
     from aegis_cluster.ids import ProducerId
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
@@ -34,7 +34,7 @@ NOTE_MS = 10_000
 the clock goes on from the last note."""
 
 
-class DelayFold(Fold):
+class DelayStateMachine(StateMachine):
     """All that a replica of `__later+` keeps in memory: the last note of the time, the append time
     of its frame, and the number of messages whose topic was deleted."""
 
@@ -59,25 +59,29 @@ class DelayFold(Fold):
     def slices(self) -> Iterator[list[Any]]:
         return iter([[list(self.moment), self.time_ms, self.dropped]])
 
-    def loader(self) -> FoldLoader:
-        loaded = DelayFold()
+    def loader(self) -> SliceLoader:
+        loaded = DelayStateMachine()
 
         def add(piece: list[Any]) -> None:
             moment, loaded.time_ms, loaded.dropped = piece
             loaded.moment = Moment(*moment)
 
-        return FoldLoader(add, lambda: vars(self).update(vars(loaded)))
+        return SliceLoader(add, lambda: vars(self).update(vars(loaded)))
 
 
 class LivedClock:
     """The clock of one leader, which has applied all frames of earlier ones."""
 
-    def __init__(self, fold: DelayFold, time: LogTime, machine: MachineClock) -> None:
+    def __init__(
+        self, state_machine: DelayStateMachine, time: LogTime, machine: MachineClock
+    ) -> None:
         self._machine = machine
-        self.noted = fold.moment
+        self.noted = state_machine.moment
         """The newest moment in the log, committed or not."""
-        passed_ms = max(0, time.age(fold.time_ms) - ROUNDING_MS) if fold.time_ms else 0
-        self._ahead_ms = fold.moment.lived_ms + passed_ms - machine.steady_ms()
+        passed_ms = (
+            max(0, time.age(state_machine.time_ms) - ROUNDING_MS) if state_machine.time_ms else 0
+        )
+        self._ahead_ms = state_machine.moment.lived_ms + passed_ms - machine.steady_ms()
 
     def now(self) -> Moment:
         machine = self._machine

@@ -212,7 +212,7 @@ class DelayRequests(Coordinators[Scheduler]):
     def _count(self, exchange: Exchange, request: messages.CountLater) -> None:
         scheduler = self.of(request)
         now_ms = scheduler.clock.now().lived_ms
-        dropped = scheduler.fold.dropped
+        dropped = scheduler.state_machine.dropped
 
         def counts(timetable: Timetable) -> messages.Counts:
             times = [(first.due_ms, first.target) for first in timetable.shipments()]

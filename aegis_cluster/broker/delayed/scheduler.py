@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from aegis_cluster.broker.command_log import Coordinator
 from aegis_cluster.broker.delayed import departures, planning
-from aegis_cluster.broker.delayed.clock import DelayFold, LivedClock
+from aegis_cluster.broker.delayed.clock import DelayStateMachine, LivedClock
 from aegis_cluster.broker.delayed.commands import CODEC, Note
 from aegis_cluster.broker.delayed.planning import NEVER, Facts, Route
 from aegis_cluster.broker.delayed.space import Space
@@ -79,9 +79,9 @@ class Scheduler(Coordinator[Any]):
         self, env: Environment, follower: Follower, shipper: Shipper, machine: MachineClock
     ) -> None:
         partition = follower.partition
-        super().__init__(partition, partition.state.of(DelayFold))
+        super().__init__(partition, partition.state.of(DelayStateMachine))
         self.follower = follower
-        self.clock = LivedClock(self.fold, partition.time, machine)
+        self.clock = LivedClock(self.state_machine, partition.time, machine)
         self._failing: dict[LogId, Failing] = {}
         self._env = env
         self._shipper = shipper

@@ -63,7 +63,7 @@ class Shelves:
     def send(self, coordinator: SubscriptionCoordinator) -> None:
         """Send the oldest parcel, and only then the next: their numbers have to arrive in order."""
         source = coordinator.partition
-        outbox = coordinator.fold.table.outbox
+        outbox = coordinator.state_machine.table.outbox
         later = self._env.table.topics.get(LATER_TOPIC)
         if not outbox or later is None or source.log_id in self._under_way:
             return

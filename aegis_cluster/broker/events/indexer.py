@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.broker.events.stream_index import Span, StreamIndex
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.index_file import IndexDamaged, IndexUnavailable
 from aegis_cluster.errors import AegisError, Corruption, NotReady, OffsetOutOfRange, Throttled
 from aegis_cluster.ids import LogId, LogIndex
@@ -215,7 +215,7 @@ class Indexer:
         if self._partitions.get(partition.log_id) is not partition:
             return False
         is_behind = self._done.get(partition.log_id, -1) < partition.applied
-        return is_behind and not partition.state.of(EventFold).is_empty
+        return is_behind and not partition.state.of(EventStateMachine).is_empty
 
     def close(self) -> None:
         """Close the index file, after the helper thread has ended."""

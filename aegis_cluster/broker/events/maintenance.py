@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
 from aegis_cluster.broker.events.backing import Backing, RowBudget
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.errors import Corruption
 
 if TYPE_CHECKING:
@@ -43,8 +43,8 @@ class TableMaintenance:
     def attach(self, partition: Partition) -> None:
         """Connect a replica to its files, before its snapshot is loaded."""
         store = self._env.store
-        for fold in partition.state.noted.values():
-            if isinstance(fold, EventFold):
+        for state_machine in partition.state.noted.values():
+            if isinstance(state_machine, EventStateMachine):
                 files = store.logs.get(partition.log_id).runs
                 backing = Backing(
                     partition.log_id,
@@ -55,7 +55,7 @@ class TableMaintenance:
                     on_damage=partial(_report_damage, partition.integrity, partition.log, files),
                     on_failure=partial(store.health.fail, f"runs of log {partition.log_id}"),
                 )
-                fold.attach(backing)
+                state_machine.attach(backing)
 
     def _may_write(self) -> bool:
         is_finalized = versions.may_write(versions.STREAM_RUNS, self._release())
@@ -80,13 +80,13 @@ class TableMaintenance:
 
     def _maintain(self, partition: Partition) -> bool:
         """Do one step, and return whether more is due."""
-        fold = partition.state.of(EventFold)
-        backing = fold.backing
+        state_machine = partition.state.of(EventStateMachine)
+        backing = state_machine.backing
         if backing is None or not partition.integrity.is_usable:
             return False
         has_more = False
         with suppress(Corruption):  # it was reported, and the replica will be rebuilt
-            has_more = fold.maintain()
+            has_more = state_machine.maintain()
         if backing.unsaved_rows >= SNAPSHOT_ROWS:
             partition.want_snapshot()
             return True

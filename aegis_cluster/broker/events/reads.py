@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.events.indexer import Frames, Wanted, find_all, frames_of_prefix
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.index_file import IndexDamaged
 from aegis_cluster.broker.network.exchange import refusal
 from aegis_cluster.errors import AegisError, Corruption, OffsetOutOfRange, StreamHeld
@@ -39,7 +39,7 @@ class Reads:
         answer: Callable[[list[list[Any]], bytes], None],
     ) -> None:
         self._partition = partition
-        self._fold = partition.state.of(EventFold)
+        self._state_machine = partition.state.of(EventStateMachine)
         self._frames = Frames(partition.log, bytes_max)
         self._kept_from = partition.log_start_offset
         """Earlier events have expired, even if their files still wait for a snapshot or backup."""
@@ -77,24 +77,24 @@ class Reads:
             self._found([])
 
     def _look(self, asked: ReadStream, stable: int, time_ms: int) -> list[Any]:
-        fold = self._fold
+        state_machine = self._state_machine
         name = asked.stream
-        if fold.is_held(name):
+        if state_machine.is_held(name):
             # The transaction may be committed already, and a client may have seen that elsewhere.
             return refusal(StreamHeld(f"Stream {name!r} is held by a transaction; ask again."))
-        last, before, deleted = _head(fold, name)
-        state = fold.stream(name)
-        settings = fold.settings(name)
-        has_settings = fold.stream(SETTINGS_PREFIX + name) is not None
+        last, before, deleted = _head(state_machine, name)
+        state = state_machine.stream(name)
+        settings = state_machine.settings(name)
+        has_settings = state_machine.stream(SETTINGS_PREFIX + name) is not None
         result: list[Any] = [0, last, before, deleted, None, [], stable, settings.before]
-        result += [time_ms, fold.stamp, has_settings]
+        result += [time_ms, state_machine.stamp, has_settings]
         low, high = _range(before, last, asked)
         if state is None or deleted or low > high or (has_settings and asked.unless_settings):
             return result
         oldest = 0
         if settings.max_age_ms is not None:
             oldest = max(0, self._partition.time.ago(settings.max_age_ms))
-        gaps_to = self._partition.snapshot.folded if has_settings else 0
+        gaps_to = self._partition.snapshot.state_index if has_settings else 0
         wanted = Wanted(name, low, high, asked.backwards, oldest, gaps_to)
         found = None if self._recent is None else self._recent.find(self._frames, wanted)
         if found is None:
@@ -125,10 +125,10 @@ def _fill(result: list[Any], wanted: Wanted, found: StreamFrames, kept_from: int
         result[_FOLLOWING] = spans[-1].last + 1 if spans else wanted.low
 
 
-def _head(fold: EventFold, name: str) -> tuple[int, int, int]:
+def _head(state_machine: EventStateMachine, name: str) -> tuple[int, int, int]:
     """Return the first three fields of a `StreamRead`."""
-    state = fold.stream(name)
-    settings = fold.settings(name)
+    state = state_machine.stream(name)
+    settings = state_machine.settings(name)
     last = NO_STREAM if state is None else state.version
     return last, settings.first_shown(last), 2 if settings.tombstone else int(settings.deleted)
 
@@ -149,7 +149,7 @@ def list_streams(
     indexer: Indexer, partition: Partition, exchange: Exchange, asked: ListStreams
 ) -> None:
     """Answer with the next names in the index, without streams that show no event."""
-    fold = partition.state.of(EventFold)
+    state_machine = partition.state.of(EventStateMachine)
     log = partition.log
     start = partition.log_start_offset
     try:
@@ -164,8 +164,8 @@ def list_streams(
     def shown(names: list[str]) -> list[list[Any]]:
         rows = []
         for name in names:
-            last, before, deleted = _head(fold, name)
-            state = fold.stream(name)
+            last, before, deleted = _head(state_machine, name)
+            state = state_machine.stream(name)
             if state is not None and state.index >= kept_from and not deleted:
                 rows.append([name, last, before])
         return rows
@@ -176,7 +176,9 @@ def list_streams(
         except Corruption as error:
             exchange.refuse(partition.integrity.unreadable(error))
             return
-        exchange.reply([rows, names[-1] if len(names) == asked.limit else None, fold.stamp])
+        exchange.reply(
+            [rows, names[-1] if len(names) == asked.limit else None, state_machine.stamp]
+        )
 
     indexer.read(partition, partition.applied, find, answer, exchange.refuse)
 

@@ -20,7 +20,7 @@ from aegis_cluster.broker.events.reads import Reads, list_streams, read_prefix
 from aegis_cluster.broker.events.recent import RecentSpans
 from aegis_cluster.broker.events.rows import Prepared
 from aegis_cluster.broker.events.sequencer import Sequencer
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.network.exchange import Results, refusal
 from aegis_cluster.broker.records.produce import ProduceCall, check_batch
 from aegis_cluster.errors import (
@@ -155,7 +155,7 @@ class EventRequests:
         if led is not None:
             led.sequencer.advance()
         sequencer = Sequencer(self._env, partition)
-        led = _Led(sequencer, RecentSpans(sequencer.fold.remembered // 8 + 2))
+        led = _Led(sequencer, RecentSpans(sequencer.state_machine.remembered // 8 + 2))
         self._led[partition.log_id] = led
         return led
 
@@ -169,7 +169,7 @@ class EventRequests:
         if name not in self._newest:
             topic = self._env.topic_of(partition.log_id)
             logs = [] if topic is None else [placed.log_id for placed in topic.partitions]
-            stamps = [here[log].state.of(EventFold).stamp for log in logs if log in here]
+            stamps = [here[log].state.of(EventStateMachine).stamp for log in logs if log in here]
             self._newest[name] = max(stamps, default=0)
         return max(seen, self._newest[name])
 
@@ -189,7 +189,9 @@ class EventRequests:
         call = Results(len(request.items), lambda results: exchange.reply([results]))
 
         def settle(slot: int, partition: Partition) -> None:
-            call.settle(slot, [0, partition.state.of(EventFold).stamp, partition.high_watermark])
+            call.settle(
+                slot, [0, partition.state.of(EventStateMachine).stamp, partition.high_watermark]
+            )
 
         for slot, item in enumerate(request.items):
             refuse = partial(call.refuse, slot)
@@ -257,7 +259,7 @@ class EventRequests:
             append.answer(refusal(judged.error), judged.wait_for, own=False)
             return
         producer = ProducerId(header.producer_id)
-        prepared = partition.state.of(EventFold).prepared_by(producer)
+        prepared = partition.state.of(EventStateMachine).prepared_by(producer)
         if judged.known is None and header.base_sequence == 0:
             self._decide(append, led, stamp, producer)
         elif judged.known is not None and prepared is not None:
@@ -268,12 +270,12 @@ class EventRequests:
     def _decide(
         self, append: _Appending, led: _Led, stamp: int, producer: ProducerId | None
     ) -> None:
-        fold = led.sequencer.fold
+        state_machine = led.sequencer.state_machine
         item = append.item
         try:
-            decision = fold.decide(item.streams, transaction=producer is not None)
+            decision = state_machine.decide(item.streams, transaction=producer is not None)
             if decision.error is not None:
-                obstacles = fold.obstacles(item.streams)
+                obstacles = state_machine.obstacles(item.streams)
                 decision.error.details |= {"stamp": stamp, "obstacles": obstacles}
         except Corruption as error:
             raise append.partition.integrity.unreadable(error) from error
@@ -298,7 +300,7 @@ class EventRequests:
         time_ms = stored.time_ms
         led.sequencer.written(stamp, index)
         led.recent.appended(decision.numbered, index, offset)
-        fold.appended(
+        state_machine.appended(
             decision.numbered, index=index, offset=offset, time_ms=time_ms, producer=producer
         )
         result = _result(Prepared(decision.numbered, index, offset, time_ms), stamp)

@@ -17,7 +17,7 @@ from functools import partial
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.errors import AegisError, StreamHeld, Throttled, TransactionAborted
 from aegis_cluster.ids import LogIndex
 from aegis_cluster.wire.event_frames import (
@@ -54,10 +54,10 @@ class Sequencer:
 
     def __init__(self, env: Environment, partition: Partition) -> None:
         self.partition = partition
-        self.fold = partition.state.of(EventFold)
+        self.state_machine = partition.state.of(EventStateMachine)
         self._env = env
         self._term = partition.replica.term
-        self._written = self.fold.stamp
+        self._written = self.state_machine.stamp
         self._written_at = LogIndex(0)
         self._closed = self._written + LEAD
         """Nothing up to this stamp may be written any more."""

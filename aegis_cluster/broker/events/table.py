@@ -27,7 +27,7 @@ from aegis_cluster.broker.events.rows import (
     StreamSettings,
     StreamState,
 )
-from aegis_cluster.broker.replica.fold import FoldLoader, LocalState
+from aegis_cluster.broker.replica.state_machine import LocalState, SliceLoader
 from aegis_cluster.errors import (
     InvalidBatch,
     InvariantBroken,
@@ -58,7 +58,7 @@ from aegis_cluster.wire.layout import CONTROL_BIT, TRANSACTIONAL_BIT
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.events.backing import Backing
-    from aegis_cluster.broker.replica.fold import Restore
+    from aegis_cluster.broker.replica.state_machine import Restore
     from aegis_cluster.storage.compaction.job import Hidden
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
@@ -95,7 +95,7 @@ class Decision(NamedTuple):
     wait_for: LogIndex = LogIndex(0)
 
 
-class EventFold:
+class EventStateMachine:
     """The streams of one partition of a user's topic. It costs nothing while there are no events.
 
     Leaders call `decide` and `appended`, and every replica calls `apply`. After `attach`, queries
@@ -446,11 +446,11 @@ class EventFold:
             self.backing.unsaved_rows = 0
         return _local_state(self._table)
 
-    def loader(self) -> FoldLoader:
+    def loader(self) -> SliceLoader:
         table = Committed(self.backing, self.remembered)
         writes_runs = self.backing is not None and self.backing.may_write
         local_state = partial(_local_state, table) if writes_runs else None
-        return FoldLoader(table.add, partial(self.replace, table), local_state)
+        return SliceLoader(table.add, partial(self.replace, table), local_state)
 
     def replace(self, table: Committed) -> None:
         """Replace the state with that of a snapshot."""

@@ -19,13 +19,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgpack
 import msgspec
 
-from aegis_cluster.broker.replica.fold import Fold, FoldLoader
+from aegis_cluster.broker.replica.state_machine import SliceLoader, StateMachine
 from aegis_cluster.errors import CorruptLog, FeedFenced, StalePosition, invariant
 from aegis_cluster.ids import LogIndex
 from aegis_cluster.wire.feed_writers import Restored
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.fold import Restore
+    from aegis_cluster.broker.replica.state_machine import Restore
     from aegis_cluster.ids import ProducerId
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
@@ -61,7 +61,7 @@ class FeedPoint(NamedTuple):
         return bytes(msgpack.packb({FEED_KEY: self}))
 
 
-class FeedTable(Fold):
+class FeedTable(StateMachine):
     """The feed position of one partition. A leader also decides on frames, and calls `appended`."""
 
     def __init__(self) -> None:
@@ -115,7 +115,7 @@ class FeedTable(Fold):
         """Record a frame that the leader has appended but that is not committed yet."""
         self._ahead = (point, index)
 
-    # ---- the `Fold` protocol
+    # ---- the `StateMachine` protocol
 
     def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
         """Apply the annotation of a committed frame, if it belongs to a feed."""
@@ -153,14 +153,14 @@ class FeedTable(Fold):
         pieces = [] if point == FeedPoint() else [list(point)]
         return iter(pieces)
 
-    def loader(self) -> FoldLoader:
+    def loader(self) -> SliceLoader:
         loaded = [FeedPoint()]
 
         def finish() -> None:
             self.committed = loaded[-1]
             self._ahead = None
 
-        return FoldLoader(lambda piece: loaded.append(_point_from(piece)), finish)
+        return SliceLoader(lambda piece: loaded.append(_point_from(piece)), finish)
 
 
 def _point_from(values: Any) -> FeedPoint:

@@ -25,7 +25,7 @@ from aegis_cluster.broker.groups.expiry import Expiry
 from aegis_cluster.broker.groups.forgetting import Forgetting
 from aegis_cluster.broker.groups.reports import Reports
 from aegis_cluster.broker.groups.sessions import Session, Sessions, deadline_of
-from aegis_cluster.broker.groups.table import GroupFold
+from aegis_cluster.broker.groups.table import GroupStateMachine
 from aegis_cluster.errors import GroupNotEmpty, GroupNotFound, NotReady, PeerViolation, Refused
 from aegis_cluster.ids import LogId, ProducerId, RecordOffset
 from aegis_cluster.limits import REBALANCE_TIMEOUT_MS
@@ -47,7 +47,7 @@ WAIT_SHARE: Final = 3
 """A heartbeat waits for changes for at most the session timeout divided by this."""
 
 
-class GroupCoordinator(CoordinatorAhead[GroupFold]):
+class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
     """The groups of one partition, for one term of its leadership.
 
     members_are_dead: the processes of all members in the log have ended.
@@ -62,16 +62,16 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         members_are_dead: bool = False,
         retention_ms: int | None = None,
     ) -> None:
-        super().__init__(partition, partition.state.of(GroupFold), now_ms)
+        super().__init__(partition, partition.state.of(GroupStateMachine), now_ms)
         self._expire_at_ms = now_ms
         self.sessions = Sessions()
         self.reports = Reports(
-            self.fold.table.reports, partition.time, clients_are_gone=members_are_dead
+            self.state_machine.table.reports, partition.time, clients_are_gone=members_are_dead
         )
         self.forgetting = Forgetting(self)
         self.expiry = Expiry(self, self.sessions, self.reports, retention_ms)
         self._topics = Topics({}, LogId(0))
-        groups = self.fold.table.groups
+        groups = self.state_machine.table.groups
         for name in sorted(name for name, group in groups.items() if group.size):
             for _, member in sorted(groups[name].members.items()):
                 self.sessions.begin(name, member, now_ms, is_dead=members_are_dead)
@@ -90,7 +90,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         seen = Seen(beat.version, partitions_from(beat.owned))
         try:
             decision = decisions.beat(
-                self.fold.get(beat.group),
+                self.state_machine.get(beat.group),
                 beat,
                 self._topics,
                 self._is_alive(beat.group),
@@ -128,7 +128,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         """
         group = request.group
         name = request.member
-        member = self.fold.get(group).members.get(name)
+        member = self.state_machine.get(group).members.get(name)
         if member is None or member.session != request.session:
             self.answer(group, exchange, [])
             return
@@ -177,7 +177,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
             if not self.accepts(exchange, command.producer, command.epoch, what, serial):
                 return
         try:
-            check(self.fold.get(command.group))
+            check(self.state_machine.get(command.group))
         except Refused as refusal:
             self.refuse(command.group, exchange, refusal)
             return
@@ -186,8 +186,8 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
     def delete(self, exchange: Exchange, request: messages.DeleteGroup) -> None:
         """Delete a group without members. Refused with `GroupNotEmpty`. Raises `GroupNotFound`."""
         group = request.group
-        state = self.fold.get(group)
-        if group not in self.fold.table.groups and not self.fold.index_of(group):
+        state = self.state_machine.get(group)
+        if group not in self.state_machine.table.groups and not self.state_machine.index_of(group):
             raise GroupNotFound(f"There is no group {group!r}.", group=group)
         if state.size:
             self.refuse(group, exchange, _not_empty(group, state.size))
@@ -205,7 +205,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         Raises `NotLeader`.
         """
         name = request.group
-        group = self.fold.get(request.group)
+        group = self.state_machine.get(request.group)
         try:
             if group.members:
                 raise _not_empty(name, group.size)
@@ -235,10 +235,10 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         for name in [
             name
             for name in self.sessions.groups()
-            if changed is None or decisions.follows(self.fold.get(name), changed)
+            if changed is None or decisions.follows(self.state_machine.get(name), changed)
         ]:
             waiting = self.sessions.waiting(name)
-            decision = decisions.topics_changed(self.fold.get(name), topics, waiting)
+            decision = decisions.topics_changed(self.state_machine.get(name), topics, waiting)
             with suppress(Refused):  # the group's next heartbeat decides again
                 self._carry_out(decision)
                 self._answer_changed(name)
@@ -266,7 +266,9 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
                 self._remove(group, names)
         for group in [group for group, at_ms in self.sessions.hosts.items() if at_ms <= now_ms]:
             with suppress(Refused):
-                self.append(group, [ChangeMembers(group, "", self.fold.get(group).hosted.expiry())])
+                self.append(
+                    group, [ChangeMembers(group, "", self.state_machine.get(group).hosted.expiry())]
+                )
                 del self.sessions.hosts[group]
 
     def close(self) -> None:
@@ -288,7 +290,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
 
     def _host_is_alive(self, group: str) -> None:
         """Keep hosted members for as long as one of them may believe that it is a member."""
-        stored = self.fold.get(group).hosted
+        stored = self.state_machine.get(group).hosted
         if stored.members:
             self.sessions.hosts[group] = self._now_ms + stored.timeout_ms
         else:
@@ -299,7 +301,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
 
     def _revokes_too_slowly(self, group: str, name: str, session: Session) -> bool:
         """Whether a member has taken too long to give up partitions."""
-        member = self.fold.get(group).members.get(name)
+        member = self.state_machine.get(group).members.get(name)
         if member is None or not member.revoking:
             session.revoking_since_ms = None
             return False
@@ -310,7 +312,9 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
     def _remove(self, group: str, names: list[str]) -> None:
         """Remove members. Raises `NotLeader` or `Throttled` if nothing was changed."""
         waiting = self.sessions.waiting(group)
-        self._carry_out(decisions.leave(self.fold.get(group), names, self._topics, waiting))
+        self._carry_out(
+            decisions.leave(self.state_machine.get(group), names, self._topics, waiting)
+        )
         for name in names:
             session = self.sessions.drop(group, name)
             if session is not None and session.exchange is not None:
@@ -323,7 +327,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
 
     def _answer_changed(self, group: str) -> None:
         """Answer the waiting members that have not seen their current state."""
-        members = self.fold.get(group).members
+        members = self.state_machine.get(group).members
         for name, session in self.sessions.of(group).items():
             if session.exchange is None or session.seen is None:
                 continue
@@ -334,7 +338,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
     def _reply_state(self, group: str, name: str, session: Session) -> None:
         exchange = session.exchange
         session.exchange = None
-        state = self.fold.get(group)
+        state = self.state_machine.get(group)
         member = state.members.get(name)
         if exchange is None:
             return

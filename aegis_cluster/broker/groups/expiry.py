@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.command_log import CoordinatorAhead
     from aegis_cluster.broker.groups.reports import Reports
     from aegis_cluster.broker.groups.sessions import Sessions
-    from aegis_cluster.broker.groups.table import GroupFold
+    from aegis_cluster.broker.groups.table import GroupStateMachine
 
 CHECKS_PER_RETENTION: Final = 10
 CHECK_MS_MAX: Final = 600_000
@@ -38,7 +38,7 @@ class Expiry:
 
     def __init__(
         self,
-        coordinator: CoordinatorAhead[GroupFold],
+        coordinator: CoordinatorAhead[GroupStateMachine],
         sessions: Sessions,
         reports: Reports,
         retention_ms: int | None,
@@ -48,7 +48,7 @@ class Expiry:
         self._coordinator = coordinator
         self._retention_ms = retention_ms or 0
         self._check_ms = min(self._retention_ms // CHECKS_PER_RETENTION, CHECK_MS_MAX)
-        groups = coordinator.fold.table.groups.values() if retention_ms else ()
+        groups = coordinator.state_machine.table.groups.values() if retention_ms else ()
         self._checks = Deadlines((group.name, 0) for group in groups if not group.unused_ms)
         """Groups that may have become unused, by the shard's clock."""
         self._unused = Deadlines(
@@ -84,9 +84,9 @@ class Expiry:
     def _look_at(self, name: str, is_needed: Callable[[str], bool]) -> bool:
         """Note or delete an unused group. Return False if it has to be checked again."""
         coordinator = self._coordinator
-        fold = self._coordinator.fold
-        group = fold.table.groups.get(name)
-        if fold.index_of(name) or fold.table.pending_partitions(name):
+        state_machine = self._coordinator.state_machine
+        group = state_machine.table.groups.get(name)
+        if state_machine.index_of(name) or state_machine.table.pending_partitions(name):
             return False
         if group is None or group.size:
             return True

@@ -19,7 +19,7 @@ from aegis_cluster.errors import Refused
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.command_log import CoordinatorAhead
-    from aegis_cluster.broker.groups.table import Group, GroupFold
+    from aegis_cluster.broker.groups.table import Group, GroupStateMachine
     from aegis_cluster.ids import LogId
 
 EVERY_MS: Final = 3_600_000
@@ -33,7 +33,7 @@ NAMED_MAX: Final = 10_000
 class Forgetting:
     """The rounds of one coordinator."""
 
-    def __init__(self, coordinator: CoordinatorAhead[GroupFold]) -> None:
+    def __init__(self, coordinator: CoordinatorAhead[GroupStateMachine]) -> None:
         self._coordinator = coordinator
         self._left: list[str] = []
         self._is_round_due = True
@@ -57,17 +57,17 @@ class Forgetting:
         """
         if not (self._left or self._is_round_due or self._changed):
             return
-        fold = self._coordinator.fold
+        state_machine = self._coordinator.state_machine
         if not self._left and self._is_round_due:
-            self._left = list(fold.table.groups)
+            self._left = list(state_machine.table.groups)
             self._is_round_due = False
         if not self._left:
             self._left = self._changed.pop_due(now_ms, WORK_PER_TICK // WORK_OF_GROUP)
         work = 0
         while self._left and work < WORK_PER_TICK:
             name = self._left[-1]
-            group = fold.get(name)
-            logs = fold.table.logs_of(name)
+            group = state_machine.get(name)
+            logs = state_machine.table.logs_of(name)
             work += WORK_OF_GROUP + len(logs) + len(group.logs)
             command = to_forget(group, logs, is_gone)
             if command is not None:

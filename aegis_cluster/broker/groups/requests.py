@@ -32,7 +32,7 @@ from aegis_cluster.wire.protocol import take_part
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.groups.positions import Committed
-    from aegis_cluster.broker.groups.table import Group, GroupFold
+    from aegis_cluster.broker.groups.table import Group, GroupStateMachine
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.security.acl.model import Caller
@@ -137,7 +137,10 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         if not versions.may_write(versions.SHARE_GROUPS, self._env.table.release):
             raise NotReady("This node does not know yet that the cluster is finalized.")
         added = (name for name, value in request.changes.items() if value is not None)
-        if len({*coordinator.fold.table.configs.get(group, ()), *added}) > GROUP_CONFIGS_MAX:
+        if (
+            len({*coordinator.state_machine.table.configs.get(group, ()), *added})
+            > GROUP_CONFIGS_MAX
+        ):
             raise ConfigError(f"A group has at most {GROUP_CONFIGS_MAX} configs.")
         index = coordinator.append(group, [Configure(group, request.changes)])
         coordinator.answer_at(index, exchange, [])
@@ -145,7 +148,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
     def _members(
         self, coordinator: GroupCoordinator, request: hosted.AskMembers
     ) -> hosted.MembersState:
-        table = coordinator.fold.table
+        table = coordinator.state_machine.table
         group = table.get(request.group)
         host, revision, heading, members = group.hosted
         about = self._node, request.group in table.groups, len(group.members)
@@ -157,7 +160,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         self, coordinator: GroupCoordinator, request: messages.AskOffsets
     ) -> list[list[list[Any]]]:
         group = request.group
-        table = coordinator.fold.table
+        table = coordinator.state_machine.table
         named = request.partitions
         asked = None if named is None else [row.topic_partition for row in named]
         is_unsettled = request.stable and table.pending
@@ -170,7 +173,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
                 f"A transaction may still change the offset of group {group} in {where}. It ends"
                 " by its timeout at last."
             )
-        rows = self._positions(coordinator.fold, group, asked)
+        rows = self._positions(coordinator.state_machine, group, asked)
         if request.noted is True:
             committed = table.positions(group)
             pending = table.pending_partitions(group)
@@ -184,10 +187,10 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         return [rows]
 
     def _positions(
-        self, fold: GroupFold, group: str, asked: list[TopicPartition] | None
+        self, state_machine: GroupStateMachine, group: str, asked: list[TopicPartition] | None
     ) -> list[list[Any]]:
-        committed = fold.table.positions(group)
-        state = fold.table.groups.get(group)
+        committed = state_machine.table.positions(group)
+        state = state_machine.table.groups.get(group)
         partitions = sorted(committed) if asked is None else asked
         rows: list[list[Any]] = [
             [*partition, *self._position_in(committed, state, partition)]
@@ -222,7 +225,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
     def _describe(
         self, coordinator: GroupCoordinator, request: messages.DescribeGroup
     ) -> messages.GroupState:
-        group = coordinator.fold.table.groups.get(request.group)
+        group = coordinator.state_machine.table.groups.get(request.group)
         if group is None:
             raise GroupNotFound(f"There is no group {request.group!r}.", group=request.group)
         members = tuple(self._member(coordinator, group, name) for name in sorted(group.members))
@@ -249,9 +252,9 @@ class GroupRequests(Coordinators[GroupCoordinator]):
                 if rows >= DESCRIBED_ROWS:
                     return [described, count]
                 is_seen = self._env.authorizer.sees(caller, Kind.GROUP, name)
-                if is_seen and name in coordinator.fold.table.groups:
+                if is_seen and name in coordinator.state_machine.table.groups:
                     state = self._describe(coordinator, messages.DescribeGroup(name))
-                    positions = self._positions(coordinator.fold, name, None)
+                    positions = self._positions(coordinator.state_machine, name, None)
                     described.append([name, state, [positions]])
                     rows += len(state.members) + len(positions)
             return [described, len(request.groups)]
@@ -266,7 +269,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
                 group.is_settled,
                 b"" if group.members else group.hosted.heading.state,
             ]
-            for name, group in sorted(coordinator.fold.table.groups.items())
+            for name, group in sorted(coordinator.state_machine.table.groups.items())
         ]
         return [rows, self._node]
 
@@ -301,7 +304,7 @@ def _share_topics(group: Group) -> tuple[str, ...] | None:
 
 
 def _configs(coordinator: GroupCoordinator, request: hosted.AskConfigs) -> hosted.Configs:
-    return hosted.Configs(coordinator.fold.table.configs.get(request.group, {}))
+    return hosted.Configs(coordinator.state_machine.table.configs.get(request.group, {}))
 
 
 def _hosted_member(member: hosted.HostedMember, left_ms: int) -> messages.MemberState:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from aegis_cluster.broker.command_log import FoldAhead
+from aegis_cluster.broker.command_log import StateMachineAhead
 from aegis_cluster.broker.groups.commands import (
     CODEC,
     NO_NOTE,
@@ -47,7 +47,7 @@ from aegis_cluster.limits import KIB
 from aegis_cluster.wire.messages.groups import numbers_by_topic, partitions_from
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.fold import Restore
+    from aegis_cluster.broker.replica.state_machine import Restore
     from aegis_cluster.wire.messages.reports import Subject
 
 T = TypeVar("T")
@@ -359,7 +359,7 @@ class GroupTable:
         self._positions.update({name: Positions(packed) for name, packed in values[0]})
 
 
-class GroupFold(FoldAhead[GroupTable]):
+class GroupStateMachine(StateMachineAhead[GroupTable]):
     """The groups of one partition of `__groups`."""
 
     def __init__(self) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.errors import Corruption
 from aegis_cluster.wire.protocol import encode_probe
 
@@ -96,7 +96,7 @@ class Aging:
             return
         has_written = False
         for events in partition.state.noted.values():
-            if isinstance(events, EventFold):
+            if isinstance(events, EventStateMachine):
                 with suppress(Corruption):  # it was reported, and the replica will be rebuilt
                     has_written = events.free_memory()
         has_commands = partition.is_table and partition.high_watermark > partition.snapshot.offset

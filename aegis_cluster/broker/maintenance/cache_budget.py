@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.limits import SHARD_CACHES_BYTES, TAIL_CACHE_BYTES, TAIL_CACHE_BYTES_MIN
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ class CacheBudget:
     def _resize(self) -> None:
         env = self._env
         partitions = filter(None, map(env.partitions.get, self._rows.logs))
-        rows = sum(partition.state.of(EventFold).rows_in_memory for partition in partitions)
+        rows = sum(partition.state.of(EventStateMachine).rows_in_memory for partition in partitions)
         used = self._producers.used * PRODUCER_BYTES + rows * ROW_BYTES
         left = max(SHARD_CACHES_BYTES - used / env.context.memory_share, TAIL_CACHE_BYTES_MIN)
         env.store.cache.share = min(1.0, left / TAIL_CACHE_BYTES)

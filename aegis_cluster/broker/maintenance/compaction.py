@@ -23,7 +23,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster import versions
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.maintenance.scavenging import (
     RARELY_MS,
     Closed,
@@ -356,7 +356,7 @@ class Compaction:
         topic = self._env.topic_of(partition.log_id)
         if topic is None or topic.role.keeps_records:
             return None
-        is_wanted = topic.settings.compacts or hides_events(partition.state.of(EventFold))
+        is_wanted = topic.settings.compacts or hides_events(partition.state.of(EventStateMachine))
         return topic.settings if is_wanted else None
 
     @property
@@ -369,7 +369,7 @@ class Compaction:
         if state is None or state.installs != installs:
             state = _State(installs, _clean_to(partition), self._env.now_ms, self._shrinks)
             if state.clean_to:  # an earlier process has compacted it
-                state.hidden_events = partition.state.of(EventFold).hidden_events
+                state.hidden_events = partition.state.of(EventStateMachine).hidden_events
             self._states[partition.log_id] = state
         return state
 
@@ -408,7 +408,7 @@ class Compaction:
         self, partition: Partition, state: _State, job: CompactionJob, settled: Settled
     ) -> None:
         segments = {segment.base_index: segment for segment in partition.log.segments}
-        hidden_events = partition.state.of(EventFold).hidden_events
+        hidden_events = partition.state.of(EventStateMachine).hidden_events
         under_way = _Pass(partition, state, job, segments, hidden_events, settled)
         self._busy = True
         self._env.transport.compact_later(job, lambda result: self._built(under_way, result))
@@ -437,7 +437,9 @@ class Compaction:
             memory_bytes=int(COMPACTION_MEMORY_BYTES * max(self._env.context.memory_share, 1 / 8)),
             index_interval_bytes=INDEX_INTERVAL_BYTES,
             room_bytes=self._room(partition),
-            hidden=partition.state.of(EventFold).hidden(partition.time.ago) if scavenges else None,
+            hidden=partition.state.of(EventStateMachine).hidden(partition.time.ago)
+            if scavenges
+            else None,
             shrinking=self._shrinking(partition, settings, settled) if self._shrinks else None,
         )
 
@@ -468,14 +470,17 @@ class Compaction:
             return True
         if last is not None and _frees_more(last, settled, total):
             return True
-        has_hidden = partition.state.of(EventFold).hidden_events > state.hidden_events
+        has_hidden = partition.state.of(EventStateMachine).hidden_events > state.hidden_events
         if self._is_full and (dirty > 0 or has_hidden):
             return True
         waited_ms = self._waited_ms(partition, state, specs[-1].after.offset)
         if not settings.compacts:
             closed = Closed(total, dirty, partition.log.end_offset - partition.log_start_offset)
             return is_worth_a_pass(
-                partition.state.of(EventFold), closed, seen=state.hidden_events, waited_ms=waited_ms
+                partition.state.of(EventStateMachine),
+                closed,
+                seen=state.hidden_events,
+                waited_ms=waited_ms,
             )
         is_much = dirty >= total * at_most(settings, DIRTY_RATIO, 0.5)
         is_late = waited_ms >= at_most(settings, COMPACTION_LAG_MS, WAITED_MS)
@@ -485,7 +490,7 @@ class Compaction:
         """Return the time since the last pass, or the age of records below `end` that none has
         seen. Those have their age by the log's clock, so restarts put off no pass."""
         seen_to: int = max(state.clean_to, partition.settled.clean_to)
-        if state.last is None and partition.state.of(EventFold).has_max_ages:
+        if state.last is None and partition.state.of(EventStateMachine).has_max_ages:
             seen_to = 0  # any event may have expired since the last pass of an earlier process
         since_ms = state.since_ms if state.last is None else state.last.at_ms
         return max(

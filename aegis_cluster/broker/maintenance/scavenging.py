@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.events.table import EventFold
+    from aegis_cluster.broker.events.table import EventStateMachine
 
 SEGMENT_BYTES = 32 * 1024 * 1024
 """Segments of event stores are small, because only closed ones are compacted."""
@@ -37,12 +37,14 @@ class Closed(NamedTuple):
     events: int
 
 
-def hides_events(events: EventFold) -> bool:
+def hides_events(events: EventStateMachine) -> bool:
     """Whether there is or may be anything to delete."""
     return events.hidden_events > 0 or events.has_max_ages
 
 
-def is_worth_a_pass(events: EventFold, closed: Closed, *, seen: int, waited_ms: int) -> bool:
+def is_worth_a_pass(
+    events: EventStateMachine, closed: Closed, *, seen: int, waited_ms: int
+) -> bool:
     """Whether a pass is due.
 
     seen: the number of hidden events at the last pass.

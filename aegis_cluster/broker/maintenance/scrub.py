@@ -15,7 +15,7 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.errors import Corruption, OffsetOutOfRange
 from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.limits import SCRUB_BYTES_PER_READ, SCRUB_EVERY_MS
@@ -169,7 +169,7 @@ class Scrub:
         ref = self._runs.pop()
         if error is None or not self._env.has(partition):
             return
-        backing = partition.state.of(EventFold).backing
+        backing = partition.state.of(EventStateMachine).backing
         if backing is not None and ref in backing.files.kept:
             self._damages += 1
             backing.failed(error)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from aegis_cluster.broker.metadata.fold import MetadataFold
+from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine
 from aegis_cluster.cluster.controller import raised_to
 from aegis_cluster.cluster.metadata import CODEC
 from aegis_cluster.errors import AegisError, NotLeader, Refused
@@ -37,8 +37,8 @@ class Controller:
         partition = self._env.partitions.get(METADATA_LOG)
         if partition is None or not partition.serving:
             return 0
-        fold = partition.state.of(MetadataFold)
-        return fold.ahead.next_log_id - fold.table.next_log_id
+        state_machine = partition.state.of(MetadataStateMachine)
+        return state_machine.ahead.next_log_id - state_machine.table.next_log_id
 
     def submit(self, decide: Decide, answer: Answer) -> None:
         """Decide on one request and append the resulting command.
@@ -53,20 +53,20 @@ class Controller:
         if not partition.serving:
             answer(partition.not_leader(), LogIndex(0))
             return
-        fold = partition.state.of(MetadataFold)
+        state_machine = partition.state.of(MetadataStateMachine)
         own = False
         result: Command | Refused | None
         try:
             # A new cluster's log begins with its release, so that no decision is made without it.
-            if raised := raised_to(fold.ahead, self._env.context.finalized):
+            if raised := raised_to(state_machine.ahead, self._env.context.finalized):
                 _append(partition, raised)
-            result = decide(fold.ahead)
+            result = decide(state_machine.ahead)
             if result is not None:
                 _append(partition, result)
                 own = True
         except Refused as refusal:
             result = refusal
-        index = fold.ahead.index
+        index = state_machine.ahead.index
         partition.on_commit(
             index, lambda: answer(result, index), lambda error: answer(error, index), own=own
         )
@@ -75,4 +75,4 @@ class Controller:
 def _append(partition: Partition, command: Command) -> None:
     batch = encode_batch([(partition.time.now(), None, CODEC.encode(command), [])])
     index = partition.append(batch, batch_header(batch)).index
-    partition.state.of(MetadataFold).appended(index, command)
+    partition.state.of(MetadataStateMachine).appended(index, command)

@@ -16,8 +16,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.metadata.fold import MetadataFold
 from aegis_cluster.broker.metadata.reader import MetadataReader
+from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine
 from aegis_cluster.broker.reconcile.members import is_elsewhere
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import METADATA_LOG, RecordOffset
@@ -51,7 +51,7 @@ class Metadata:
         self._env = env
         self._copies = copies
         self._on_change = on_change
-        self._fold: MetadataFold | None = None
+        self._state_machine: MetadataStateMachine | None = None
         self.reader: MetadataReader | None = None
         self.is_fresh = False
         self._inherited: dict[NodeId, NodeInfo] = {}
@@ -65,15 +65,17 @@ class Metadata:
 
     def opened(self, partition: Partition) -> None:
         """Use a replica of `__cluster/0` that was opened, possibly again."""
-        self._fold = partition.state.of(MetadataFold)
+        self._state_machine = partition.state.of(MetadataStateMachine)
 
     def table(self) -> MetadataTable:
         """Return the newest table that this shard has."""
-        fold = self._fold
+        state_machine = self._state_machine
         reader = self.reader
-        if reader is None or (fold is not None and fold.table.index > reader.table.index):
-            assert fold is not None, "a shard reads the metadata or holds a replica of it"
-            return fold.table
+        if reader is None or (
+            state_machine is not None and state_machine.table.index > reader.table.index
+        ):
+            assert state_machine is not None, "a shard reads the metadata or holds a replica of it"
+            return state_machine.table
         return reader.table
 
     def nodes(self) -> list[NodeInfo]:
@@ -103,9 +105,13 @@ class Metadata:
         elif self.reader is None:
             self.reader = MetadataReader(self._env, self._copies, self._on_change, self._caught_up)
             partition = self._env.partitions.get(METADATA_LOG)
-            fold = self._fold
-            if partition is not None and fold is not None and not partition.replica.damaged:
-                self.reader.begin_at(fold.table.copy(), partition.high_watermark)
+            state_machine = self._state_machine
+            if (
+                partition is not None
+                and state_machine is not None
+                and not partition.replica.damaged
+            ):
+                self.reader.begin_at(state_machine.table.copy(), partition.high_watermark)
         if self.reader is not None:
             self.reader.tick()
         self.catch_up()
@@ -113,28 +119,33 @@ class Metadata:
     def heard_of(self, index: int) -> None:
         """Note that another node has metadata of this index. Nobody may have told the local replica
         that it is no member any more."""
-        if self._fold is not None and self._heard <= self._fold.table.index < index:
+        if (
+            self._state_machine is not None
+            and self._heard <= self._state_machine.table.index < index
+        ):
             self._heard = index
             self._heard_ms = self._env.now_ms
 
     def _is_replica_good(self) -> bool:
         """Whether the local replica is intact, stays, and is not behind."""
         env = self._env
-        fold = self._fold
+        state_machine = self._state_machine
         partition = env.partitions.get(METADATA_LOG)
-        if partition is None or fold is None or partition.replica.damaged:
+        if partition is None or state_machine is None or partition.replica.damaged:
             return False
         if partition.replica.conflict is not None:
             return True  # the other history would have this node delete topics that it lacks
         if partition.leads:
-            return self.reader is None or fold.table.index >= self.reader.table.index
+            return self.reader is None or state_machine.table.index >= self.reader.table.index
         if self._looked_at != env.table.index:
             self._looked_at = env.table.index
             self._is_to_go = is_elsewhere(env, METADATA_LOG)
-        is_late = fold.table.index < self._heard and env.now_ms - self._heard_ms >= BEHIND_MS
+        is_late = (
+            state_machine.table.index < self._heard and env.now_ms - self._heard_ms >= BEHIND_MS
+        )
         if self._is_to_go or is_late:
             return False
-        return self.reader is None or fold.table.index >= self.reader.table.index
+        return self.reader is None or state_machine.table.index >= self.reader.table.index
 
     # ---- freshness
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.metadata.fold import MetadataFold, apply_commands
+from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine, apply_commands
 from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.cluster.metadata_table import MetadataTable
 from aegis_cluster.errors import AegisError, OffsetOutOfRange
@@ -77,7 +77,7 @@ class MetadataReader:
                 raise reply
             (result,) = read(Results, reply.fields).results
             high_watermark = read_result(FetchResult, result).high_watermark
-            moved = self._fold(bytes(take_part(reply.parts, 0, "frames")))
+            moved = self._apply(bytes(take_part(reply.parts, 0, "frames")))
         except OffsetOutOfRange as error:
             if self._offset < int(error.details.get("log_start", 0)):
                 self._fetch_table()
@@ -100,8 +100,8 @@ class MetadataReader:
         if key is None:
             return
         self._asking = True
-        fold = MetadataFold()
-        state = PartitionState(fold)
+        state_machine = MetadataStateMachine()
+        state = PartitionState(state_machine)
 
         def done(copied: Copied | AegisError) -> None:
             self._asking = False
@@ -110,7 +110,7 @@ class MetadataReader:
                 self._candidate += 1
                 return
             copied.loader.finish()
-            self._take_over(fold.table, copied.package.high_watermark)
+            self._take_over(state_machine.table, copied.package.high_watermark)
 
         self.copies.start(key, METADATA_LOG, state.loader(), done)
 
@@ -123,7 +123,7 @@ class MetadataReader:
             self._candidate += 1  # it had nothing newer
         self.tick()
 
-    def _fold(self, frames: bytes) -> bool:
+    def _apply(self, frames: bytes) -> bool:
         before = self.table.index
         for position, _ in iter_frames(frames):
             header = check_frame(METADATA_LOG, frames, position, previous_chain=None)

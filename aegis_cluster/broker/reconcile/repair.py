@@ -318,7 +318,7 @@ class Repairs:
             return
         if not frames:
             return  # the remaining frames are not committed yet, or a move has to wait
-        if repair.copied is None or _last_gap(frames) > repair.copied.package.folded:
+        if repair.copied is None or _last_gap(frames) > repair.copied.package.state_index:
             repair.stage = Stage.ASK_AGAIN
             return
         self._env.store.append(log_id, frames)
@@ -353,7 +353,7 @@ class Repairs:
         reads_all = package.marks is None or partition.is_table
         try:
             ticket = store.snapshots.begin(
-                log_id, package.index if reads_all else package.folded, body, copied.runs
+                log_id, package.index if reads_all else package.state_index, body, copied.runs
             )
         except Corruption as error:
             log.info("Rebuilding %s starts over: %s", partition.name, error)

@@ -16,8 +16,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.groups.table import GroupFold
-from aegis_cluster.broker.subscriptions.table import SubscriptionFold
+from aegis_cluster.broker.groups.table import GroupStateMachine
+from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
 from aegis_cluster.broker.transactions.leaders import Leaders
 from aegis_cluster.broker.transactions.markers import append_marker
 from aegis_cluster.errors import AegisError, PeerViolation, Refused
@@ -103,14 +103,16 @@ class Hanging:
 
 def _open_in(partition: Partition) -> Open:
     producers = partition.state.producers
-    fold = partition.state.fold
+    state_machine = partition.state.state_machine
     epochs: dict[ProducerId, int] = {
         producer: epoch for producer, (epoch, _) in producers.open_transactions.items()
     }
-    if isinstance(fold, GroupFold):
-        epochs |= {producer: pending.epoch for producer, pending in fold.table.pending.items()}
-    elif isinstance(fold, SubscriptionFold):
-        for subscription in fold.table.subscriptions.values():
+    if isinstance(state_machine, GroupStateMachine):
+        epochs |= {
+            producer: pending.epoch for producer, pending in state_machine.table.pending.items()
+        }
+    elif isinstance(state_machine, SubscriptionStateMachine):
+        for subscription in state_machine.table.subscriptions.values():
             epochs |= {producer: txn.epoch for producer, txn in subscription.transactions.items()}
     return {
         (Identity(producer, epoch), producers.serial_in(producer, epoch))

@@ -15,8 +15,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.broker.metadata.fold import MetadataFold
 from aegis_cluster.broker.metadata.requests import with_index
+from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine
 from aegis_cluster.broker.recovery.survey import is_incomplete, is_intact, whole_table
 from aegis_cluster.broker.replica.snapshots import Copied, Package
 from aegis_cluster.broker.replica.state import PartitionState
@@ -179,12 +179,12 @@ class RecoveryRequests:
 
 
 def _snapshot(partition: Partition, table: MetadataTable, start: NewStart) -> Copied:
-    fold = MetadataFold()
+    state_machine = MetadataStateMachine()
     me = partition.replica.me
-    fold.table = table
+    state_machine.table = table
     loader = partition.state.loader()
     blocks = []
-    for number, data in enumerate(PartitionState(fold).slices()):
+    for number, data in enumerate(PartitionState(state_machine).slices()):
         loader.add(data)
         blocks.append(encode_slice(METADATA_LOG, number, data))
     index = table.index

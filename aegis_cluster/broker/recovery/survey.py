@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.groups.table import GroupFold
-from aegis_cluster.broker.metadata.fold import MetadataFold
+from aegis_cluster.broker.groups.table import GroupStateMachine
+from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine
 from aegis_cluster.broker.replica.applier import READ_BYTES
 from aegis_cluster.broker.replica.integrity import JOINING
 from aegis_cluster.broker.replica.replicas import INTERRUPTED, LEFT
 from aegis_cluster.broker.replica.state import PartitionState
-from aegis_cluster.broker.subscriptions.table import SubscriptionFold
+from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
 from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex
 from aegis_cluster.storage.files.checked_file import pack_body
 from aegis_cluster.wire.batch import batch_header
@@ -28,8 +28,8 @@ from aegis_cluster.wire.messages.recovery import AskSurvey, Survey, Surveyed
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.exchange import Exchange
-    from aegis_cluster.broker.replica.fold import Fold
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.broker.replica.state_machine import StateMachine
     from aegis_cluster.cluster.metadata_table import MetadataTable
 
 POSITIONS_PER_LIST: Final = 10_000
@@ -92,9 +92,9 @@ def whole_table(env: Environment) -> MetadataTable:
     partition = env.partitions.get(METADATA_LOG)
     if partition is None or not is_intact(partition):
         return env.table
-    fold = _with_tail(partition)
-    assert isinstance(fold, MetadataFold)
-    return fold.table if fold.table.index > env.table.index else env.table
+    state_machine = _with_tail(partition)
+    assert isinstance(state_machine, MetadataStateMachine)
+    return state_machine.table if state_machine.table.index > env.table.index else env.table
 
 
 def _surveyed(env: Environment, partition: Partition) -> Surveyed:
@@ -123,28 +123,30 @@ def _positions(partition: Partition) -> Iterator[tuple[LogId, int]]:
     """Yield how far a partition's readers have come, and its groups or queues in other logs."""
     if partition.wanted_offset:  # a crash before the takeover would lose it
         yield partition.log_id, partition.wanted_offset
-    if not isinstance(partition.state.fold, GroupFold | SubscriptionFold):
+    if not isinstance(partition.state.state_machine, GroupStateMachine | SubscriptionStateMachine):
         return
-    fold = _with_tail(partition) if is_intact(partition) else partition.state.fold
-    if isinstance(fold, GroupFold):
-        committed = (fold.table.positions(name).values() for name in fold.table.groups)
-        pending = (each.positions.values() for each in fold.table.pending.values())
+    state_machine = _with_tail(partition) if is_intact(partition) else partition.state.state_machine
+    if isinstance(state_machine, GroupStateMachine):
+        committed = (
+            state_machine.table.positions(name).values() for name in state_machine.table.groups
+        )
+        pending = (each.positions.values() for each in state_machine.table.pending.values())
         yield from ((row.log, row.offset) for row in chain(*committed, *pending))
-    elif isinstance(fold, SubscriptionFold):
-        for subscription in fold.table.subscriptions.values():
+    elif isinstance(state_machine, SubscriptionStateMachine):
+        for subscription in state_machine.table.subscriptions.values():
             yield from ((log, known.seen_end) for log, known in subscription.progress.items())
 
 
-def _with_tail(partition: Partition) -> Fold:
+def _with_tail(partition: Partition) -> StateMachine:
     """Return the table of one of the cluster's own logs as it is after its last frame."""
-    fold = partition.state.fold
+    state_machine = partition.state.state_machine
     log = partition.log
-    assert fold is not None
-    first = LogIndex(partition.applier.folded + 1)
+    assert state_machine is not None
+    first = LogIndex(partition.applier.state_index + 1)
     if first > log.last_index or partition.serving:
-        return fold
-    fold = type(fold)()
-    state = PartitionState(fold)
+        return state_machine
+    state_machine = type(state_machine)()
+    state = PartitionState(state_machine)
     loader = state.loader()
     for data in partition.state.slices():
         loader.add(data)
@@ -156,4 +158,4 @@ def _with_tail(partition: Partition) -> Fold:
                 payload = frame_payload(read.data, header, position)
                 state.apply(header, batch_header(payload), payload)
         first = LogIndex(read.last + 1)
-    return fold
+    return state_machine

@@ -63,13 +63,13 @@ class Applier:
         """The append time of the newest frame that the state includes."""
 
     @property
-    def folded(self) -> LogIndex:
+    def state_index(self) -> LogIndex:
         """The last index that the state includes."""
         return max(self.applied, self.loaded)
 
     def state_loaded(self, body: Body) -> None:
         """Note that the state is that of a snapshot now."""
-        self.loaded = body.folded
+        self.loaded = body.state_index
         self.time_ms = body.time_ms
         self._time.begin(body.time_ms, body.marks or ())
         self._marks_read = LogIndex(0)

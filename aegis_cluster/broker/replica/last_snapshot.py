@@ -31,7 +31,7 @@ class LastSnapshot:
         self.index = LogIndex(0)
         self.offset = RecordOffset(0)
         """The next offset after `index`."""
-        self.folded = LogIndex(0)
+        self.state_index = LogIndex(0)
         """The last index that its state includes. No gap ends after it."""
         self.size_bytes = 0
         """The size of its state."""
@@ -40,8 +40,8 @@ class LastSnapshot:
         self.is_requested = False
         """Whether the shard needs the next one, to stay within its budget."""
 
-    def move_to(self, index: LogIndex, offset: RecordOffset, folded: LogIndex) -> None:
-        self.folded = max(index, folded)
+    def move_to(self, index: LogIndex, offset: RecordOffset, state_index: LogIndex) -> None:
+        self.state_index = max(index, state_index)
         self.index = index
         self.offset = offset
         self.bytes_since = 0

@@ -295,7 +295,7 @@ class Partition:
         """Continue behind a durable snapshot, whose state is loaded."""
         self.applier.begin_after(index, offset)
         self.applier.state_loaded(body)
-        self.snapshot.move_to(index, offset, body.folded)
+        self.snapshot.move_to(index, offset, body.state_index)
 
     def due(self) -> None:
         """Process this replica in the current turn."""
@@ -415,7 +415,7 @@ class Partition:
         so their state must be on its disk before. The leader sends the request again.
         """
         for entry in request.entries:
-            if entry.kind != _GAP or entry.index <= self.snapshot.folded:
+            if entry.kind != _GAP or entry.index <= self.snapshot.state_index:
                 continue
             has_it = entry.index <= self.replica.commit_index
             if has_it or self.replica.log.matches(entry.index, entry.term):
@@ -431,7 +431,7 @@ class Partition:
         """Replace the state by a later one. The log stays, and gets its frames as usual."""
         package = copied.package
         before = self.settled
-        if self.leads or package.folded <= self.applier.folded:
+        if self.leads or package.state_index <= self.applier.state_index:
             return
         copied.loader.finish()
         self.applier.state_loaded(package.body(rebuilding=False))
@@ -760,19 +760,19 @@ class Partition:
     def package(self) -> Package:
         """Return the start of this log, and the description of its current state."""
         begin = self.log.begin
-        folded = self.applier.folded
+        state_index = self.applier.state_index
         return Package(
             begin.index,
             begin.term,
             begin.chain,
             begin.offset,
-            folded,
+            state_index,
             self.applier.time_ms,
             self.high_watermark,
             # The current membership is committed, but the one at the start of the log may be a
             # guess.
             self.replica.membership_at(LogIndex(max(self.applied, begin.index))),
-            self.time.marks_to(folded),
+            self.time.marks_to(state_index),
             self.applier.timeline.to_values(),
         )
 

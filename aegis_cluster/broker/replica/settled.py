@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgpack
 
-from aegis_cluster.broker.replica.fold import FoldLoader
+from aegis_cluster.broker.replica.state_machine import SliceLoader
 from aegis_cluster.errors import CorruptLog
 from aegis_cluster.ids import LogIndex, RecordOffset
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.fold import Restore
     from aegis_cluster.broker.replica.log_time import LogTime
     from aegis_cluster.broker.replica.producers import ProducerTable
+    from aegis_cluster.broker.replica.state_machine import Restore
     from aegis_cluster.ids import ProducerId
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
@@ -78,8 +78,8 @@ class Settled(NamedTuple):
 NOTHING_SETTLED: Final = Settled(LogIndex(0), RecordOffset(0), (), (), RecordOffset(0))
 
 
-class SettledFold:
-    """Keeps the newest of these frames; see `Fold`."""
+class SettledStateMachine:
+    """Keeps the newest of these frames; see `StateMachine`."""
 
     def __init__(self, producers: ProducerTable) -> None:
         self.committed = NOTHING_SETTLED
@@ -109,9 +109,9 @@ class SettledFold:
     def slices(self) -> Iterator[list[Any]]:
         return iter([] if self.committed == NOTHING_SETTLED else [list(self.committed)])
 
-    def loader(self) -> FoldLoader:
+    def loader(self) -> SliceLoader:
         loaded = [NOTHING_SETTLED]
-        return FoldLoader(
+        return SliceLoader(
             lambda piece: loaded.append(settled_from(piece)), partial(self._replace, loaded)
         )
 

@@ -34,7 +34,7 @@ class _Making:
 
     partition: Partition
     index: LogIndex
-    folded: LogIndex
+    state_index: LogIndex
     ticket: SnapshotTicket
     slices: Iterator[bytes]
     blocks: list[bytes] = field(default_factory=list)
@@ -93,7 +93,7 @@ class SnapshotMaker:
         except Corruption as error:
             partition.integrity.damage_met(error)
             return
-        self.making = _Making(partition, partition.applied, package.folded, ticket, slices)
+        self.making = _Making(partition, partition.applied, package.state_index, ticket, slices)
 
     def _encode(self, making: _Making, now_ms: int) -> None:
         data = next(making.slices, None)
@@ -128,10 +128,10 @@ class SnapshotMaker:
         if not partition.integrity.is_usable:
             return  # its log was removed or replaced in the meantime
         last.size_bytes = sum(map(len, making.blocks))
-        last.folded = max(last.folded, making.folded)
+        last.state_index = max(last.state_index, making.state_index)
         last.is_requested = False
         if making.index > last.index:
-            last.move_to(making.index, making.ticket.snapshot.point.offset, last.folded)
+            last.move_to(making.index, making.ticket.snapshot.point.offset, last.state_index)
 
 
 def _may_snapshot(partition: Partition) -> bool:
@@ -139,7 +139,7 @@ def _may_snapshot(partition: Partition) -> bool:
     log = partition.log
     durable = partition.replica.durable_index
     return (
-        partition.applier.folded > 0
+        partition.applier.state_index > 0
         and log.begin.index <= partition.applied <= min(durable, log.durable_index)
         and partition.integrity.is_usable
         and not log.resetting

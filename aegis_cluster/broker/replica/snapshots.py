@@ -37,7 +37,7 @@ BODY_VERSION: Final = versions.SNAPSHOT_BODIES.newest
 class Body(NamedTuple):
     """The body of a snapshot file. The state is in its slices."""
 
-    folded: LogIndex
+    state_index: LogIndex
     """The last index that the state includes, which is at or above the snapshot's own index."""
     time_ms: int
     """The append time of the last frame that the state includes."""
@@ -53,13 +53,13 @@ class Body(NamedTuple):
         """Return the values that are stored."""
         members = membership_to_fields(self.membership)
         later = [self.marks or [], *([self.timeline] if self.timeline else [])]
-        return [BODY_VERSION, self.folded, self.time_ms, members, self.rebuilding, *later]
+        return [BODY_VERSION, self.state_index, self.time_ms, members, self.rebuilding, *later]
 
 
 def body_from_values(values: Any) -> Body:
     """Decode a body. Raises `CorruptLog` if it is malformed."""
     try:
-        version, folded, time_ms, members, rebuilding, *later = values
+        version, state_index, time_ms, members, rebuilding, *later = values
         membership = membership_from_fields(members)
         if version != BODY_VERSION:
             raise CorruptLog(
@@ -70,7 +70,7 @@ def body_from_values(values: Any) -> Body:
         timeline = checked_values(later[1]) if len(later) > 1 else None
     except (TypeError, ValueError, IndexError, PeerViolation) as error:
         raise CorruptLog(f"A snapshot's body is malformed: {error}.") from error
-    return Body(LogIndex(folded), time_ms, membership, bool(rebuilding), marks, timeline)
+    return Body(LogIndex(state_index), time_ms, membership, bool(rebuilding), marks, timeline)
 
 
 class Package(NamedTuple):
@@ -80,7 +80,7 @@ class Package(NamedTuple):
     term: Term
     chain: bytes
     next_offset: RecordOffset
-    folded: LogIndex
+    state_index: LogIndex
     time_ms: int
     high_watermark: RecordOffset
     """The sender's high watermark. A reader that has the state continues from there."""
@@ -97,7 +97,7 @@ class Package(NamedTuple):
     def body(self, *, rebuilding: bool) -> Body:
         """Return the body that a replica stores."""
         return Body(
-            self.folded, self.time_ms, self.membership, rebuilding, self.marks, self.timeline
+            self.state_index, self.time_ms, self.membership, rebuilding, self.marks, self.timeline
         )
 
 
@@ -127,8 +127,8 @@ def decode_package(data: bytes) -> Package:
     """Decode the first piece of a transfer. Raises `PeerViolation` if it is malformed."""
     try:
         values = unpack_body(data)
-        index, term, chain, offset, folded, time_ms, high_watermark, members, *later = values
-        numbers = (index, term, offset, folded, time_ms, high_watermark)
+        index, term, chain, offset, state_index, time_ms, high_watermark, members, *later = values
+        numbers = (index, term, offset, state_index, time_ms, high_watermark)
         if not all(type(number) is int and number >= 0 for number in numbers):
             raise TypeError("its numbers are none")
         if type(chain) is not bytes or len(chain) != CHAIN_BYTES:
@@ -138,7 +138,7 @@ def decode_package(data: bytes) -> Package:
             Term(term),
             chain,
             RecordOffset(offset),
-            LogIndex(folded),
+            LogIndex(state_index),
             time_ms,
             RecordOffset(high_watermark),
             membership_from_fields(members),

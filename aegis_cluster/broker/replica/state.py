@@ -12,9 +12,9 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster import versions
-from aegis_cluster.broker.replica.fold import UsesRuns
 from aegis_cluster.broker.replica.producers import ProducerTable
-from aegis_cluster.broker.replica.settled import SETTLED, SettledFold
+from aegis_cluster.broker.replica.settled import SETTLED, SettledStateMachine
+from aegis_cluster.broker.replica.state_machine import UsesRuns
 from aegis_cluster.errors import CorruptLog, NotLeader, PeerViolation
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.storage.files.checked_file import pack_body, unpack_body
@@ -22,40 +22,46 @@ from aegis_cluster.wire.layout import CONTROL_BIT
 from aegis_cluster.wire.markers import decode_marker
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.fold import Fold, FoldLoader
+    from aegis_cluster.broker.replica.state_machine import SliceLoader, StateMachine
     from aegis_cluster.storage.types import RunRef
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
 
-F = TypeVar("F", bound="Fold")
+F = TypeVar("F", bound="StateMachine")
 
 SNAPSHOT_VERSION: Final = versions.SNAPSHOT_STATES.newest
 PRODUCERS: Final = "producers"
 ABORTED: Final = "aborted"
-FOLD: Final = "fold"
+MAIN_STATE: Final = "fold"  # as snapshots have it since release 0.1
 
 
 class PartitionState:
     """The whole state of one partition: its producers and the state machines of services.
 
-    fold: applies the records of the cluster's own topics.
+    state_machine: applies the records of the cluster's own topics.
     noted: apply the annotations of frames, by their names in a snapshot.
     """
 
-    def __init__(self, fold: Fold | None = None, noted: Mapping[str, Fold] | None = None) -> None:
+    def __init__(
+        self,
+        state_machine: StateMachine | None = None,
+        noted: Mapping[str, StateMachine] | None = None,
+    ) -> None:
         self.producers = ProducerTable()
-        self.fold = fold
-        self.settled = SettledFold(self.producers)
-        self.noted: Mapping[str, Fold] = {**noted, SETTLED: self.settled} if noted else {}
-        self.folds = {**self.noted, FOLD: fold} if fold is not None else self.noted
+        self.state_machine = state_machine
+        self.settled = SettledStateMachine(self.producers)
+        self.noted: Mapping[str, StateMachine] = {**noted, SETTLED: self.settled} if noted else {}
+        self.state_machines = (
+            {**self.noted, MAIN_STATE: state_machine} if state_machine is not None else self.noted
+        )
         """All state machines, in the order of a snapshot."""
         self.may_end_with_marker = True
 
     def of(self, kind: type[F]) -> F:
         """Return the state machine of this type. Raises `NotLeader` if the partition has none."""
-        for fold in self.folds.values():
-            if isinstance(fold, kind):
-                return fold
+        for state_machine in self.state_machines.values():
+            if isinstance(state_machine, kind):
+                return state_machine
         raise NotLeader("This partition is of another kind; ask for metadata.")
 
     def apply(
@@ -78,15 +84,15 @@ class PartitionState:
             offset=RecordOffset(batch.base_offset),
             time_ms=header.time_ms,
         )
-        if self.fold is not None:
-            self.fold.apply(header, batch, payload)
+        if self.state_machine is not None:
+            self.state_machine.apply(header, batch, payload)
 
     def apply_annotation(
         self, header: FrameHeader, batch: BatchHeader | None, annotation: memoryview
     ) -> None:
         """Apply the annotation of a frame, or the payload of a frame without records."""
-        for fold in self.noted.values():
-            fold.apply(header, batch, annotation)
+        for state_machine in self.noted.values():
+            state_machine.apply(header, batch, annotation)
 
     def _end_transaction(
         self, header: FrameHeader, batch: BatchHeader, payload: memoryview
@@ -94,30 +100,32 @@ class PartitionState:
         marker = decode_marker(payload)
         offset = RecordOffset(batch.base_offset)
         self.producers.end_transaction(marker, index=header.index, offset=offset)
-        for fold in self.folds.values():
-            fold.transaction_ended(header, marker)
+        for state_machine in self.state_machines.values():
+            state_machine.transaction_ended(header, marker)
 
     def leadership_lost(self) -> None:
         """Discard the uncommitted state."""
         self.producers.drop_overlay()
-        for fold in self.folds.values():
-            fold.leadership_lost()
+        for state_machine in self.state_machines.values():
+            state_machine.leadership_lost()
 
     def slices(self) -> Iterator[bytes]:
         """Yield the state as it is at the time of the call. Each slice is encoded on demand."""
-        return self._with_producers({name: fold.slices() for name, fold in self.folds.items()})
+        return self._with_producers(
+            {name: state_machine.slices() for name, state_machine in self.state_machines.items()}
+        )
 
     def local_slices(self) -> tuple[Iterator[bytes], tuple[RunRef, ...]]:
         """Return the slices for this replica's own snapshot, and the runs that they refer to."""
         parts: dict[str, Iterator[list[Any]]] = {}
         runs: tuple[RunRef, ...] = ()
-        for name, fold in self.folds.items():
-            if isinstance(fold, UsesRuns):
-                local = fold.local_state()
+        for name, state_machine in self.state_machines.items():
+            if isinstance(state_machine, UsesRuns):
+                local = state_machine.local_state()
                 parts[name] = local.slices
                 runs += local.runs
             else:
-                parts[name] = fold.slices()
+                parts[name] = state_machine.slices()
         return self._with_producers(parts), runs
 
     def _with_producers(self, parts: Mapping[str, Iterator[list[Any]]]) -> Iterator[bytes]:
@@ -127,7 +135,10 @@ class PartitionState:
     def loader(self) -> StateLoader:
         """Return a loader for the slices of a state that will replace this one."""
         self.may_end_with_marker = True
-        return StateLoader(self.producers, {n: fold.loader() for n, fold in self.folds.items()})
+        return StateLoader(
+            self.producers,
+            {n: state_machine.loader() for n, state_machine in self.state_machines.items()},
+        )
 
 
 def _encoded(parts: Mapping[str, Iterator[list[Any]]]) -> Iterator[bytes]:
@@ -139,10 +150,10 @@ def _encoded(parts: Mapping[str, Iterator[list[Any]]]) -> Iterator[bytes]:
 class StateLoader:
     """Loads the slices of a snapshot; see `PartitionState.loader`."""
 
-    def __init__(self, producers: ProducerTable, folds: Mapping[str, FoldLoader]) -> None:
+    def __init__(self, producers: ProducerTable, loaders: Mapping[str, SliceLoader]) -> None:
         self._old_producers = producers
         self._producers = ProducerTable(memory=producers.memory)
-        self._folds = folds
+        self._loaders = loaders
 
     def add(self, data: bytes) -> bool:
         """Load the next slice. Raises `CorruptLog` if it is malformed.
@@ -160,9 +171,9 @@ class StateLoader:
                 self._producers.add(piece)
             elif kind == ABORTED:
                 self._producers.add_aborted(piece)
-            elif kind in self._folds:
-                self._folds[kind].add(piece)
-                return self._folds[kind].local_state is None
+            elif kind in self._loaders:
+                self._loaders[kind].add(piece)
+                return self._loaders[kind].local_state is None
             else:
                 raise ValueError(f"this partition keeps no {kind!r}")
         except (TypeError, ValueError, KeyError, PeerViolation) as error:
@@ -173,7 +184,7 @@ class StateLoader:
         """Return the slices that replace those whose rows went to runs, and these runs."""
         states = {
             name: loader.local_state()
-            for name, loader in self._folds.items()
+            for name, loader in self._loaders.items()
             if loader.local_state is not None
         }
         runs = tuple([run for state in states.values() for run in state.runs])
@@ -182,5 +193,5 @@ class StateLoader:
     def finish(self) -> None:
         """Replace the state, after the last slice."""
         self._old_producers.take_over(self._producers)
-        for loader in self._folds.values():
+        for loader in self._loaders.values():
             loader.finish()

@@ -86,7 +86,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         self._orphans: set[str] = set()
         """The tokens of the subscriptions whose topics were deleted at the last search."""
         self._orphans_ms = now_ms
-        self.fold.on_transaction_ended = self._transaction_ended
+        self.state_machine.on_transaction_ended = self._transaction_ended
         self.long_delays = shelving.LongDelays(self)
 
     # ---- requests
@@ -109,7 +109,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
             `ConfigError`.
         """
         live = self.find(command.key)
-        left = self.fold.table.left.get(command.key)
+        left = self.state_machine.table.left.get(command.key)
         if live is not None and self._is_replaced(live.state, command):
             self.discard(command.key)
             left = periods.at_deletion(live.state)
@@ -217,7 +217,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
 
     def committed(self, key: Key) -> Subscription:
         """Return the committed state. Raises `SubscriptionNotFound`."""
-        state = self.fold.table.subscriptions.get(key)
+        state = self.state_machine.table.subscriptions.get(key)
         if state is None:
             raise _not_found(key)
         return state
@@ -268,7 +268,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
 
     def close(self) -> None:
         """Refer all waiting consumers to the next coordinator, because leadership is lost."""
-        self.fold.on_transaction_ended = None
+        self.state_machine.on_transaction_ended = None
         for live in self.live.values():
             live.refuse_all(self.partition.not_leader())
         self.live.clear()
@@ -296,7 +296,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
 
     def _drop_orphans(self) -> None:
         """Delete the subscriptions whose topics were deleted before the last search."""
-        orphans = list(filter(self.is_orphan, self.fold.table.subscriptions.values()))
+        orphans = list(filter(self.is_orphan, self.state_machine.table.subscriptions.values()))
         before = self._orphans
         self._orphans = {orphan.token for orphan in orphans}
         for state in orphans:
@@ -338,7 +338,10 @@ class SubscriptionCoordinator(LiveSubscriptions):
             live.dispatcher.shorten_delays(ms)
         self.wake_all()
         self._rewrite_delays()
-        states = (*self.fold.table.subscriptions.values(), *(it.state for it in self.live.values()))
+        states = (
+            *self.state_machine.table.subscriptions.values(),
+            *(it.state for it in self.live.values()),
+        )
         for recent in (recent for state in states for recent in state.starts):
             for _ in range(len(recent)):
                 starts = recent.popleft()
@@ -350,7 +353,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         While we lead, delays end by our own clock. The next coordinator uses the log's clock, and
         could otherwise be wrong by hours.
         """
-        for key, state in list(self.fold.table.subscriptions.items()):
+        for key, state in list(self.state_machine.table.subscriptions.items()):
             if state.is_any_delayed and not self.is_orphan(state):
                 live = self.known(key)
                 delays = live.dispatcher.delays(self.now_ms, self.partition.time.now())

@@ -40,7 +40,7 @@ from aegis_cluster.broker.subscriptions.consumers import Consumer, Consumers
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher, Lock
 from aegis_cluster.broker.subscriptions.readers import Batches, Readers, Report
 from aegis_cluster.broker.subscriptions.settling import add_runs, settle
-from aegis_cluster.broker.subscriptions.table import Subscription, SubscriptionFold
+from aegis_cluster.broker.subscriptions.table import Subscription, SubscriptionStateMachine
 from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
 from aegis_cluster.broker.subscriptions.tasks import succession
 from aegis_cluster.broker.subscriptions.tasks.deliveries import (
@@ -619,13 +619,13 @@ class LiveSubscription:
             self.coordinator.wake(manager.key)
 
 
-class LiveSubscriptions(Coordinator[SubscriptionFold]):
+class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
     """The part of a coordinator that loads subscriptions from its table, and discards them."""
 
     def __init__(
         self, partition: Partition, logs_of: LogsOf, release: Callable[[], int], now_ms: int
     ) -> None:
-        super().__init__(partition, partition.state.of(SubscriptionFold))
+        super().__init__(partition, partition.state.of(SubscriptionStateMachine))
         self.logs_of, self.release = logs_of, release
         self.forgot_ms = now_ms
         """Unknown consumers may hold messages that were delivered before this time."""
@@ -639,7 +639,7 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
         """Discarded subscriptions, with the index to apply before they can be loaded again."""
         self.managers = {
             key: TaskManager(task_table.copy(), partition.time, self._answer_for, is_written=True)
-            for key, task_table in self.fold.table.task_tables.items()
+            for key, task_table in self.state_machine.table.task_tables.items()
         }
         self.queue_timers: Deadlines[Key] = Deadlines()
         """When each subscription in use needs its next tick. An idle one may need none."""
@@ -758,7 +758,7 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
     def unsent_of(self, manager: TaskManager) -> list[int]:
         """Return the log indexes of a topic's batches of tasks in the outbox."""
         target = (manager.key.topic, manager.table.ownership.log)
-        return [entry.index for entry in self.fold.table.outbox if entry.target == target]
+        return [entry.index for entry in self.state_machine.table.outbox if entry.target == target]
 
     def _manager_of(self, state: Subscription) -> TaskManager | None:
         manager = self.managers.get(state.key)
@@ -778,7 +778,7 @@ class LiveSubscriptions(Coordinator[SubscriptionFold]):
             self.wake(key)
             return live
         self._check_settled(key)
-        state = self.fold.table.subscriptions.get(key)
+        state = self.state_machine.table.subscriptions.get(key)
         return None if state is None else self._load_live(state.copy())
 
     def _check_settled(self, key: Key) -> None:

@@ -283,14 +283,14 @@ def _list(coordinator: SubscriptionCoordinator, _: messages.ListSubscriptions) -
     consumers = {key: len(live.consumers) for key, live in coordinator.live.items()}
     rows = [
         [*key, consumers.get(key, 0), state.unsettled + state.shelved, state.parked]
-        for key, state in sorted(coordinator.fold.table.subscriptions.items())
+        for key, state in sorted(coordinator.state_machine.table.subscriptions.items())
         if not coordinator.is_orphan(state)
     ]
     return [rows]
 
 
 def _holds(coordinator: SubscriptionCoordinator, request: messages.AskHolds) -> messages.Holds:
-    queues = coordinator.fold.table.subscriptions.values()
+    queues = coordinator.state_machine.table.subscriptions.values()
     return holds_of(filterfalse(coordinator.is_orphan, queues), request.logs)
 
 

@@ -84,7 +84,7 @@ class LongDelays:
     @property
     def _may_post(self) -> bool:
         is_applied = self._post_index <= self._coordinator.partition.applied
-        return is_applied and len(self._coordinator.fold.table.outbox) < OUTBOX_PARCELS_MAX
+        return is_applied and len(self._coordinator.state_machine.table.outbox) < OUTBOX_PARCELS_MAX
 
     def shelve(self) -> None:
         """Shelve some messages of the subscription that has most delayed. Raises `Refused`."""

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from aegis_cluster.broker.command_log import CommandFold
+from aegis_cluster.broker.command_log import CommandStateMachine
 from aegis_cluster.broker.subscriptions.commands import (
     CODEC,
     REPLAYED,
@@ -71,7 +71,7 @@ from aegis_cluster.limits import SUBSCRIPTION_SESSIONS_KEPT, SUBSCRIPTIONS_DELET
 from aegis_cluster.wire.messages.subscriptions import Period
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.fold import Restore
+    from aegis_cluster.broker.replica.state_machine import Restore
     from aegis_cluster.broker.subscriptions.commands import Shelved
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
@@ -646,7 +646,7 @@ class SubscriptionTable:
                 self._forget_claims(command.key)
             case Ownership() | TaskChanges() | Flushed() | Succession():
                 self._change_task_table(command)
-            case Post():  # the fold knows the frame
+            case Post():  # the state machine adds the frame's term and index
                 self.outbox.append(Parcel(0, 0, command.batch, command.target))
             case Posted():
                 self.outbox = [parcel for parcel in self.outbox if parcel.index > command.index]
@@ -764,7 +764,7 @@ class SubscriptionTable:
             transaction.letters[LogId(log), offset] = count
 
 
-class SubscriptionFold(CommandFold[SubscriptionTable]):
+class SubscriptionStateMachine(CommandStateMachine[SubscriptionTable]):
     """The subscriptions of one partition of `__subscriptions`.
 
     Their coordinator keeps its uncommitted state in copies.

@@ -23,7 +23,7 @@ from aegis_cluster.broker.transactions import decisions, recovered
 from aegis_cluster.broker.transactions.commands import Finish
 from aegis_cluster.broker.transactions.decisions import Unfinished
 from aegis_cluster.broker.transactions.markers import MarkerToSend
-from aegis_cluster.broker.transactions.table import TransactionFold
+from aegis_cluster.broker.transactions.table import TransactionStateMachine
 from aegis_cluster.errors import AegisError, NoOpenTransaction, NotReady, Refused
 from aegis_cluster.limits import TRANSACTIONAL_ID_EXPIRY_MS
 from aegis_cluster.wire.messages.transactions import Phase, VerifyTransaction
@@ -74,7 +74,7 @@ class _Waiting:
     again: Callable[[], None]
 
 
-class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
+class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
     """The transactional ids of one partition, for one term of its leadership.
 
     producers_are_dead: the producers of all transactions in the log have ended, but for those that
@@ -91,7 +91,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         producers_are_dead: bool = False,
         recoveries: Callable[[], Mapping[LogId, Recovery]] = dict,
     ) -> None:
-        super().__init__(partition, partition.state.of(TransactionFold), now_ms)
+        super().__init__(partition, partition.state.of(TransactionStateMachine), now_ms)
         self._sender = sender
         self._fresh_id = fresh_id
         self._recoveries = recoveries
@@ -99,7 +99,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         self._open_since: dict[tuple[Identity, int | None], int] = {}
         """When each open transaction began, by the shard's clock. Like the producers on this
         machine, that clock pauses while the machine is suspended."""
-        transactions = self.fold.table.transactions
+        transactions = self.state_machine.table.transactions
         self._last_use = Deadlines((name, txn.touched_ms) for name, txn in transactions.items())
         """Each id by the append time of one of its commands. It may have had later ones."""
         unfinished = [txn for txn in transactions.values() if txn.phase is not Phase.IDLE]
@@ -138,7 +138,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         except Refused as refusal:
             self.refuse(name, exchange, refusal)
             return
-        now = self.fold.get(name)
+        now = self.state_machine.get(name)
         self.answer(name, exchange, [] if now is None else [*now.identity], own=True)
 
     def join(
@@ -163,7 +163,10 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         else:
             is_log = isinstance(request, VerifyTransaction)
             self.answer(
-                name, exchange, [self.fold.get(name).serial or 0] if is_log else [], own=True
+                name,
+                exchange,
+                [self.state_machine.get(name).serial or 0] if is_log else [],
+                own=True,
             )
 
     def end(self, exchange: Exchange, request: EndTransaction) -> None:
@@ -175,8 +178,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         """
         name = request.key
         identity = request.identity
-        self._append(name, self._lost(name, self.fold.get(name)))
-        txn = self.fold.get(name)
+        self._append(name, self._lost(name, self.state_machine.get(name)))
+        txn = self.state_machine.get(name)
         serial = request.serial if isinstance(request.serial, int) else None
         end = (
             decisions.end_epoch
@@ -191,7 +194,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         except Refused as refusal:
             self.refuse(name, exchange, refusal)
             return
-        after = self.fold.get(name)
+        after = self.state_machine.get(name)
         outcome = decided or (after.outcome_of(identity) if after is not None else None)
         if after is None or outcome is None:
             raise NotReady("The transaction is not known; ask again.")
@@ -206,7 +209,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         """Reply [] once the open transaction is aborted and all its markers are written."""
         name = request.key
         try:
-            txn = self.fold.get(name)
+            txn = self.state_machine.get(name)
             self._append(name, decisions.abort(txn, name, request.identity, self._fresh_id))
         except Refused as refusal:
             self.refuse(name, exchange, refusal)
@@ -217,7 +220,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
     def release(self, exchange: Exchange, request: ReleaseProducer) -> None:
         """Delete a transactional id that its producer has no further use for, and reply []."""
         name = request.key
-        self._append(name, decisions.release(self.fold.get(name), request.identity))
+        self._append(name, decisions.release(self.state_machine.get(name), request.identity))
         self.answer(name, exchange, [], own=True)
 
     def verify(self, exchange: Exchange, request: VerifyTransaction) -> None:
@@ -228,14 +231,14 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
 
         def answer() -> list[Any]:
             if not self._takes_part(request):
-                txn = self.fold.table.transactions.get(request.key)
+                txn = self.state_machine.table.transactions.get(request.key)
                 decisions.check_owner(request.key, txn, request.identity)
                 raise NoOpenTransaction(
                     f"The open transaction of {request.key!r} does not include this partition. Let"
                     " it join first.",
                     transactional_id=request.key,
                 )
-            return [self.fold.table.transactions[request.key].serial or 0]
+            return [self.state_machine.table.transactions[request.key].serial or 0]
 
         if self._takes_part(request):
             exchange.reply(answer())
@@ -251,8 +254,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
 
     def _owned(self, name: str) -> Transaction | None:
         """Return a transactional id, unless a recovery has fenced it. Raises `Refused`."""
-        self._append(name, self._lost(name, self.fold.get(name)))
-        txn: Transaction | None = self.fold.get(name)
+        self._append(name, self._lost(name, self.state_machine.get(name)))
+        txn: Transaction | None = self.state_machine.get(name)
         if txn is None or txn.phase is not Phase.IDLE:
             return txn
         own = self._recoveries().get(self.partition.log_id)
@@ -269,7 +272,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         return decisions.abort(txn, name, txn.identity, self._fresh_id, recovered.BY_RECOVERY)
 
     def _takes_part(self, request: VerifyTransaction) -> bool:
-        txn = self.fold.table.transactions.get(request.key)
+        txn = self.state_machine.table.transactions.get(request.key)
         if txn is None or txn.identity != request.identity or txn.phase is not Phase.OPEN:
             return False
         return any(participant.log == request.log for participant in txn.participants)
@@ -310,8 +313,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         age = self.partition.time.age
         open_since: dict[tuple[Identity, int | None], int] = {}
         for name in list(self._open):
-            txn = self.fold.table.get(name)
-            is_committed = self.fold.get(name) is txn
+            txn = self.state_machine.table.get(name)
+            is_committed = self.state_machine.get(name) is txn
             if txn is None or txn.phase is not Phase.OPEN:
                 if is_committed:
                     del self._open[name]
@@ -330,7 +333,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         expired: dict[str, list[TransactionCommand]] = {}
         due_ms = time.ago(TRANSACTIONAL_ID_EXPIRY_MS)
         for name in self._last_use.pop_due(due_ms, FORGET_AT_ONCE):
-            txn = self.fold.get(name)
+            txn = self.state_machine.get(name)
             if txn is None:
                 continue
             self._last_use.schedule(name, txn.touched_ms)
@@ -360,14 +363,14 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
 
     def _finish(self, name: str) -> None:
         """Send the markers of a transaction whose decision is committed."""
-        txn = self.fold.table.transactions.get(name)
+        txn = self.state_machine.table.transactions.get(name)
         if txn is None or not txn.is_decided or name in self._endings:
             return
         ending = self._endings[name] = _Ending(txn.identity, set(txn.participants))
         self._send(name, ending)
 
     def _send(self, name: str, ending: _Ending) -> None:
-        txn = self.fold.table.transactions.get(name)
+        txn = self.state_machine.table.transactions.get(name)
         if txn is None or txn.identity != ending.identity or not txn.is_decided:
             self._endings.pop(name, None)
             return
@@ -412,7 +415,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         if not commands:
             return
         index = self.append(name, commands)
-        txn = self.fold.get(name)
+        txn = self.state_machine.get(name)
         if txn is None:
             self._last_use.cancel(name)
             return
@@ -435,7 +438,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         fields: list[Any],
     ) -> None:
         """Reply at once if the decision is committed; later commands for this name need not be."""
-        txn = self.fold.table.transactions.get(name)
+        txn = self.state_machine.table.transactions.get(name)
         if txn is not None and txn.outcome_of(identity) is not None and txn.serial == serial:
             exchange.reply(fields)
         else:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.network.exchange import Results
 from aegis_cluster.broker.transactions.leaders import Leaders
 from aegis_cluster.errors import AegisError
@@ -129,5 +129,5 @@ def _annotation_of(partition: Partition, marker: Marker) -> bytes:
     """Return an annotation that leads readers of this log to the events that the marker commits."""
     if partition.is_internal or not marker.committed:
         return b""
-    prepared = partition.state.of(EventFold).prepared_by(ProducerId(marker.producer_id))
+    prepared = partition.state.of(EventStateMachine).prepared_by(ProducerId(marker.producer_id))
     return b"" if prepared is None else encode_committed(prepared.index)

@@ -134,7 +134,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
     def _describe(
         self, coordinator: TransactionCoordinator, request: messages.DescribeTransaction
     ) -> messages.TransactionState:
-        txn = coordinator.fold.table.transactions.get(request.key)
+        txn = coordinator.state_machine.table.transactions.get(request.key)
         if txn is None:
             raise NoOpenTransaction(
                 f"There is no transactional id {request.key!r}, or it was unused for a long time.",
@@ -159,11 +159,13 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
 
 
 def _fates(coordinator: TransactionCoordinator, request: messages.AskFates) -> messages.Fates:
-    return messages.Fates(recovered.fates(coordinator.fold.table.transactions.values(), request))
+    return messages.Fates(
+        recovered.fates(coordinator.state_machine.table.transactions.values(), request)
+    )
 
 
 def _owner(coordinator: TransactionCoordinator, request: messages.AskOwner) -> messages.Owner:
-    return messages.Owner(coordinator.fold.table.names.get(request.producer, ""))
+    return messages.Owner(coordinator.state_machine.table.names.get(request.producer, ""))
 
 
 def _page(
@@ -171,7 +173,7 @@ def _page(
     request: messages.ListTransactions,
     sees: Callable[[str], bool],
 ) -> list[Any]:
-    transactions = coordinator.fold.table.transactions
+    transactions = coordinator.state_machine.table.transactions
     age = coordinator.partition.time.age
     names = sorted(name for name in transactions if name > request.after and sees(name))
     listed = [transactions[name] for name in names[: request.count]]

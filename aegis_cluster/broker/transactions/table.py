@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import astuple, replace
 
-from aegis_cluster.broker.command_log import FoldAhead
+from aegis_cluster.broker.command_log import StateMachineAhead
 from aegis_cluster.broker.transactions.commands import (
     CODEC,
     Begin,
@@ -33,7 +33,7 @@ from aegis_cluster.wire.markers import Marker
 from aegis_cluster.wire.messages.transactions import Identity, Phase
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.fold import Restore
+    from aegis_cluster.broker.replica.state_machine import Restore
 
 OUTCOMES_KEPT: Final = 16
 """The number of past transactions whose outcome a producer can ask for."""
@@ -239,7 +239,7 @@ class TransactionTable:
             self.put(msgspec.convert(fields, Transaction))
 
 
-class TransactionFold(FoldAhead[TransactionTable]):
+class TransactionStateMachine(StateMachineAhead[TransactionTable]):
     """The transactional ids of one partition of `__transactions`.
 
     Requests are decided on the uncommitted state. Markers depend on the committed table alone.

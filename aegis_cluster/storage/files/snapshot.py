@@ -92,12 +92,12 @@ def read_snapshot(disk: Disk, directory: str, log_id: LogId) -> Snapshot | None:
     if version != SNAPSHOT_VERSION:
         raise CorruptLog(f"{path}: unknown version {version} of a snapshot", path=path)
     with shape_of(path):
-        owner, point, installed, folded, count, *later = body
+        owner, point, installed, body_values, count, *later = body
         if owner != log_id:
             raise CorruptLog(f"{path}: it belongs to log {owner}", want=log_id)
         slices = _read_slices(data, position, log_id, count, path)
         runs = tuple(RunRef(*fields) for fields in later[0]) if later else ()
-        return Snapshot(LogPoint._make(point), folded, installed, slices, runs)
+        return Snapshot(LogPoint._make(point), body_values, installed, slices, runs)
 
 
 def check_runs(disk: Disk, directory: str, snapshot: Snapshot, *, reads_all: bool) -> None:

@@ -52,7 +52,7 @@ def state_of(shard: Shard) -> NodeState:
         if waits[-1] == 0:
             scheduler.tick(shard.env.now_ms)
     for coordinator in shard.subscriptions:
-        if coordinator.fold.table.outbox:
+        if coordinator.state_machine.table.outbox:
             waits += [0]
         # Results expire where they are flushed.
         for manager in coordinator.managers.values():

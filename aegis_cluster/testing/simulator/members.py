@@ -47,7 +47,7 @@ class Members:
         """Sentences about a wrong membership of a replica. All changes that it has applied must be
         noted before."""
         replica = partition.replica
-        at = partition.applier.folded
+        at = partition.applier.state_index
         due = next((step for index, step in reversed(self._steps) if index <= at), None)
         has_all = replica.commit_index >= at  # the state may be ahead of the log
         if due is not None and has_all and replica.membership_at(at) != due:

@@ -25,10 +25,10 @@ from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
 from aegis_cluster.wire.layout import batch_header
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.events.table import EventFold
-    from aegis_cluster.broker.replica.fold import Fold
+    from aegis_cluster.broker.events.table import EventStateMachine
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.state import PartitionState
+    from aegis_cluster.broker.replica.state_machine import StateMachine
     from aegis_cluster.broker.shard import Shard
     from aegis_cluster.ids import Member
     from aegis_cluster.testing.simulator.node import SimulatedNode
@@ -450,7 +450,7 @@ def whole_logs(
     return logs
 
 
-def folded(partition: Partition) -> tuple[object, ...]:
+def applied_state(partition: Partition) -> tuple[object, ...]:
     """The state that a replica has built from its log: the producers (id, epoch, and first, last
     and offset of each batch), open transactions, aborted ranges, the streams of events, the
     position of a feed, and the state of an internal topic."""
@@ -460,8 +460,8 @@ def folded(partition: Partition) -> tuple[object, ...]:
         for producer, state in producers.known()
     ]
     noted = [_content(name, table) for name, table in partition.state.noted.items()]
-    fold = partition.state.fold
-    own = [] if fold is None else list(fold.slices())
+    state_machine = partition.state.state_machine
+    own = [] if state_machine is None else list(state_machine.slices())
     # As snapshots have them: a list in one release may be a tuple in the other.
     states = msgspec.msgpack.encode((noted, own), order="deterministic")
     return table, producers.open_transactions, producers.aborted_ranges, states
@@ -470,26 +470,30 @@ def folded(partition: Partition) -> tuple[object, ...]:
 def content_of(state: PartitionState) -> bytes:
     """Return a whole state in a form that is equal if the states are."""
     parts = [list(state.producers.slices()), list(state.producers.aborted_slices())]
-    parts += [_content(name, fold) for name, fold in state.folds.items()]
+    parts += [_content(name, state_machine) for name, state_machine in state.state_machines.items()]
     return msgspec.msgpack.encode(parts)
 
 
-def _content(name: str, fold: Fold) -> list[Any]:
+def _content(name: str, state_machine: StateMachine) -> list[Any]:
     """Return the slices of a state machine. Those of streams depend on when a replica has written
     its runs, so they are joined as a loader would."""
     if name != "events":
-        return list(fold.slices())
+        return list(state_machine.slices())
     by_name: dict[tuple[str, str], Any] = {}
     in_order = []
-    for kind, rows in fold.slices():
+    for kind, rows in state_machine.slices():
         if kind in ("streams", "settings"):
             by_name.update(((kind, row[0]), row) for row in rows)
         else:
             in_order += [(kind, row) for row in rows]
-    return [sorted(by_name.items()), in_order, cast("EventFold", fold).hidden_events]
+    return [
+        sorted(by_name.items()),
+        in_order,
+        cast("EventStateMachine", state_machine).hidden_events,
+    ]
 
 
-def check_folds(nodes: Iterable[SimulatedNode], log_id: LogId) -> list[str]:
+def check_states(nodes: Iterable[SimulatedNode], log_id: LogId) -> list[str]:
     """Check that replicas with the same applied index have built the same state, with or without
     snapshots."""
     known: dict[int, tuple[int, object]] = {}
@@ -498,7 +502,7 @@ def check_folds(nodes: Iterable[SimulatedNode], log_id: LogId) -> list[str]:
         partition = node.partition(log_id)
         if partition is None or partition.replica.damaged:
             continue
-        state = folded(partition)
+        state = applied_state(partition)
         other, theirs = known.setdefault(partition.applied, (node.number, state))
         if theirs != state:
             problems.append(

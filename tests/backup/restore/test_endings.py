@@ -17,11 +17,11 @@ from aegis_cluster.backup.restore import replicas
 from aegis_cluster.backup.restore.endings import Endings
 from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.broker.feeds.table import FeedPoint, FeedTable
-from aegis_cluster.broker.groups.table import GroupFold
+from aegis_cluster.broker.groups.table import GroupStateMachine
 from aegis_cluster.broker.maintenance import compaction
 from aegis_cluster.broker.replica.settled import NOTHING_SETTLED
 from aegis_cluster.broker.transactions.markers import MarkerSender
-from aegis_cluster.broker.transactions.table import TransactionFold
+from aegis_cluster.broker.transactions.table import TransactionStateMachine
 from aegis_cluster.cluster import controller
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.ids import HardState
@@ -92,7 +92,7 @@ def test_a_transaction_without_its_markers_ends_as_it_was_decided(end, monkeypat
     endings, decisions, log = Endings(5), replay(saved, "__transactions"), replay(saved, "t")
     [(producer, (epoch, _))] = log.state.producers.open_transactions.items()
     endings.end(decisions), endings.end(log)
-    ended = decisions.state.of(TransactionFold).table.transactions["a"]
+    ended = decisions.state.of(TransactionStateMachine).table.transactions["a"]
     assert (ended.phase, ended.identity, ended.tokens) == (Phase.IDLE, (2**32 + 5, 0), ())
     assert endings.aborted == (set() if end == "commits" else {producer})
     assert (len(log.added), log.state.producers.epoch_of(producer)[0]) == (1, epoch + 1)
@@ -158,7 +158,7 @@ def test_members_of_kafka_do_not_stay_in_their_groups():
             await consumer.getone()
 
     log = replay(saved_amid(member, 5), "__groups")
-    group = log.state.of(GroupFold).table.groups["g"]
+    group = log.state.of(GroupStateMachine).table.groups["g"]
     assert group.hosted.members
     Endings(1).end(log)
     assert not group.hosted.members

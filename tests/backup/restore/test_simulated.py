@@ -12,8 +12,8 @@ from aegis_cluster.backup.reader import Backup
 from aegis_cluster.backup.restore import endings, replicas, staging, topic
 from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.backup.restore.replay import Replay
-from aegis_cluster.broker.groups.table import GroupFold
-from aegis_cluster.broker.subscriptions.table import SubscriptionFold
+from aegis_cluster.broker.groups.table import GroupStateMachine
+from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
 from aegis_cluster.ids import Term
 from aegis_cluster.node.directory.identity import RESTORE_NAME
 from aegis_cluster.raft.codec import membership_to_fields
@@ -75,15 +75,15 @@ def open_transactions_stay_open(patch):
 
 
 def decided_transactions_are_aborted(patch):
-    patch.setattr(endings.TransactionFold, "commits", lambda _: ())
+    patch.setattr(endings.TransactionStateMachine, "commits", lambda _: ())
 
 
 def old_members_keep_their_partitions(patch):
-    patch.setattr(GroupFold, "restored", lambda *_: None)
+    patch.setattr(GroupStateMachine, "restored", lambda *_: None)
 
 
 def old_consumers_keep_their_messages(patch):
-    patch.setattr(SubscriptionFold, "restored", lambda *_: None)
+    patch.setattr(SubscriptionStateMachine, "restored", lambda *_: None)
 
 
 def restored_segments_are_not_synced(patch):

@@ -10,7 +10,7 @@ import pytest
 
 from aegis_cluster.broker.delayed import space
 from aegis_cluster.broker.delayed.arrivals import Arrivals, receive
-from aegis_cluster.broker.delayed.clock import DelayFold, LivedClock, due_of
+from aegis_cluster.broker.delayed.clock import DelayStateMachine, LivedClock, due_of
 from aegis_cluster.broker.delayed.commands import Moment, Note
 from aegis_cluster.broker.machine_clock import UTC
 from aegis_cluster.errors import NotLeader
@@ -35,24 +35,26 @@ def test_a_time_of_day_becomes_the_delay_that_cannot_be_early(delay_ms, at_ms, h
     assert due_of(message(delay_ms, at_ms), Moment(100, 5_000, has_ntp)) == due
 
 
-def fold_of(*notes):
-    fold = DelayFold()
+def state_machine_of(*notes):
+    state_machine = DelayStateMachine()
     for time_ms, note in enumerate(notes, start=1):
-        fold.apply(SimpleNamespace(time_ms=time_ms), None, note.encode())
-    return fold
+        state_machine.apply(SimpleNamespace(time_ms=time_ms), None, note.encode())
+    return state_machine
 
 
-def load(fold, pieces):
-    loader = fold.loader()
+def load(state_machine, pieces):
+    loader = state_machine.loader()
     for piece in pieces:
         loader.add(piece)
     loader.finish()
-    return fold
+    return state_machine
 
 
 def test_a_snapshot_has_the_last_time_and_all_that_was_dropped():
-    fold = fold_of(Note(Moment(1, 2), dropped=3), Note(Moment(4, 5, True)), Note(dropped=6))
-    loaded = load(DelayFold(), fold.slices())
+    state_machine = state_machine_of(
+        Note(Moment(1, 2), dropped=3), Note(Moment(4, 5, True)), Note(dropped=6)
+    )
+    loaded = load(DelayStateMachine(), state_machine.slices())
     assert (loaded.moment, loaded.time_ms, loaded.dropped) == (Moment(4, 5, True), 2, 9)
 
 
@@ -65,7 +67,9 @@ def new_leader(*moments, age_ms=0, has_ntp=False):
     def move(steady_ms, wall_ms):
         now[:] = now[0] + steady_ms, now[1] + wall_ms
 
-    return LivedClock(fold_of(*map(Note, moments)), Mock(age=lambda _: age_ms), machine), move
+    return LivedClock(
+        state_machine_of(*map(Note, moments)), Mock(age=lambda _: age_ms), machine
+    ), move
 
 
 @pytest.mark.parametrize(("age_ms", "lived_ms"), [(0, 100), (2, 100), (3, 101), (900, 998)])

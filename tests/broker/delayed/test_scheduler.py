@@ -241,7 +241,7 @@ def test_a_deleted_topic_takes_its_messages_and_its_shipment_along(site, monkeyp
     site.wait(1)
     site.do(lambda engine: engine.delete_topic("mail"))
     site.wait(1)
-    assert (site.scheduler.fold.dropped, site.scheduler._failing) == (3, {})
+    assert (site.scheduler.state_machine.dropped, site.scheduler._failing) == (3, {})
     site.world.nodes[0].kill()
     site.world.nodes[0].start()
     site.wait(2)

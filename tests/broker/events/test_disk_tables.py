@@ -9,7 +9,7 @@ import pytest
 from aegis_cluster.broker.events.backing import Backing, RowBudget
 from aegis_cluster.broker.events.disk_dict import DiskDict
 from aegis_cluster.broker.events.rows import NOTHING_SET
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.errors import CorruptLog
 from aegis_cluster.storage.compaction.rules import Outcomes, Scavenging
 from aegis_cluster.storage.files import runs
@@ -19,7 +19,7 @@ from aegis_cluster.testing.simulation import TINY_CACHE, replaced
 from aegis_cluster.testing.simulator.disk import SimulatedDisk
 from aegis_cluster.wire.event_frames import ANY, encode_annotation
 from aegis_cluster.wire.messages.events import StreamAppend
-from tests.broker.events.test_event_fold import MARKS, apply, ids
+from tests.broker.events.test_state_machine import MARKS, apply, ids
 
 DIRECTORY = "/log"
 NAMES = [f"stream-{number}" for number in range(25)]
@@ -58,14 +58,14 @@ class Replica:
             on_damage=self.damages.append,
             on_failure=lambda error: error,
         )
-        self.fold = EventFold(remembered=REMEMBERED)
-        self.fold.attach(self.backing)
-        load(self.fold, map(unpack_body, slices))
+        self.state_machine = EventStateMachine(remembered=REMEMBERED)
+        self.state_machine.attach(self.backing)
+        load(self.state_machine, map(unpack_body, slices))
         for frame in self.frames:
-            apply(self.fold, *frame)
+            apply(self.state_machine, *frame)
 
     def save(self) -> None:
-        slices, refs = self.fold.local_state()
+        slices, refs = self.state_machine.local_state()
         self.files.sync(refs)
         self.snapshot = [pack_body(data) for data in slices], refs
         self.frames = []
@@ -73,13 +73,13 @@ class Replica:
         self.files.delete_unused()
 
     def hidden(self, name: str) -> tuple[int, int]:
-        hidden = self.fold.hidden(lambda ms: 10_000 - ms)
+        hidden = self.state_machine.hidden(lambda ms: 10_000 - ms)
         opened = [runs.open_run(self.disk, DIRECTORY, ref) for ref in hidden.runs]
         return Scavenging(decided=Outcomes(()), end=0, hidden=hidden, runs=opened)._limits(name)
 
 
-def load(fold: EventFold, slices) -> None:
-    loader = fold.loader()
+def load(state_machine: EventStateMachine, slices) -> None:
+    loader = state_machine.loader()
     for data in slices:
         loader.add(unpack_body(pack_body(data)))
     loader.finish()
@@ -109,17 +109,17 @@ class Model:
         age_ms = settings.max_age_ms
         return settings.hidden_below(self.streams[name][0]), 10_000 - age_ms if age_ms else 0
 
-    def check(self, fold: EventFold, names) -> None:
+    def check(self, state_machine: EventStateMachine, names) -> None:
         for name in names:
-            assert fold.stream(name) == self.streams.get(name)
-            assert fold.stream(f"$${name}") == self.streams.get(f"$${name}")
-            assert fold.settings(name) == self.settings.get(name, NOTHING_SET)
-        assert fold.hidden_events == sum(self.hidden(name)[0] for name in NAMES)
-        assert fold.has_max_ages == any(self.hidden(name)[1] for name in NAMES)
+            assert state_machine.stream(name) == self.streams.get(name)
+            assert state_machine.stream(f"$${name}") == self.streams.get(f"$${name}")
+            assert state_machine.settings(name) == self.settings.get(name, NOTHING_SET)
+        assert state_machine.hidden_events == sum(self.hidden(name)[0] for name in NAMES)
+        assert state_machine.has_max_ages == any(self.hidden(name)[1] for name in NAMES)
         newer = 0
         for name, event_ids, first in reversed(self.appends[-REMEMBERED - 2 :]):
             newer += len(event_ids) // 16
-            known = fold.decide([StreamAppend(name, ANY, event_ids, None)]).known
+            known = state_machine.decide([StreamAppend(name, ANY, event_ids, None)]).known
             assert [events.first for events in known] == [first] * (newer <= REMEMBERED)
 
     def copy(self) -> Model:
@@ -131,10 +131,10 @@ class Model:
 def append(replica: Replica, model: Model, name: str, count: int = 1, marks=None) -> None:
     index = len(model.appends) + 1
     event_ids = ids(*range(4 * index, 4 * index + count))
-    numbered = replica.fold.decide([StreamAppend(name, ANY, event_ids, marks)]).numbered
+    numbered = replica.state_machine.decide([StreamAppend(name, ANY, event_ids, marks)]).numbered
     if numbered:
         replica.frames.append((index, 4 * index, encode_annotation(numbered), count))
-        apply(replica.fold, *replica.frames[-1])
+        apply(replica.state_machine, *replica.frames[-1])
         model.append(name, event_ids, marks, index)
     else:
         assert model.settings[name].tombstone
@@ -144,7 +144,7 @@ def run_model(seed: int) -> None:
     rng = random.Random(seed)
     replica = Replica()
     model = Model()
-    captured = replica.fold.slices(), model.copy()
+    captured = replica.state_machine.slices(), model.copy()
     for _ in range(300):
         name = rng.choice(NAMES)
         step = rng.choice(["append"] * 12 + ["set"] * 4 + ["idle", "save", "disk", "rare"])
@@ -153,7 +153,7 @@ def run_model(seed: int) -> None:
         elif step == "set":
             append(replica, model, f"$${name}", marks=rng.choice(MARKS))
         elif step == "idle":
-            replica.fold.maintain()
+            replica.state_machine.maintain()
         elif step == "save":
             replica.save()
         elif step == "disk":
@@ -162,16 +162,16 @@ def run_model(seed: int) -> None:
         elif rng.random() < 0.5:
             replica.disk.crash(rng)
             replica.start()
-            captured = replica.fold.slices(), model.copy()
+            captured = replica.state_machine.slices(), model.copy()
         else:  # a slow transfer ends, and the replica receives its own state
-            receiver = EventFold(remembered=REMEMBERED)
+            receiver = EventStateMachine(remembered=REMEMBERED)
             load(receiver, captured[0])
             captured[1].check(receiver, NAMES)
-            captured = replica.fold.slices(), model.copy()
-            load(replica.fold, replica.fold.slices())
-        model.check(replica.fold, [name, rng.choice(NAMES)])
+            captured = replica.state_machine.slices(), model.copy()
+            load(replica.state_machine, replica.state_machine.slices())
+        model.check(replica.state_machine, [name, rng.choice(NAMES)])
         assert replica.hidden(name) == model.hidden(name)
-    model.check(replica.fold, NAMES)
+    model.check(replica.state_machine, NAMES)
     assert replica.snapshot[1]
     assert not replica.damages
 
@@ -212,16 +212,16 @@ def test_memory_files_and_snapshots_do_not_grow_with_the_streams() -> None:
     for number in range(300):
         append(replica, model, f"cart-{number}")
         append(replica, model, f"$$cart-{number}", marks={"deleted": True})
-        assert replica.fold.rows_in_memory < 20
-    while replica.fold.maintain():
+        assert replica.state_machine.rows_in_memory < 20
+    while replica.state_machine.maintain():
         pass
     replica.save()
     assert len(replica.disk.list_dir(DIRECTORY)) == len(replica.snapshot[1]) < 20
     assert sum(map(len, replica.snapshot[0])) < 300
     replica.start()
-    assert replica.fold.stream("cart-7").version == 0
-    assert replica.fold.settings("cart-7").deleted
-    assert replica.fold.hidden_events == 300
+    assert replica.state_machine.stream("cart-7").version == 0
+    assert replica.state_machine.settings("cart-7").deleted
+    assert replica.state_machine.hidden_events == 300
 
 
 def test_every_damaged_byte_of_a_run_is_noticed() -> None:
@@ -234,7 +234,7 @@ def test_every_damaged_byte_of_a_run_is_noticed() -> None:
 
     def read_all() -> None:
         replica.start()
-        model.check(replica.fold, NAMES)
+        model.check(replica.state_machine, NAMES)
 
     for position in range(replica.disk.open(path).size()):
         replica.disk.flip_bit(path, position)

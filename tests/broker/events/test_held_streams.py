@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from aegis_cluster.broker.events.table import Decision, EventFold
+from aegis_cluster.broker.events.table import Decision, EventStateMachine
 from aegis_cluster.errors import StreamHeld, WrongExpectedVersion
 from aegis_cluster.ids import LogIndex, ProducerId, RecordOffset, Term
 from aegis_cluster.wire.batch import batch_header, encode_batch
@@ -16,7 +16,7 @@ from aegis_cluster.wire.frame import FrameHeader, FrameKind
 from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
 from aegis_cluster.wire.markers import Marker
 from aegis_cluster.wire.messages.events import StreamAppend as Append
-from tests.broker.events.test_event_fold import copy_of, ids
+from tests.broker.events.test_state_machine import copy_of, ids
 from tests.wire.samples import stamp
 
 ONE, TWO = ProducerId(1), ProducerId(2)
@@ -25,9 +25,9 @@ EPOCH = 7
 
 @dataclass
 class Log:
-    """The log of a leader; frames are folded when they are committed."""
+    """The log of a leader; frames are applied when they are committed."""
 
-    fold: EventFold = field(default_factory=EventFold)
+    state_machine: EventStateMachine = field(default_factory=EventStateMachine)
     frames: list[tuple[int, bytes, int, ProducerId | None, Marker | None]] = field(
         default_factory=list
     )
@@ -35,10 +35,10 @@ class Log:
     end: int = 0
 
     def append(self, *appends: Append, by: ProducerId | None = None) -> Decision:
-        decision = self.fold.decide(appends, transaction=by is not None)
+        decision = self.state_machine.decide(appends, transaction=by is not None)
         if decision.numbered:
             index, offset = LogIndex(len(self.frames) + 1), RecordOffset(self.end)
-            self.fold.appended(
+            self.state_machine.appended(
                 decision.numbered, index=index, offset=offset, time_ms=index, producer=by
             )
             count = sum(one.count for one in decision.numbered)
@@ -54,12 +54,12 @@ class Log:
     def commit(self, upto: int | None = None) -> None:
         upto = len(self.frames) if upto is None else upto
         for index in range(self.committed + 1, upto + 1):
-            apply(self.fold, index, *self.frames[index - 1])
+            apply(self.state_machine, index, *self.frames[index - 1])
         self.committed = max(self.committed, upto)
 
 
 def apply(
-    fold: EventFold,
+    state_machine: EventStateMachine,
     index: int,
     offset: int,
     annotation: bytes,
@@ -71,7 +71,7 @@ def apply(
         0, 0, FrameKind.DATA, len(annotation), Term(1), LogIndex(index), index, b""
     )
     if marker is not None:
-        fold.transaction_ended(header, marker)
+        state_machine.transaction_ended(header, marker)
         return
     data = encode_batch(
         [(1, None, b"x", [])] * count,
@@ -80,7 +80,7 @@ def apply(
         base_sequence=-1 if producer is None else 0,
         attributes=0 if producer is None else TRANSACTIONAL_BIT,
     )
-    fold.apply(header, batch_header(stamp(data, offset, 1)), memoryview(annotation))
+    state_machine.apply(header, batch_header(stamp(data, offset, 1)), memoryview(annotation))
 
 
 def test_others_cannot_use_a_stream_that_a_transaction_holds() -> None:
@@ -90,19 +90,19 @@ def test_others_cannot_use_a_stream_that_a_transaction_holds() -> None:
         for append in (Append("a", ANY, ids(2)), Append("b", ANY, ids(3)), Append("b", -1, b"")):
             assert isinstance(log.append(append).error, StreamHeld)
             assert isinstance(log.append(append, by=TWO).error, StreamHeld)
-        assert log.fold.stream("a") is None
+        assert log.state_machine.stream("a") is None
         if log.committed:
-            assert log.fold.is_held("a")
-            log.fold = copy_of(log.fold)
+            assert log.state_machine.is_held("a")
+            log.state_machine = copy_of(log.state_machine)
         log.commit()
     assert log.append(Append("c", ANY, ids(4))).numbered
     log.mark(ONE, committed=True)
     assert isinstance(log.append(Append("a", ANY, ids(2))).error, StreamHeld)
     log.commit()
-    state = log.fold.stream("a")
+    state = log.state_machine.stream("a")
     assert state is not None
     assert (state.version, state.index) == (0, 3)  # the marker's frame
-    assert not log.fold.is_held("a")
+    assert not log.state_machine.is_held("a")
     assert log.append(Append("b", NO_STREAM, ids(3))).numbered
     assert log.append(Append("a", NO_STREAM, ids(1))).known  # a repeat with the same ids
 
@@ -122,7 +122,7 @@ def test_conditions_are_checked_when_events_are_prepared() -> None:
     log.append(Append("a", ANY, ids(1)))
     refused = log.append(Append("a", 4, b""), Append("b", ANY, ids(2)), by=ONE)
     assert isinstance(refused.error, WrongExpectedVersion)
-    assert not log.fold.prepared_by(ONE)
+    assert not log.state_machine.prepared_by(ONE)
 
 
 def test_a_producer_can_prepare_again_before_its_last_marker_is_committed() -> None:
@@ -131,17 +131,17 @@ def test_a_producer_can_prepare_again_before_its_last_marker_is_committed() -> N
     log.mark(ONE, committed=True)
     log.append(Append("b", ANY, ids(2)), by=ONE)
     log.commit(1)
-    prepared = log.fold.prepared_by(ONE)
+    prepared = log.state_machine.prepared_by(ONE)
     assert prepared is not None
     assert prepared.index == 3
     log.commit()
-    assert (log.fold.is_held("a"), log.fold.is_held("b")) == (False, True)
+    assert (log.state_machine.is_held("a"), log.state_machine.is_held("b")) == (False, True)
 
 
 def test_a_lost_leadership_forgets_uncommitted_events() -> None:
     log = Log()
     log.append(Append("a", ANY, ids(1)), by=ONE)
-    log.fold.leadership_lost()
+    log.state_machine.leadership_lost()
     log.frames.clear()
     assert log.append(Append("a", NO_STREAM, ids(2))).numbered
 
@@ -179,12 +179,12 @@ def test_versions_have_no_gap_whatever_is_committed_or_aborted(seed: int) -> Non
                 open_[producer] = mine
         if rng.random() < 0.3:
             log.commit()
-            log.fold = copy_of(log.fold)
+            log.state_machine = copy_of(log.state_machine)
     log.commit()
     for name, numbers in want.items():
-        state = log.fold.stream(name)
+        state = log.state_machine.stream(name)
         assert (-1 if state is None else state.version) == len(numbers) - 1
-    follower = EventFold()
+    follower = EventStateMachine()
     for index, frame in enumerate(log.frames, 1):
         apply(follower, index, *frame)
-    assert list(follower.slices()) == list(log.fold.slices())
+    assert list(follower.slices()) == list(log.state_machine.slices())

@@ -26,7 +26,7 @@ from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.descriptions import TopicSettings
 from aegis_cluster.wire.event_frames import ANY, MAX_AGE_MS, NO_STREAM, SETTINGS_PREFIX
 from aegis_cluster.wire.protocol import Api
-from tests.broker.events.test_event_fold import ids
+from tests.broker.events.test_state_machine import ids
 from tests.broker.harness import Client, Cluster, Host, batch, records_of
 
 if TYPE_CHECKING:

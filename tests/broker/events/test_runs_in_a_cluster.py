@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from aegis_cluster.broker.api.table_sizes import table_sizes
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.maintenance import scavenging
 from aegis_cluster.broker.reconcile import snapshot_transfer
 from aegis_cluster.errors import CorruptLog, NotLeader, NotReady, Throttled
@@ -17,9 +17,9 @@ from aegis_cluster.testing.simulation import TINY_CACHE, replaced
 from aegis_cluster.testing.simulator.watch import content_of
 from aegis_cluster.wire.event_frames import ANY, DELETED, NO_STREAM
 from aegis_cluster.wire.messages.peers import CopySnapshot
-from tests.broker.events.test_event_fold import ids
 from tests.broker.events.test_requests import STORE, Store
 from tests.broker.events.test_scavenging import has_scavenged
+from tests.broker.events.test_state_machine import ids
 from tests.broker.harness import Asked
 from tests.broker.test_finalizing import finalize
 from tests.broker.test_repair import lead_with
@@ -78,7 +78,7 @@ def check_as_leader(store: Store, host, count: int = STREAMS) -> None:
         assert store.append([f"s{number}", NO_STREAM, ids(number)]) == [[0, 0]]  # a repeat
         assert store.append([f"s{number}", NO_STREAM, ids(10**6)]).actual == 0
     store.cluster.tick(2)
-    assert host.partition(store.log_id).state.of(EventFold).rows_in_memory < 20
+    assert host.partition(store.log_id).state.of(EventStateMachine).rows_in_memory < 20
 
 
 def damage_first_run(store: Store, host) -> None:
@@ -90,7 +90,7 @@ def damage_first_run(store: Store, host) -> None:
 def test_a_full_store_takes_deletions_and_moves_to_the_disk_after_finalize() -> None:
     store = Store()
     host = store.client.host
-    host.partition(store.log_id).state.of(EventFold)._streams_max = STREAMS
+    host.partition(store.log_id).state.of(EventStateMachine)._streams_max = STREAMS
     fill(store)
     refused = store.append(["new", NO_STREAM, ids(100)])
     assert isinstance(refused, Throttled)
@@ -213,7 +213,7 @@ def test_scavenging_reads_what_is_hidden_from_runs(monkeypatch) -> None:
     kept = store.read("kept")
     store.append(["$$old", ANY, ids(100), {DELETED: True}])
     host = store.client.host
-    hidden = host.partition(store.log_id).state.of(EventFold).hidden(lambda ms: ms)
+    hidden = host.partition(store.log_id).state.of(EventStateMachine).hidden(lambda ms: ms)
     assert hidden.runs
     assert not hidden.below
     store.cluster.until(lambda: has_scavenged(store, host), "it scavenges")

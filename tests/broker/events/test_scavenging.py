@@ -6,7 +6,7 @@ import random
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.maintenance import compaction, retention, scavenging
 from aegis_cluster.errors import WrongExpectedVersion
 from aegis_cluster.ids import LogIndex
@@ -22,8 +22,8 @@ from aegis_cluster.wire.event_frames import (
 )
 from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
 from aegis_cluster.wire.protocol import Api
-from tests.broker.events.test_event_fold import ids
 from tests.broker.events.test_requests import Store
+from tests.broker.events.test_state_machine import ids
 from tests.broker.harness import SMALL, records_of
 from tests.broker.test_finalizing import finalize
 from tests.broker.test_repair import holds_all, lead_with
@@ -124,7 +124,7 @@ def test_scavenging_starts_only_when_enough_events_are_hidden(
     monkeypatch.undo()
     store.append([SETTINGS_PREFIX + "short", ANY, ids(900_002), {MAX_COUNT: APPENDS}])
     partition = store.client.host.partition(store.log_id)
-    hidden = partition.state.of(EventFold).hidden_events
+    hidden = partition.state.of(EventStateMachine).hidden_events
     share = partition.log.end_offset // hidden
     assert scavenging.SHARE_AT_ONCE < share < scavenging.SHARE_LATER
     assert not time_passes(), "too few events are hidden to begin at once"

@@ -16,8 +16,8 @@ from aegis_cluster.errors import (
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.event_frames import ANY, NO_STREAM
 from aegis_cluster.wire.protocol import Api
-from tests.broker.events.test_event_fold import ids
 from tests.broker.events.test_requests import Store
+from tests.broker.events.test_state_machine import ids
 from tests.broker.transactions.test_failover import NAME, Producer
 
 if TYPE_CHECKING:

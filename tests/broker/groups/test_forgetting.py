@@ -23,7 +23,7 @@ def tables(world):
     for (shard,) in (node.running() for node in world.nodes):
         placed = shard.env.table.topics["__groups"].partitions
         log = placed[partition_for(b"g", len(placed))].log_id
-        found.append(shard.env.partitions[log].state.fold.table)
+        found.append(shard.env.partitions[log].state.state_machine.table)
     return found
 
 

@@ -10,7 +10,7 @@ import msgspec
 
 from aegis_cluster.broker.subscriptions.commands import Create, Key, Rules
 from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
-from aegis_cluster.broker.subscriptions.table import SubscriptionFold
+from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
 from aegis_cluster.errors import AegisError, NotLeader, OutcomeUnknown
 from aegis_cluster.ids import LogId, LogIndex, ProducerId
 from aegis_cluster.wire.markers import Marker
@@ -63,10 +63,10 @@ class FakeProducers:
 @dataclass
 class FakeState:
     producers: FakeProducers
-    fold: SubscriptionFold
+    state_machine: SubscriptionStateMachine
 
-    def of(self, _: type[SubscriptionFold]) -> SubscriptionFold:
-        return self.fold
+    def of(self, _: type[SubscriptionStateMachine]) -> SubscriptionStateMachine:
+        return self.state_machine
 
 
 class FakePartition:
@@ -74,10 +74,10 @@ class FakePartition:
 
     def __init__(self) -> None:
         self.replica = FakeReplica()
-        self.fold = SubscriptionFold()
+        self.state_machine = SubscriptionStateMachine()
         self.applied = LogIndex(0)
         self.frames: list[bytes | Marker] = []
-        self.state = FakeState(FakeProducers(self), self.fold)
+        self.state = FakeState(FakeProducers(self), self.state_machine)
         self.waiters: list[tuple[int, Callable[[], None], Callable[[AegisError], None]]] = []
         self.now_ms = 1_000_000
         """The leader's wall clock."""
@@ -132,9 +132,9 @@ class FakePartition:
             self.applied = LogIndex(self.applied + 1)
             header: Any = Header(self.applied, self.now())
             if isinstance(frame, Marker):
-                self.fold.transaction_ended(header, frame)
+                self.state_machine.transaction_ended(header, frame)
             else:
-                self.fold.apply(header, None, memoryview(frame))  # type: ignore[arg-type] # unused
+                self.state_machine.apply(header, None, memoryview(frame))  # type: ignore[arg-type] # unused
         done = [one for one in self.waiters if one[0] <= self.applied]
         self.waiters = [one for one in self.waiters if one[0] > self.applied]
         for _, then, _ in done:

@@ -28,7 +28,7 @@ from aegis_cluster.broker.subscriptions.commands import (
 )
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.broker.subscriptions.repairs import Repairs
-from aegis_cluster.broker.subscriptions.table import SubscriptionFold
+from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
 from aegis_cluster.errors import (
     ConfigError,
     CorruptRecord,
@@ -275,7 +275,7 @@ def test_a_message_is_parked_after_its_last_try_and_a_replay_grants_new_tries() 
         assert taken(model, "a") == {0: count}
         assert accepted(model, "a", "nack", 0, count)
     assert taken(model, "a") == {}
-    (parked,) = model.partition.fold.table.subscriptions[KEY].of(LOG).parked.values()
+    (parked,) = model.partition.state_machine.table.subscriptions[KEY].of(LOG).parked.values()
     assert parked.count == 3
     model.fail_over()
     assert model.report(1, 1) == 1, "the position has moved past the parked message"
@@ -294,7 +294,7 @@ def test_a_released_message_uses_up_no_try() -> None:
     for count in range(1, 6):
         assert taken(model, "a") == {0: count}
         assert accepted(model, "a", "release", 0, count)
-    assert model.partition.fold.table.subscriptions[KEY].parked == 0
+    assert model.partition.state_machine.table.subscriptions[KEY].parked == 0
 
 
 DEAD = PLAIN._replace(dead_letter="orders.dead", max_deliveries=1)
@@ -309,7 +309,7 @@ def dying(count: int = 2) -> Model:
 
 
 def unsettled(model: Model) -> list[int]:
-    return sorted(model.partition.fold.table.subscriptions[KEY].of(LOG).open)
+    return sorted(model.partition.state_machine.table.subscriptions[KEY].of(LOG).open)
 
 
 def test_a_dead_message_is_settled_when_its_dead_letter_transaction_commits() -> None:
@@ -476,7 +476,7 @@ def test_a_reset_starts_over_and_earlier_deliveries_settle_nothing() -> None:
     assert exchange.answer == [], "a repeat changes nothing"
     with pytest.raises(SubscriptionNotFound):
         model.settle("a", "ack", 1, 1)  # the message was delivered before the reset
-    state = model.partition.fold.table.subscriptions[KEY]
+    state = model.partition.state_machine.table.subscriptions[KEY]
     assert (state.token, state.of(LOG).position, unsettled(model)) == ("new", 0, [])
 
 
@@ -581,7 +581,7 @@ class Watched:
         if self.rules.ordered:
             same = [o for o in self.held if self.key(o) == self.key(offset)]
             assert not same, f"{same} and {offset} of one key are delivered at the same time"
-            parked = self.model.partition.fold.table.subscriptions[KEY].of(LOG).parked
+            parked = self.model.partition.state_machine.table.subscriptions[KEY].of(LOG).parked
             before = {o for o in range(offset) if self.key(o) == self.key(offset)}
             assert before <= self.acked | set(parked) | self.unsure, "out of order"
         self.held[offset] = (consumer, count, now_ms + TIMEOUT_MS)
@@ -589,7 +589,7 @@ class Watched:
     @property
     def unsure(self) -> set[int]:
         """The offsets that the table has settled, even if the acknowledgement was not answered."""
-        progress = self.model.partition.fold.table.subscriptions[KEY].of(LOG)
+        progress = self.model.partition.state_machine.table.subscriptions[KEY].of(LOG)
         return {o for o in range(self.reported + 1) if progress.is_settled(o)}
 
     def finish(self) -> None:
@@ -608,10 +608,10 @@ class Watched:
             model.partition.commit()
             self.look()
             model.pass_time(200)
-            progress = model.partition.fold.table.subscriptions[KEY].of(LOG)
+            progress = model.partition.state_machine.table.subscriptions[KEY].of(LOG)
             if progress.position == self.reported and not progress.open:
                 break
-        progress = model.partition.fold.table.subscriptions[KEY].of(LOG)
+        progress = model.partition.state_machine.table.subscriptions[KEY].of(LOG)
         assert progress.position == self.reported, "a message was lost"
         assert not progress.open
         assert set(range(self.reported)) == set(self.counts), (
@@ -620,12 +620,12 @@ class Watched:
         self._snapshot_holds_all(model.partition)
 
     def _snapshot_holds_all(self, partition: FakePartition) -> None:
-        fold = SubscriptionFold()
-        loader = fold.loader()
-        for piece in partition.fold.slices():
+        state_machine = SubscriptionStateMachine()
+        loader = state_machine.loader()
+        for piece in partition.state_machine.slices():
             loader.add(piece)
         loader.finish()
-        assert list(fold.slices()) == list(partition.fold.slices())
+        assert list(state_machine.slices()) == list(partition.state_machine.slices())
 
 
 @pytest.mark.parametrize("rules", [PLAIN, ORDERED, PINNED], ids=["plain", "ordered", "pinned"])
@@ -665,7 +665,7 @@ def test_a_delivered_message_that_left_the_log_can_still_be_settled(
     assert taken(model, "b") == {2: 2, 3: 2, 5: 2}
     for offset in (2, 3, 5):
         assert accepted(model, "b", "ack", offset, 2)
-    state = model.partition.fold.table.subscriptions[KEY]
+    state = model.partition.state_machine.table.subscriptions[KEY]
     assert (state.unsettled, state.of(LOG).position) == (0, 6)
 
 
@@ -679,7 +679,7 @@ def test_a_long_gap_in_the_log_costs_nothing() -> None:
     model.partition.commit()
     assert accepted(model, "a", "ack", 0, 1)
     assert accepted(model, "a", "ack", 1, 1)
-    progress = model.partition.fold.table.subscriptions[KEY].of(LOG)
+    progress = model.partition.state_machine.table.subscriptions[KEY].of(LOG)
     assert (progress.position, progress.open) == (end, {})
 
 

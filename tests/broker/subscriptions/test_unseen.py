@@ -41,7 +41,7 @@ def handed(
 
 def parked(model: Model) -> list[int]:
     model.partition.commit()
-    return sorted(model.partition.fold.table.subscriptions[KEY].of(LOG).parked)
+    return sorted(model.partition.state_machine.table.subscriptions[KEY].of(LOG).parked)
 
 
 @pytest.mark.parametrize("rules", [ONCE, ONCE._replace(ordered=True)], ids=["plain", "ordered"])
@@ -248,7 +248,7 @@ def test_replies_are_in_snapshots_and_those_of_settled_messages_go() -> None:
     taken(model, "b", 1)
     assert accepted(model, "a", "ack", 0, 1)
     taken(model, "c", 1)
-    table, copy = model.partition.fold.table, SubscriptionTable()
+    table, copy = model.partition.state_machine.table, SubscriptionTable()
     for piece in table.slices():
         copy.add(msgpack.unpackb(msgspec.msgpack.encode(piece)))
     assert [*table.subscriptions[KEY].replies] == ["b", "c"]

@@ -1,4 +1,4 @@
-"""Requests and timeouts lead to decisions, and the log folds them into a table."""
+"""Requests and timeouts lead to decisions, and the log applies them to a table."""
 
 from __future__ import annotations
 

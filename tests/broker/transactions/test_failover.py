@@ -128,8 +128,8 @@ class Producer:
     @property
     def phase(self) -> Phase:
         """The phase that the coordinator has committed."""
-        fold: Any = self.coordinator.partition(self.log).state.fold
-        found: Phase = fold.table.transactions[NAME].phase
+        state_machine: Any = self.coordinator.partition(self.log).state.state_machine
+        found: Phase = state_machine.table.transactions[NAME].phase
         return found
 
 
@@ -212,8 +212,8 @@ def test_both_partitions_show_a_transaction_together_or_not_at_all(cluster: Clus
     assert producer.end(committed=False) == (False, "by its producer")
     until_seen(cluster, b"in")
     for log_id in logs(cluster):
-        fold = cluster.elect(log_id).partition(log_id).state.producers
-        assert fold.open_transactions == {}
+        state_machine = cluster.elect(log_id).partition(log_id).state.producers
+        assert state_machine.open_transactions == {}
 
 
 @pytest.mark.parametrize("committed", [True, False])
@@ -225,10 +225,10 @@ def test_a_new_coordinator_completes_a_decided_transaction(
     producer.send_end(committed=committed)
 
     def is_decided() -> bool:
-        one = fold.table.transactions[NAME]
+        one = state_machine.table.transactions[NAME]
         return bool(one.is_decided)
 
-    fold: Any = coordinator.partition(log).state.fold
+    state_machine: Any = coordinator.partition(log).state.state_machine
     for _ in range(400):  # one small step at a time, up to the moment of the decision
         if is_decided():
             break
@@ -542,7 +542,7 @@ def test_stable_offsets_wait_for_an_open_transaction(cluster: Cluster, places: A
 
 def marker_before_the_decision(patch: pytest.MonkeyPatch) -> None:
     def after_commit(self: TransactionCoordinator, index: LogIndex, name: str) -> None:
-        one = self.fold.get(name)
+        one = self.state_machine.get(name)
         assert one is not None
         number, epoch = one.identity
         marker = Marker(number, epoch + 1, one.phase is Phase.COMMITTING, 1)
@@ -556,7 +556,7 @@ def one_read_path_ignores_the_last_stable_offset(patch: pytest.MonkeyPatch) -> N
 
 
 def fences_are_lost_with_the_leader(patch: pytest.MonkeyPatch) -> None:
-    """Only the leader that wrote a marker knows of it, because no table is folded from markers."""
+    """Only the leader that wrote a marker knows of it, because no table is built from markers."""
     right = ProducerTable.end_transaction
 
     def end_transaction(self: ProducerTable, marker: Marker, **place: Any) -> None:

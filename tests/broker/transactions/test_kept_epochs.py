@@ -192,7 +192,7 @@ def test_snapshots_hold_the_serials(cluster, logs, producer):
     producers, names = ProducerTable(), TransactionTable()
     for piece in cluster.elect(logs[0]).partition(logs[0]).state.producers.slices():
         producers.add(unpack_body(pack_body(piece)))
-    for piece in producer.coordinator.partition(producer.log).state.fold.slices():
+    for piece in producer.coordinator.partition(producer.log).state.state_machine.slices():
         names.add(unpack_body(pack_body(piece)))
     assert [producers.has_ended(*producer.identity, serial) for serial in (1, 2)] == [True, False]
     assert names.get(NAME).serial == 1

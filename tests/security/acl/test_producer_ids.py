@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from aegis_cluster.broker.groups.table import GroupFold
+from aegis_cluster.broker.groups.table import GroupStateMachine
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.coordinators import ask_coordinator, commit_positions
 from aegis_cluster.errors import Forbidden, ProducerFenced
@@ -63,13 +63,17 @@ def pending():
             return await engine.group("ann").positions()
 
         def found():
-            folds = (
-                partition.state.of(GroupFold)
+            state_machines = (
+                partition.state.of(GroupStateMachine)
                 for shard in cluster.shards
                 for partition in shard.env.partitions.values()
                 if partition.name.topic == GROUPS_TOPIC
             )
-            return {(who, one.epoch) for fold in folds for who, one in fold.table.pending.items()}
+            return {
+                (who, one.epoch)
+                for state_machine in state_machines
+                for who, one in state_machine.table.pending.items()
+            }
 
         def finish():
             may_end.append(True)

@@ -189,7 +189,7 @@ class TaskRequests:
         """Store checked tasks. Those of transactions come from `broker.delayed.staged`."""
         coordinator, manager = self._manager(request)
         schedules = self._blobs(exchange, len(request.tasks))
-        outbox = coordinator.fold.table.outbox
+        outbox = coordinator.state_machine.table.outbox
         size = sum(len(parcel.batch) for parcel in outbox)
         if len(outbox) >= OUTBOX_PARCELS_MAX or size >= OUTBOX_BYTES_MAX:
             raise Throttled("Tasks come faster than they reach their topics.")

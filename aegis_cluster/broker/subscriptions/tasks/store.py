@@ -89,7 +89,7 @@ class RowStore:
     def flush(self, coordinator: LiveSubscriptions, manager: TaskManager) -> None:
         """Flush the oldest committed rows of a table, if it is time."""
         now_ms = self._env.now_ms
-        committed = coordinator.fold.table.task_tables.get(manager.key)
+        committed = coordinator.state_machine.table.task_tables.get(manager.key)
         if manager.is_sending or committed is None or not manager.table.rows:
             manager.flush_ms = manager.flush_ms if manager.table.rows else now_ms + EVERY_MS
             return

@@ -1,4 +1,4 @@
-"""Each release and this one fold a log to the same state, so that replicas always agree.
+"""Each release and this one build the same state from a log, so that replicas always agree.
 
 This release writes the logs, with every kind of request that clients of the other can send. The
 effect of a command must not change without a new version, and these tests detect such a change.
@@ -27,7 +27,7 @@ from tests.released import program
 
 pytestmark = pytest.mark.simulation
 READ_BYTES = 1 << 26
-FOLDS = {
+FIRST_STATE_MACHINES = {
     "__cluster": ("broker.metadata_stm", "MetadataFold"),
     "__groups": ("broker.groups.group_stm", "GroupFold"),
     "__subscriptions": ("broker.subscriptions.subscription_stm", "SubscriptionFold"),
@@ -60,9 +60,9 @@ def logs(old, tmp_path_factory):
 
 def by_the_first_release(program, topic):
     """Return an empty partition state of release 0.1, and its function for feed positions."""
-    module, name = FOLDS.get(topic, (None, None))
-    fold = module and getattr(program(module), name)()
-    state = program("broker.folds").PartitionState(fold)
+    module, name = FIRST_STATE_MACHINES.get(topic, (None, None))
+    state_machine = module and getattr(program(module), name)()
+    state = program("broker.folds").PartitionState(state_machine)
     return state, lambda header, payload: state.feed.apply(payload, header.index)
 
 
@@ -71,8 +71,8 @@ def by_a_later_release(program, topic):
     return state, lambda header, payload: state.apply_annotation(header, None, payload)
 
 
-def folded(program, make, topic, frames):
-    """Fold the frames with the code of one release; return the state as in a snapshot."""
+def state_after(program, make, topic, frames):
+    """Apply the frames with the code of one release; return the state as in a snapshot."""
     frame, layout = program("wire.frame"), program("wire.layout")
     state, move = make(program, topic)
     for position, header in frame.iter_frames(frames):
@@ -86,13 +86,13 @@ def folded(program, make, topic, frames):
     return list(state.slices())
 
 
-def test_both_releases_fold_every_log_to_the_same_state(old, logs) -> None:
+def test_both_releases_build_the_same_state_from_every_log(old, logs) -> None:
     topics = {topic for topic, _ in logs}
-    assert FOLDS.keys() <= topics, "an internal topic has no log"
+    assert FIRST_STATE_MACHINES.keys() <= topics, "an internal topic has no log"
     make = by_the_first_release if old.version == versions.FIRST_PROGRAM else by_a_later_release
     for topic, frames in logs:
-        theirs = folded(partial(load, old.version), make, topic, frames)
-        ours = folded(today, by_a_later_release, topic, frames)
+        theirs = state_after(partial(load, old.version), make, topic, frames)
+        ours = state_after(today, by_a_later_release, topic, frames)
         knows_stamps = versions.release_of(old.version) >= versions.EVENT_STAMPS.since
         known = [piece for piece in ours if knows_stamps or STAMP_ROW.encode() not in piece]
         assert theirs == known, topic

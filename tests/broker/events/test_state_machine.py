@@ -1,4 +1,5 @@
-"""The fold of an event store's partition agrees with a slow model and with its snapshots."""
+"""The state machine of an event store's partition agrees with a slow model and with its
+snapshots."""
 
 from __future__ import annotations
 
@@ -7,7 +8,7 @@ from dataclasses import dataclass, field
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.errors import StreamDeleted, WrongExpectedVersion
 from aegis_cluster.ids import LogIndex, RecordOffset, Term
 from aegis_cluster.wire.batch import batch_header, encode_batch
@@ -32,22 +33,22 @@ def ids(*numbers: int) -> bytes:
 
 @dataclass
 class Leader:
-    """A fold and the small log that its leader would have."""
+    """A state machine and the small log that its leader would have."""
 
-    fold: EventFold = field(default_factory=EventFold)
+    state_machine: EventStateMachine = field(default_factory=EventStateMachine)
     log: list[tuple[int, bytes, int]] = field(default_factory=list)
     """offset, annotation and number of events of each frame."""
     committed: int = 0
     end: int = 0
 
     def append(self, *appends: Append) -> tuple[StreamEvents, ...] | Exception | str:
-        decision = self.fold.decide(appends)
+        decision = self.state_machine.decide(appends)
         if decision.error is not None:
             return decision.error
         if decision.known:
             return "known"
         index, offset = len(self.log) + 1, self.end
-        self.fold.appended(
+        self.state_machine.appended(
             decision.numbered, index=LogIndex(index), offset=RecordOffset(offset), time_ms=index
         )
         count = sum(one.count for one in decision.numbered)
@@ -58,28 +59,30 @@ class Leader:
     def commit(self, upto: int | None = None) -> None:
         last = len(self.log) if upto is None else min(upto, len(self.log))
         for index in range(self.committed + 1, last + 1):
-            apply(self.fold, index, *self.log[index - 1])
+            apply(self.state_machine, index, *self.log[index - 1])
         self.committed = max(self.committed, last)
 
     def lose_leadership(self) -> None:
         """Loses everything that is not committed."""
         del self.log[self.committed :]
         self.end = self.log[-1][0] + self.log[-1][2] if self.log else 0
-        self.fold.leadership_lost()
+        self.state_machine.leadership_lost()
 
 
-def apply(fold: EventFold, index: int, offset: int, annotation: bytes, count: int) -> None:
+def apply(
+    state_machine: EventStateMachine, index: int, offset: int, annotation: bytes, count: int
+) -> None:
     data = encode_batch([(1, None, b"x", [])] * count)
     header = FrameHeader(
         0, 0, FrameKind.DATA, len(annotation), Term(1), LogIndex(index), index, b""
     )
-    fold.apply(header, batch_header(stamp(data, offset, 1)), memoryview(annotation))
+    state_machine.apply(header, batch_header(stamp(data, offset, 1)), memoryview(annotation))
 
 
-def copy_of(fold: EventFold) -> EventFold:
-    other = EventFold()
+def copy_of(state_machine: EventStateMachine) -> EventStateMachine:
+    other = EventStateMachine()
     loader = other.loader()
-    for piece in fold.slices():
+    for piece in state_machine.slices():
         loader.add(piece)
     loader.finish()
     return other
@@ -130,13 +133,13 @@ def test_versions_have_no_gap_and_each_is_used_once(script: list[tuple[str, obje
             leader.lose_leadership()
         else:
             leader.lose_leadership()
-            leader.fold = copy_of(leader.fold)
+            leader.state_machine = copy_of(leader.state_machine)
         versions_of(leader.log)  # checks that they are gapless
     leader.commit()
-    follower = EventFold()
+    follower = EventStateMachine()
     for index, frame in enumerate(leader.log, 1):
         apply(follower, index, *frame)
-    assert list(follower.slices()) == list(leader.fold.slices())
+    assert list(follower.slices()) == list(leader.state_machine.slices())
 
 
 def is_met(expected: int, version: int | None) -> bool:
@@ -171,7 +174,7 @@ def test_only_the_first_of_two_conflicting_appends_succeeds() -> None:
 def test_a_refusal_is_given_only_if_the_conflicting_append_is_committed() -> None:
     leader = Leader()
     leader.append(Append("a", ANY, ids(1)))
-    assert leader.fold.decide([Append("a", NO_STREAM, ids(2))]).wait_for == 1
+    assert leader.state_machine.decide([Append("a", NO_STREAM, ids(2))]).wait_for == 1
     leader.lose_leadership()
     assert isinstance(leader.append(Append("a", NO_STREAM, ids(2))), tuple)
 
@@ -181,14 +184,14 @@ def test_repeated_appends_get_the_same_answer_whatever_version_is_expected() -> 
     leader.append(Append("a", NO_STREAM, ids(1, 2)), Append("b", ANY, ids(3)))
     leader.commit()
     leader.append(Append("a", ANY, ids(4)))
-    for fold in (leader.fold, copy_of(leader.fold)):
-        again = fold.decide([Append("a", NO_STREAM, ids(1, 2)), Append("b", ANY, ids(3))])
+    for state_machine in (leader.state_machine, copy_of(leader.state_machine)):
+        again = state_machine.decide([Append("a", NO_STREAM, ids(1, 2)), Append("b", ANY, ids(3))])
         assert [(one.stream, one.first, one.last) for one in again.known] == [
             ("a", 0, 1),
             ("b", 0, 0),
         ]
         assert again.known[1].offset == 2
-    across = leader.fold.decide([Append("a", ANY, ids(2, 4))])
+    across = leader.state_machine.decide([Append("a", ANY, ids(2, 4))])
     assert [(one.first, one.last) for one in across.known] == [(1, 2)]
     assert across.wait_for == 2
     for other in (ids(2, 9), ids(9, 1), ids(4, 1)):
@@ -197,7 +200,7 @@ def test_repeated_appends_get_the_same_answer_whatever_version_is_expected() -> 
 
 
 def test_only_the_newest_event_ids_are_remembered() -> None:
-    leader = Leader(EventFold(remembered=3))
+    leader = Leader(EventStateMachine(remembered=3))
     for number in range(5):
         leader.append(Append("a", ANY, ids(number)))
     leader.commit()
@@ -223,9 +226,9 @@ def test_a_deleted_stream_can_start_again_but_a_tombstoned_one_cannot() -> None:
     assert isinstance(placed, tuple)
     assert placed[0].first == 2
     leader.commit()
-    for fold in (leader.fold, copy_of(leader.fold)):
-        assert fold.settings("a").before == 2
-        assert not fold.settings("a").deleted
+    for state_machine in (leader.state_machine, copy_of(leader.state_machine)):
+        assert state_machine.settings("a").before == 2
+        assert not state_machine.settings("a").deleted
     leader.append(Append("$$a", ANY, ids(5), {"tombstone": True}))
     assert isinstance(leader.append(Append("a", ANY, ids(6))), StreamDeleted)
     assert leader.append(Append("a", ANY, ids(4))) == "known"
@@ -260,19 +263,19 @@ def test_hidden_events_are_counted(script: list[tuple[str, int | dict[str, objec
         else:
             leader.append(Append(f"$${name}", ANY, event_ids, what))
         leader.commit()
-        for fold in (leader.fold, copy_of(leader.fold)):
-            hidden, ages = hidden_in(fold)
-            found = fold.hidden(lambda ms: 10_000 - ms)
+        for state_machine in (leader.state_machine, copy_of(leader.state_machine)):
+            hidden, ages = hidden_in(state_machine)
+            found = state_machine.hidden(lambda ms: 10_000 - ms)
             assert (found.below, found.before_ms) == (hidden, ages)
-            assert fold.hidden_events == sum(hidden.values())
-            assert fold.has_max_ages == bool(ages)
+            assert state_machine.hidden_events == sum(hidden.values())
+            assert state_machine.has_max_ages == bool(ages)
 
 
-def hidden_in(fold: EventFold) -> tuple[dict[str, int], dict[str, int]]:
+def hidden_in(state_machine: EventStateMachine) -> tuple[dict[str, int], dict[str, int]]:
     """The slow model: it looks at each stream separately."""
     hidden, ages = {}, {}
     for name in NAMES:
-        state, decided = fold.stream(name), fold.settings(name)
+        state, decided = state_machine.stream(name), state_machine.settings(name)
         if state is None:
             continue
         shown = [

@@ -11,20 +11,20 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.broker.replica.fold import Fold, FoldLoader
+from aegis_cluster.broker.replica.state_machine import SliceLoader, StateMachine
 from aegis_cluster.cluster.metadata import CODEC, Command
 from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
 from aegis_cluster.errors import CorruptRecord, invariant
 from aegis_cluster.wire.batch import decode_batch
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.fold import Restore
+    from aegis_cluster.broker.replica.state_machine import Restore
     from aegis_cluster.ids import LogIndex, ProducerId
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
 
 
-class MetadataFold(Fold):
+class MetadataStateMachine(StateMachine):
     """Applies the commands of committed frames to the table."""
 
     def __init__(self) -> None:
@@ -59,14 +59,14 @@ class MetadataFold(Fold):
     def slices(self) -> Iterator[list[Any]]:
         return self.table.slices()
 
-    def loader(self) -> FoldLoader:
+    def loader(self) -> SliceLoader:
         loader = TableLoader()
 
         def finish() -> None:
             self.table = loader.table
             self._ahead = None
 
-        return FoldLoader(loader.add, finish)
+        return SliceLoader(loader.add, finish)
 
 
 def apply_commands(table: MetadataTable, index: LogIndex, payload: memoryview) -> None:

@@ -28,7 +28,7 @@ class UsesRuns(Protocol):
     def local_state(self) -> LocalState: ...
 
 
-class FoldLoader(NamedTuple):
+class SliceLoader(NamedTuple):
     """Loads the slices of one state machine, which changes only on `finish`.
 
     local_state: if the loader writes runs, this returns what to store in the place of its slices.
@@ -47,7 +47,7 @@ class Restore(NamedTuple):
     new_producer_id: Callable[[], ProducerId]
 
 
-class Fold(Protocol):
+class StateMachine(Protocol):
     """A state machine that a service keeps for a partition.
 
     Those without transactions or uncommitted state inherit the methods for them, which do nothing.
@@ -82,6 +82,6 @@ class Fold(Protocol):
         """
 
     def slices(self) -> Iterator[list[Any]]:
-        """Yield the state as it is at the time of the call, in pieces for a `FoldLoader`."""
+        """Yield the state as it is at the time of the call, in pieces for a `SliceLoader`."""
 
-    def loader(self) -> FoldLoader: ...
+    def loader(self) -> SliceLoader: ...
