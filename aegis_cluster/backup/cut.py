@@ -112,7 +112,7 @@ class Cutter:
             await self.cluster.refresh(None, deadline)
 
     async def _attempt(self) -> Cut:
-        """Raises `NotReady`."""
+        """Try once to find a consistent cut. Raises `NotReady`."""
         self._number += 1
         hold_ms = HOLDS_MS[min(self._too_short, len(HOLDS_MS) - 1)]
         holds = {

@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 
 
 class RemovalPlan(NamedTuple):
-    """What a removal deletes.
+    """The backups and files that a removal deletes.
 
     removed, kept: names of backups, the oldest first.
     files: those that no kept backup needs, with their sizes.

@@ -1,4 +1,4 @@
-"""What users learn about a backup."""
+"""The description of a backup that users get."""
 
 from __future__ import annotations
 

@@ -80,11 +80,11 @@ async def _append_to(store: EventStore, numbers: list[int], expected: int) -> No
 
     async def work() -> None:
         for number in left:
-            made = [
+            events = [
                 Event("MoneyDeposited", {"account": number, "amount": amount, "currency": "EUR"})
                 for amount in range(PER_APPEND)
             ]
-            await store.append(_name(number), made, expected_version=expected, timeout=TIMEOUT_S)
+            await store.append(_name(number), events, expected_version=expected, timeout=TIMEOUT_S)
 
     await asyncio.gather(*(work() for _ in range(IN_FLIGHT)))
 

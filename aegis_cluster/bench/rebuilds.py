@@ -69,8 +69,8 @@ class _Report:
 
 
 async def rebuild_tables(stage: Stage, _seconds: float) -> Sample:
-    """It takes some minutes. The reset and the new application each follow a history of their own,
-    since one would find the snapshot of the other."""
+    """Measure rebuilds of live tables, which takes some minutes. The reset and the new application
+    each follow a history of their own, since one would find the snapshot of the other."""
     began = time.perf_counter()
     engine = stage.engine
     async with database_of(stage) as database, stage.topic(1) as sink:

@@ -103,7 +103,7 @@ GROWTH: Final = (
         ),
     }, apart=True),
 )
-"""These scenarios show that work follows what has changed, and not all that there is."""
+"""Scenarios that show that work follows what has changed, and not all that there is."""
 
 SCENARIOS: Final = (
     Scenario("publish_many", "publish_many, 100 B", data_path.publish_many, {

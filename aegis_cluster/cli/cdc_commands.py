@@ -210,7 +210,8 @@ async def snapshot(engine: StreamingEngine, table: str, feed: str | None, wait: 
 async def _until_read(
     engine: StreamingEngine, feed: str, table: str, name: str, bars: Bars
 ) -> None:
-    """Raises `SourceError` if the connector does, and `RequestTimeout` if none runs."""
+    """Wait until the connector has read the table. Raises `SourceError` if the connector does, and
+    `RequestTimeout` if none runs."""
     from aegis_cluster.cdc.commands import statuses
 
     until = engine.cluster.delays.moving(engine.deadline(None))
@@ -290,7 +291,11 @@ async def verify(
     settings = replace(config.verify or VerifyConfig(), **chosen)
     await _one_feed(engine, config.source.name)
     reader = CDCEngine(engine, config.source, connector=False, tables=config.tables)
-    mirrors = [reader.apply_to(own.target, own.tables) for own in config.mirrors if mirror]
+    mirrors = [
+        reader.apply_to(mirror_config.target, mirror_config.tables)
+        for mirror_config in config.mirrors
+        if mirror
+    ]
     with Bars("rows") as bars:
         steps = Steps(bars)
         report = await reader.verify(

@@ -36,7 +36,7 @@ _SIMILAR: Final = 0.7
 
 
 def meant(word: str, context: click.Context) -> list[str]:
-    """What to type instead of a word that the command of this context does not know."""
+    """Suggest replacements for a word that the command of this context does not know."""
     options = [name for parameter in context.command.get_params(context) for name in parameter.opts]
     commands = list(getattr(context.command, "commands", ()))
     known = [*commands, *(name for name in options if name.startswith("--"))]

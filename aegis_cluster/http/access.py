@@ -1,4 +1,4 @@
-"""What each route needs, and the gate that every request passes before its handler.
+"""The permissions that each route needs, and the gate that every request passes before its handler.
 
 The rule it protects: a gateway has only routes that say what they need. The gateway reads with its
 own key and keeps what it has read for all users, so a handler shows only what its `Visit` permits.
@@ -44,7 +44,7 @@ log = logging.getLogger(__name__)
 
 
 class Open(Enum):
-    """What a route needs that has no permission of its own."""
+    """The access level of a route that has no permission of its own."""
 
     TO_ALL = auto()
     """The route needs no authentication."""

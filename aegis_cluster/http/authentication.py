@@ -46,7 +46,7 @@ CHALLENGE: Final = {
 
 
 class Login(NamedTuple):
-    """What a client has sent.
+    """The credentials that a client has sent.
 
     name: None with a bearer token.
     secret: a password or a token.

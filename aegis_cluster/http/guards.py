@@ -1,4 +1,4 @@
-"""What every request has to pass, before any route sees it.
+"""The checks that every request has to pass, before any route sees it.
 
 - A web page in a browser on this machine can send requests to 127.0.0.1. Browsers name the page's
   origin in requests that change something, and another origin is refused. Without other headers

@@ -75,18 +75,22 @@ class HealthRoutes:
 
     async def _against_use(self, *, needs_room: bool) -> list[str]:
         cluster = self._session.cluster
-        own = self._node.shards[0]
+        first_shard = self._node.shards[0]
         deadline = cluster.deadline_in(ANSWER_S)
         shards = await self._node.status(cluster, deadline, brief=True)
         if silent := not_answering(shards, self._node.stuck_ms()):
             return silent
         try:
-            nodes = (await cluster.ask(own, AskMetadata(0, [], stale_ok=True), deadline)).nodes
+            nodes = (
+                await cluster.ask(first_shard, AskMetadata(0, [], stale_ok=True), deadline)
+            ).nodes
             if all(node_from_fields(fields).node != self._node.id for fields in nodes):
                 return [f"Node {self._node.id} has not joined the cluster yet."]
             if reasons := not_ready(shards, len(nodes), needs_room=needs_room):
                 return reasons
-            await cluster.ask(own, AskMetadata(0, []), deadline)  # waits until it has caught up
+            await cluster.ask(
+                first_shard, AskMetadata(0, []), deadline
+            )  # waits until it has caught up
             return await self._against_stopping_others(list(filter(None, shards)))
         except AegisError as error:
             return [f"This node is still starting. {error}"]

@@ -32,9 +32,13 @@ class KeepingUp:
     def judge(self, found: Iterable[Shortfall], now: float) -> list[Shortfall]:
         """Return those of a new survey's shortfalls that count."""
         counted = {Blame.NODE} if self._was_ready else {Blame.NODE, Blame.UNCLEAR}
-        self._since = {it: self._since.get(it, now) for it in found if it.blame in counted}
+        self._since = {
+            shortfall: self._since.get(shortfall, now)
+            for shortfall in found
+            if shortfall.blame in counted
+        }
         if not self._since:
             self._was_ready = True
             self._calm_until = now + AGAIN_S
         patience_s = LASTING_S if self._was_ready else 0.0
-        return [it for it, since in self._since.items() if now - since >= patience_s]
+        return [shortfall for shortfall, since in self._since.items() if now - since >= patience_s]

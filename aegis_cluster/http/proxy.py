@@ -1,4 +1,4 @@
-"""What a listener knows of the reverse proxy before it, and of other pages that may use it.
+"""A listener's settings for its reverse proxy, and for other origins that may use the listener.
 
 The rule it protects: only the node's settings grant trust. A request's headers never name the
 public address, and name the client only if a trusted proxy has sent them.

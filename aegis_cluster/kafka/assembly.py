@@ -22,8 +22,8 @@ def assemble(given: GatewayArguments) -> Server:
     """The server of a gateway and its client of the cluster, for the running event loop."""
     cluster = cluster_of(given)
     others = {other.name: other.advertised for other in given.others}
-    own = Broker(given.node, {FIRST_LISTENER: given.advertised, **others})
-    brokers = Brokers(own, cluster, given.nodes[0])
+    local_broker = Broker(given.node, {FIRST_LISTENER: given.advertised, **others})
+    brokers = Brokers(local_broker, cluster, given.nodes[0])
     security = ("SASL_" if given.users else "") + ("SSL" if given.certificate else "PLAINTEXT")
     settings = Settings(
         given.create_topics, given.partitions, given.first_join_ms, security, given.memory_share

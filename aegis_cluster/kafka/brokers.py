@@ -71,7 +71,7 @@ class Brokers:
     endpoint: the control endpoint of its node.
     """
 
-    def __init__(self, own: Broker, cluster: ClusterClient, endpoint: str) -> None:
+    def __init__(self, local_broker: Broker, cluster: ClusterClient, endpoint: str) -> None:
         self.endpoint = endpoint
         self.tasks = Tasks()
         self.table_sizes: Callable[[], dict[str, int]] = dict
@@ -83,7 +83,7 @@ class Brokers:
         """The nodes that have not answered the last look, even if they lead."""
         self._connected_at = cluster.now()
         """When the last look has ended at which this node was not cut off."""
-        self._own = own
+        self._own = local_broker
         self._cluster = cluster
         self._is_ready = asyncio.Event()
         self._misses: dict[NodeId, int] = {}
@@ -184,8 +184,8 @@ class Brokers:
     async def _look(self) -> bool:
         """Ask all nodes. Returns whether it is known of all that are up where they are reached."""
         metadata = self._cluster.metadata
-        if (own := await self._ask_metadata(self.endpoint)) is not None:
-            metadata.merge(own, [])
+        if (local_reply := await self._ask_metadata(self.endpoint)) is not None:
+            metadata.merge(local_reply, [])
         others = {node: info for node, info in metadata.nodes.items() if node != self._own.node}
         endpoints = {node: metadata.routes.control(info) for node, info in others.items()}
         up = await self._ask_states(endpoints)
@@ -215,11 +215,13 @@ class Brokers:
         """Return the answers of these nodes. The own node is asked too, as a sign of life."""
         metadata = self._cluster.metadata
         if versions.may_write(versions.GATEWAY_WATCH, metadata.release):
-            own = self._ask_state(self.endpoint, AskNodeState(self._own.node, self.table_sizes()))
+            local_state = self._ask_state(
+                self.endpoint, AskNodeState(self._own.node, self.table_sizes())
+            )
             others = (
                 self._ask_state(at, AskNodeState(self._own.node)) for at in endpoints.values()
             )
-            _, *states = await asyncio.gather(own, *others)
+            _, *states = await asyncio.gather(local_state, *others)
         else:
             replies = await asyncio.gather(*map(self._ask_metadata, endpoints.values()))
             states = [NodeState(told.controller, False) if told else None for told in replies]

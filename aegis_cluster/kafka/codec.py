@@ -178,10 +178,12 @@ def _part(kind: type[Part], version: int, flexible: bool) -> Coder:
     writes = [(attrgetter(*fields), coder.write) for fields, coder in steps]
 
     def read(data: memoryview, at: int, values: list[Any], budget: Budget) -> int:
-        own: list[Any] = []
+        field_values: list[Any] = []
         for read_fields in reads:
-            at = read_fields(data, at, own, budget)
-        values.append(kind(*own) if has_all else kind(**dict(zip(names, own, strict=True))))
+            at = read_fields(data, at, field_values, budget)
+        values.append(
+            kind(*field_values) if has_all else kind(**dict(zip(names, field_values, strict=True)))
+        )
         return skip_tags(data, at) if ends else at
 
     def write(out: Output, part: Part) -> None:
@@ -205,9 +207,9 @@ def _with_tags(
         sent, at = _read_tags(data, rest.read(data, at, values, budget))
         for name, tag in tags.items():
             if tag in sent:
-                own: list[Any] = []
-                coders[name].read(sent[tag], 0, own, budget)
-                setattr(values[-1], name, own[0])
+                field_values: list[Any] = []
+                coders[name].read(sent[tag], 0, field_values, budget)
+                setattr(values[-1], name, field_values[0])
         return at
 
     def write(out: Output, part: Part) -> None:

@@ -71,7 +71,7 @@ class Connection:
         offered: list[type[Request[Any]]] = [*kinds, ProduceRequest]
         self._kinds = {kind.api.key: kind for kind in offered}
         self._pieces: list[Buffer] = []
-        """What has arrived and is no call yet."""
+        """The received bytes that do not form a request yet."""
         self.unread = 0
         """The bytes in these pieces."""
         self._wanted = _SIZE.size

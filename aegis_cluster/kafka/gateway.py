@@ -1,4 +1,4 @@
-"""What the functions that answer requests share: the gateway, and who is calling.
+"""The context of all request handlers: the gateway, and the caller.
 
     async def heartbeat(
         gateway: Gateway, caller: Caller, request: HeartbeatRequest
@@ -33,7 +33,7 @@ S = TypeVar("S")
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What a user can choose.
+    """The settings of a gateway.
 
     create_topics: clients that ask for a topic which does not exist may create it.
     partitions: of a topic that a client creates without giving a number.
@@ -70,10 +70,10 @@ class Peer:
     """Why the connection ends once its requests are answered; "": it does not."""
     is_librdkafka: bool = False
     failed_searches: int = 0
-    """Its requests in a row that have found no coordinator."""
+    """The number of this client's requests in a row that have found no coordinator."""
     is_closed: bool = False
     on_close: dict[object, Callable[[], None]] = field(default_factory=dict)
-    """What ends with the connection, by its owner."""
+    """The callbacks that run when the connection closes, by their owners."""
     hang_up: Callable[[str], None] | None = None
     """Closes the connection at once, for this reason; None: it is closed."""
     has_left: Callable[[], bool] = lambda: False

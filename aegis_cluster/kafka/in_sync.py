@@ -28,7 +28,7 @@ STATUS_WAIT_S: Final = 0.15
 
 
 class InSync:
-    """What a gateway knows of the replicas that are in sync."""
+    """A gateway's cache of the replicas that are in sync."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway

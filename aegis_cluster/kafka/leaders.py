@@ -63,7 +63,7 @@ class Route(NamedTuple):
 
 
 class Leaders:
-    """What a gateway knows of topics and their leaders."""
+    """A gateway's cache of topics and their leaders."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
@@ -191,7 +191,7 @@ class Leaders:
 
     def _route(self, topic: str, partition: int) -> Route | AegisError:
         metadata = self._cluster.metadata
-        own = self._gateway.node
+        local_node = self._gateway.node
         info = metadata.topics.get(topic)
         if topic == OFFSETS_TOPIC:
             return read_only()
@@ -201,8 +201,8 @@ class Leaders:
             return TopicNotFound(f"There is no partition {partition} of a topic {topic[:300]!r}.")
         log = info.partitions[partition].log_id
         lead = self._known.get(log)
-        stands_in = lead is not None and self._gateway.brokers.of(lead.node).node == own
-        node = metadata.nodes.get(lead.node if lead is not None and stands_in else own)
+        stands_in = lead is not None and self._gateway.brokers.of(lead.node).node == local_node
+        node = metadata.nodes.get(lead.node if lead is not None and stands_in else local_node)
         if node is None:
             return NotLeader(f"The leader of {topic}/{partition} is not known.")
         route = Route(metadata.routes.data(node, node.shard_of(log)), log, info)
@@ -246,7 +246,7 @@ class Leaders:
             note(endpoint, answer)
             return NotReady("Other replicas have yet to answer.") if unheard else answer
 
-        answers = await asyncio.gather(*(self._ask(it, request(it)) for it in wanted))
+        answers = await asyncio.gather(*(self._ask(target, request(target)) for target in wanted))
         for endpoint, answer in zip(wanted, answers, strict=True):
             if answer is not None:
                 note(endpoint, answer)

@@ -43,7 +43,8 @@ READ_BYTES: Final = 1_100 * limits.KIB
 """The most that one read takes. A request that arrives in several has to be joined, and clients
 send up to a megabyte by default."""
 SHORT_READ_BYTES: Final = 16 * limits.KIB
-"""The same while memory is short, for connections that `room` has not admitted."""
+"""The limit of a read while memory is short, for connections that the memory pool has not
+admitted."""
 _QUIET_S: Final = 1.0
 """The least time between two lines in the log about closed connections."""
 _HARMLESS_WHEN_LATE: Final = (
@@ -123,7 +124,7 @@ class Client(asyncio.Protocol):
         self.held = 0
         self._unsent = 0
         self._unsent_before = 0
-        """The same at the last look for silence, unless a request has ended since."""
+        """The unsent bytes at the last check for silence, unless a request has ended since."""
         self._server = server
         self._room = server.room
         self._peer = peer

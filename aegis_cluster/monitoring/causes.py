@@ -45,12 +45,15 @@ def explain_consumer(consumer: ConsumerSummary, others: Sequence[ConsumerSummary
     if consumer.unknown and consumer.state != "unknown":
         findings.append(Finding("lag_unknown", f"Its lag is not fully known. {consumer.unknown}"))
     if consumer.lag == 0:
-        findings = [replace(it, blocks=True) if it.code == "starved" else it for it in findings]
+        findings = [
+            replace(finding, blocks=True) if finding.code == "starved" else finding
+            for finding in findings
+        ]
     return explanation(consumer.kind, consumer.name, findings)
 
 
 def remarks(consumer: ConsumerSummary, others: Sequence[ConsumerSummary]) -> Iterator[Finding]:
-    """What a consumer's own offsets and members do not tell. None of it blocks."""
+    """Yield findings that a consumer's offsets and members do not show. None of them blocks."""
     if warning := expiry_in_words(consumer.tasks):
         yield Finding(
             "expiring",
@@ -96,7 +99,7 @@ def retiring(consumer: ConsumerSummary) -> str:
 
 def reader_of(topic: str, consumer: ConsumerSummary) -> Finding:
     """A line for the explanation of a topic."""
-    part = next((it for it in consumer.topics if it.topic == topic), consumer)
+    part = next((topic_lag for topic_lag in consumer.topics if topic_lag.topic == topic), consumer)
     waiting = waiting_in_words(consumer.kind, part.lag, part.lag_seconds)
     return Finding(
         "reader_behind" if part.lag else "reader",

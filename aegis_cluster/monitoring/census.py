@@ -82,7 +82,7 @@ class Census:
         await self._tasks.close()
 
     async def take(self, is_named: Callable[[str], bool] | None = None) -> Found:
-        """Raises the errors of a cluster that does not answer at all.
+        """Collect all consumers. Raises the errors of a cluster that does not answer at all.
 
         is_named: chooses among the groups without members and reports; None: all of them.
         """
@@ -98,7 +98,8 @@ class Census:
         return await self.at(survey, groups)
 
     async def at(self, survey: Survey, groups: Groups) -> Found:
-        """The same, for a caller that has just collected these with this census's collector."""
+        """Collect all consumers, from a status and groups that the caller has just collected with
+        this object's group collector."""
         cluster = self._session.cluster
         self._is_whole = groups.unknown is None
         now = cluster.now()

@@ -68,7 +68,7 @@ class Groups(NamedTuple):
 
 
 class _Group(NamedTuple):
-    """What a group has answered, and when."""
+    """A group's last answer, and its time."""
 
     described: GroupDescription
     queues: QueueProgress

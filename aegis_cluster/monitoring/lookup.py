@@ -52,13 +52,13 @@ def named(found: Found, name: str, kind: str | None = None) -> Facts:
 
 
 def _parts(name: str) -> set[str]:
-    own, _, target = name.partition("@")
-    topic, _, short = own.partition("/")
-    return {own, topic, short, target, name.partition("/")[2]} - {""}
+    short_name, _, target = name.partition("@")
+    topic, _, short = short_name.partition("/")
+    return {short_name, topic, short, target, name.partition("/")[2]} - {""}
 
 
 def _labels(facts: Sequence[Facts]) -> str:
-    return listed((f"{kind_of(it)} {name_of(it.subject)}" for it in facts), 10)
+    return listed((f"{kind_of(consumer)} {name_of(consumer.subject)}" for consumer in facts), 10)
 
 
 async def explain(
@@ -120,33 +120,39 @@ async def completed(
         explained = await explaining
         with suppress(AegisError, TimeoutError):
             facts = (await asyncio.wait_for(census, gather.ANSWER_S)).facts
-    found = {it.subject: judged(it) for it in facts}
+    found = {consumer.subject: judged(consumer) for consumer in facts}
     name = explained.name
     if explained.kind == "topic":
         return _with_readers(explained, found).as_json()
     if explained.kind == "group":
-        own = (it for of, it in found.items() if of.kind in IN_GROUP and of.name == name)
+        matching = (
+            summary for of, summary in found.items() if of.kind in IN_GROUP and of.name == name
+        )
     else:
-        own = (it for of, it in found.items() if of.kind == "queue" and name in (it.name, of.name))
-    return _with_state(explained, next(own, None), list(found.values()))
+        matching = (
+            summary
+            for of, summary in found.items()
+            if of.kind == "queue" and name in (summary.name, of.name)
+        )
+    return _with_state(explained, next(matching, None), list(found.values()))
 
 
 def _with_readers(explained: Explanation, found: Mapping[Subject, ConsumerSummary]) -> Explanation:
     """Add the readers that are no plain group or queue, each in the place of its group."""
     topic = explained.name
-    own = {
-        of: it
-        for of, it in found.items()
-        if topic in it.reads and it.kind not in ("group", "queue")
+    matching = {
+        of: summary
+        for of, summary in found.items()
+        if topic in summary.reads and summary.kind not in ("group", "queue")
     }
-    groups = {(subject.name,) for subject in own}
+    groups = {(subject.name,) for subject in matching}
     kept = [
-        it
-        for it in explained.findings
-        if not (own and it.code == "no_readers")
-        and not (it.what.startswith("Group ") and it.who in groups)
+        finding
+        for finding in explained.findings
+        if not (matching and finding.code == "no_readers")
+        and not (finding.what.startswith("Group ") and finding.who in groups)
     ]
-    added = (causes.reader_of(topic, consumer) for consumer in own.values())
+    added = (causes.reader_of(topic, consumer) for consumer in matching.values())
     return replace(explained, findings=(*kept, *added))
 
 

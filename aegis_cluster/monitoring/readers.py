@@ -152,13 +152,22 @@ class Readers:
         dead: int | None,
         oldest_letter_ms: int | None = None,
     ) -> Facts:
-        mark = state.token, [(it.position, it.ahead, it.parked) for it in state.progress]
+        mark = (
+            state.token,
+            [
+                (partition_progress.position, partition_progress.ahead, partition_progress.parked)
+                for partition_progress in state.progress
+            ],
+        )
         youngest_s = state.running[-1].for_ms / 1000 if state.running else 0.0
         still_s = self._stillness.of(subject, mark).at_least(youngest_s)
         if not {"rate_limit", "rate_limit_per_key"}.isdisjoint(state.limits):
             still_s = youngest_s  # it waits as it should
         is_limited = not {"unsettled", "parked", "results"}.isdisjoint(state.limits)
-        progress = {it.partition: it for it in state.progress}
+        progress = {
+            partition_progress.partition: partition_progress
+            for partition_progress in state.progress
+        }
         behind = []
         for at in self._partitions(subject.topic):
             done = progress.get(at.partition)
@@ -173,10 +182,15 @@ class Readers:
         running = state.counts.held if state.running is None else len(state.running)
         delayed = state.counts.delayed
         unwritten = state.counts.dead_letters
-        waiting = sum(it.records or 0 for it in behind) - running - delayed - unwritten
-        ages = [it.seconds for it in behind]
+        waiting = (
+            sum(partition_lag.records or 0 for partition_lag in behind)
+            - running
+            - delayed
+            - unwritten
+        )
+        ages = [partition_lag.seconds for partition_lag in behind]
         oldest_s = max(filter(None, ages), default=None if None in ages else 0.0)
-        parked = sum(it.parked for it in state.progress)
+        parked = sum(partition_progress.parked for partition_progress in state.progress)
         expiries = await self._expiries(subject.topic, state, behind, oldest_letter_ms)
         left_s = min((expiry.left_s for expiry in expiries), default=None)
         used = max((expiry.used for expiry in expiries), default=None)

@@ -59,7 +59,7 @@ def judged(facts: Facts, stuck_s: float | None = None) -> ConsumerSummary:
     has_given_up = bool(tasks and (tasks.parked or tasks.dead))
     is_at_risk = has_given_up or bool(expiry_in_words(tasks))
     fault = row and row.fault
-    by_topic = groupby(sorted(facts.behind, key=lambda it: it.topic), lambda it: it.topic)
+    by_topic = groupby(sorted(facts.behind, key=lambda row: row.topic), lambda row: row.topic)
     return ConsumerSummary(
         kind_of(facts),
         name_of(facts.subject),
@@ -83,7 +83,7 @@ def judged(facts: Facts, stuck_s: float | None = None) -> ConsumerSummary:
 
 
 def waiting_in_words(kind: str, lag: int | None, lag_s: float | None) -> str:
-    """Such as "7 tasks wait, the oldest for 3 min"."""
+    """Describe the lag, such as "7 tasks wait, the oldest for 3 min"."""
     if lag is None:
         behind = f"it is up to {seconds(round(1000 * lag_s))} behind" if lag_s else ""
         return behind or "its lag is unknown"
@@ -94,7 +94,8 @@ def waiting_in_words(kind: str, lag: int | None, lag_s: float | None) -> str:
 
 
 def expiry_in_words(tasks: Tasks | None) -> str:
-    """Such as "loses work to retention in 5 h"; "" if that is not near."""
+    """Describe a coming expiry, such as "loses work to retention in 5 h"; "" if that is not
+    near."""
     if tasks is None or (tasks.retention_used or 0) < EXPIRING_SHARE:
         return ""
     left_ms = round(1000 * (tasks.expires_seconds or 0))
@@ -153,7 +154,7 @@ def _verdict(facts: Facts, report: Report, processes: int, stuck_s: float) -> _V
         return _Verdict("stuck", "retrying", report.trouble)
     if report.state in ("starting", "standby"):
         return _Verdict("starting", "starting", "It connects, or restores or rebuilds its state.")
-    if any(it.records for it in facts.behind) and _has_crashed(facts, RESTARTING_S):
+    if any(row.records for row in facts.behind) and _has_crashed(facts, RESTARTING_S):
         return _Verdict("failed", "error", "It has made no progress since it ended with an error.")
     return _stuck(facts, report, stuck_s + report.patience_ms / 1000) or _Verdict(
         "running",

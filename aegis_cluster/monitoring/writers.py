@@ -23,7 +23,7 @@ TICKS_MAX: Final = 1_000
 def of_schedule(
     subject: Subject, row: Reported | None, stored: Stored | None, now_ms: int
 ) -> Facts:
-    """Its lag is the ticks that are due.
+    """Measure a schedule, whose lag is the ticks that are due.
 
     stored: None for a user who may not read it.
     """

@@ -78,7 +78,9 @@ class EmbeddedGateways:
 
         for process in self._processes:
             for _ in range(round(START_S / _LOOK_S)):  # counted, since tests freeze clocks
-                if failure := next((one.failure for one in self._processes if one.failure), None):
+                if failure := next(
+                    (process.failure for process in self._processes if process.failure), None
+                ):
                     raise Unavailable(f"A listener's process could not start. {failure}")
                 if is_served(process.reached_at, _LOOK_S):
                     break

@@ -35,7 +35,7 @@ BIND_S: Final = 2.0
 
 
 class Gateway(NamedTuple):
-    """What runs where."""
+    """The program of a gateway, and its address."""
 
     name: str
     """Begins the lines of its output in the log."""
@@ -130,8 +130,8 @@ def arguments_of(config: NodeConfig, cluster_id: str = "", board: int = 0) -> Ga
     security = config.security
     if security.key is None:
         return replace(plain, has_secret=config.has_secret)
-    own = load_pair(security.key).public
-    return replace(plain, key=str(security.gateway), servers=str(security.peers), server=own)
+    public_key = load_pair(security.key).public
+    return replace(plain, key=str(security.gateway), servers=str(security.peers), server=public_key)
 
 
 class GatewayProcess(SideProcess):
@@ -159,7 +159,7 @@ class GatewayProcess(SideProcess):
             port=first.getsockname()[1]
         )
         """The address for clients."""
-        own = replace(
+        node_links = replace(
             arguments,
             listener=first.fileno(),
             advertised=self.reached_at,
@@ -167,7 +167,7 @@ class GatewayProcess(SideProcess):
             users=gateway.users,
             only_metrics=gateway.only_metrics,
         )
-        self._command = children.python_command(gateway.module, own.written())
+        self._command = children.python_command(gateway.module, node_links.written())
 
     def _spawn(self) -> children.Process:
         return children.start_server(self._command, self._descriptors)

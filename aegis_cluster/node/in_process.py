@@ -66,7 +66,7 @@ if TYPE_CHECKING:
 CONTROL_ENDPOINT: Final = "inproc://aegis-control"
 DATA_ENDPOINT: Final = "inproc://aegis-data"
 _PEERS_ENDPOINT: Final = "inproc://aegis-peers"
-"""This endpoint is not used, because this node has no peers."""
+"""An endpoint that is not used, because this node has no peers."""
 NODE_NAME: Final = "node-1"
 FIRST_ADDRESS: Final = NodeAddress("127.0.0.1", 7100)
 """The address of a node without a node file. Nothing listens there."""
@@ -294,7 +294,7 @@ def _how_to_connect(directory: Path) -> str:
     if (file := file_of(directory)) is None:
         return ""
     config = load_node_config(file)
-    addresses = ",".join([config.endpoint, *(control_endpoint(*it) for it in config.others)])
+    addresses = ",".join([config.endpoint, *(control_endpoint(*other) for other in config.others)])
     return f": call `connect()` with AEGIS_BOOTSTRAP={addresses}"
 
 

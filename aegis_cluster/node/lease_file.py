@@ -60,7 +60,9 @@ class LeaseFile:
         now_ms = int(steady_s() * 1_000)
         self._table.expire(now_ms)
         held = sorted(self._table.held.items())
-        leases = [[name, it.holder, it.token, it.expires_ms - now_ms] for name, it in held]
+        leases = [
+            [name, lease.holder, lease.token, lease.expires_ms - now_ms] for name, lease in held
+        ]
         return {"state": "up", "why": None, "leader": 1, "reign": 0, "nodes": [], "leases": leases}
 
     def _save(self) -> None:

@@ -189,7 +189,9 @@ def _readable(line: str) -> list[str]:
     """The lines of an event as text, in whichever format it was written."""
     try:
         event = json.loads(line)
-        return [_as_text(event["time"], event["source"], it) for it in event["message"].split("\n")]
+        return [
+            _as_text(event["time"], event["source"], line) for line in event["message"].split("\n")
+        ]
     except (ValueError, LookupError, TypeError):
         return [line]
 

@@ -1,4 +1,4 @@
-"""What a node's machine and file mean for it: facts for `status`, metrics and `aegis doctor`.
+"""Diagnostics of a node's machine and settings, for `status`, metrics and `aegis doctor`.
 
 A running shard reports them in its status, and the command measures them for a stopped node.
 """
@@ -43,7 +43,11 @@ def facts_of(config: NodeConfig, *, is_embedded: bool = False) -> dict[str, Any]
             "limit_bytes": config.memory_limit,
             "least_bytes": sizing.least_bytes(config.shards, config.gateway_count),
         },
-        "doors": [it for it in _listeners(config) if not is_embedded or it["kind"] != "native"],
+        "doors": [
+            listener
+            for listener in _listeners(config)
+            if not is_embedded or listener["kind"] != "native"
+        ],
     }
 
 

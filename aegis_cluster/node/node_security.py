@@ -45,10 +45,10 @@ def node_keys(config: NodeConfig, operator: PublicKey | None = None) -> NodeKeys
     security = config.security
     if security.key is None or security.peers is None or security.clients is None:
         return None
-    own = load_pair(security.key)
+    node_pair = load_pair(security.key)
     peers = KeyList(security.peers)
     clients = KeyList(security.clients)
-    return NodeKeys(own, peers=peers, clients=clients, operator=operator)
+    return NodeKeys(node_pair, peers=peers, clients=clients, operator=operator)
 
 
 def gateway_keys(config: NodeConfig) -> tuple[str, ...]:
@@ -89,8 +89,8 @@ def operator_links(config: NodeConfig) -> LinkKeys | None:
         return None
     if not (config.data / OPERATOR_NAME).exists():
         raise NotReady(f"{config.name} has not started yet.")
-    own = load_pair(config.security.key)
-    return LinkKeys(load_pair(config.data / OPERATOR_NAME), None, (own.public,))
+    node_pair = load_pair(config.security.key)
+    return LinkKeys(load_pair(config.data / OPERATOR_NAME), None, (node_pair.public,))
 
 
 def listening_host(config: NodeConfig) -> str:

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     from aegis_cluster.security.keys import LinkKeys
 
 NodeAt: TypeAlias = "Callable[[str, LinkKeys | None, str], int | None]"
-"""Returns the id of the node that answers at a control endpoint for the cluster with an id."""
+"""A function that returns the id of the node that answers at a control endpoint for the cluster
+with an id."""
 
 RETRY_S: Final = 1.0
 

@@ -77,7 +77,8 @@ millions of objects that stay.
 """
 
 GC_THRESHOLD_SHORT: Final = 100
-"""The same with little memory: a few objects in a cycle may hold a request of megabytes."""
+"""The collector's threshold with little memory: a few objects in a cycle may hold a request of
+megabytes."""
 
 log = logging.getLogger(__name__)
 

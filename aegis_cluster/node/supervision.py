@@ -88,7 +88,7 @@ class Actions(Protocol):
         """Write this sentence to the node's log."""
 
     def warn(self, text: str) -> None:
-        """The same for a sentence about a failure."""
+        """Write a sentence about a failure to the node's log."""
 
 
 @dataclass(slots=True)

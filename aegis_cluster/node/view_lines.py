@@ -1,4 +1,4 @@
-"""What the supervisor and the view's process send each other: requests of shards, and answers.
+"""The messages between the supervisor and the view's process: requests of shards, and answers.
 
 Each packet begins with the number of the line on which the request came from its shard.
 """

@@ -1,4 +1,4 @@
-"""What a test can choose about its brokers."""
+"""The options of a test's brokers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a seed decides before a run starts: the cluster, its load, and the possible faults.
+"""The plan that a seed decides before a run starts: the cluster, its load, and the possible faults.
 
 The idea, from FoundationDB and TigerBeetle: the seed also chooses the configuration, and many runs
 allow only some kinds of faults. So the system recovers from time to time, and rare combinations
@@ -263,9 +263,9 @@ PASSING_SHARE: Final = 1 / 8
 HIDDEN_SHARE: Final = 1 / 4
 """The share of those seeds that have faults."""
 PARTIAL_SHARE: Final = 1 / 4
-"""The same."""
+"""The share of seeds with faults that also have partial failures."""
 PAUSED_SHARD_SHARE: Final = 1 / 4
-"""The same."""
+"""The share of seeds with faults that also pause single shards."""
 WORKLOAD_SHARE: Final = 1 / 8
 GROWING_SHARE: Final = 1 / 4
 """The share of seeds whose journals begin small and grow."""

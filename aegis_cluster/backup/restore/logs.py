@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 class Summary(NamedTuple):
-    """What a restore has made.
+    """The result of a restore.
 
     aborted: the number of open transactions.
     resized: the topics that have another number of replicas now, with the old and the new one.

@@ -20,7 +20,7 @@ LOCAL_HOST: Final = "127.0.0.1"
 
 
 class SavedSecurity(NamedTuple):
-    """What protected the cluster of a backup.
+    """The security settings that protected the cluster of a backup.
 
     had_keys: None if the backup does not say.
     has_logins: it has users with passwords or tokens.

@@ -32,7 +32,7 @@ MOVED: Final = "moved"
 DOWNLOADS: Final = "downloads"
 """A folder in that of the restore, which outlives an attempt that fails."""
 _STARTS: Final = (NODES_DIRECTORY, IDENTITY_NAME)
-"""What makes a directory that of a cluster, or that of an embedded engine."""
+"""The entries that mark a directory as a cluster's, or as an embedded engine's."""
 _HARMLESS: Final = {RESTORE_NAME, LOCK_NAME, *OF_VOLUME}
 
 

@@ -46,7 +46,7 @@ TRY_S: Final = 10.0
 
 
 class Kept(NamedTuple):
-    """What readers of committed records get of one saved log.
+    """The part of one saved log that readers of committed records get.
 
     aborted: by producer, the last and the first offset of each aborted transaction, in order.
     """
@@ -71,7 +71,7 @@ class TopicRestore:
     """One topic of a backup on its way into a cluster."""
 
     def __init__(self, saved: SavedCluster, source: str, name: str, progress: Progress) -> None:
-        """Raises `TopicNotFound`, `InvalidTopic`."""
+        """Look up the saved topic. Raises `TopicNotFound`, `InvalidTopic`."""
         self._saved = saved
         self._name = name
         self._progress = progress

@@ -166,15 +166,17 @@ def _missing(rules: RuleSet, counts: Counter[tuple[Caller, Need]]) -> list[dict[
     planned = RuleSet(rules)
     grants: dict[Rule | None, Grant] = {}
     rows: dict[tuple[str, Need], dict[str, Any]] = {}
-    for (caller, need), own in sorted(advice.items(), key=lambda it: _rank(it[0][1], it[1])):
+    for (caller, need), refusals in sorted(
+        advice.items(), key=lambda item: _rank(item[0][1], item[1])
+    ):
         now = _decision(rules, caller, need)
         if now.is_allowed or need.name == HIDDEN_TOPIC:
             continue
         then = _decision(planned, caller, need)
-        if own and not then.is_allowed and not _denies(now, need):
-            planned.change(own.rules(), ())
-            grants.update(dict.fromkeys(own.rules(), own))
-        grant = None if _denies(now, need) else grants.get(then.rule, own)
+        if refusals and not then.is_allowed and not _denies(now, need):
+            planned.change(refusals.rules(), ())
+            grants.update(dict.fromkeys(refusals.rules(), refusals))
+        grant = None if _denies(now, need) else grants.get(then.rule, refusals)
         row = rows.setdefault((caller.user, need), _row(caller.user, need, now, grant))
         row["times"] += counts[caller, need]
     return [rows[key] for key in sorted(rows)]

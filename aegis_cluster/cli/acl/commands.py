@@ -83,10 +83,10 @@ async def add(engine: StreamingEngine, user: str, grants: list[Grant]) -> Output
     rules = list(by_rule(grants))
     if not versions.may_write(versions.GRANTS, cluster.metadata.release):
         rules += dict.fromkeys(rule for grant in grants for rule in grant.former_rules())
-    acls, own, recorded = await _read(cluster, user, deadline)
-    live = in_force(recorded, own)
+    acls, user_rules, recorded = await _read(cluster, user, deadline)
+    live = in_force(recorded, user_rules)
     told = [*remarks.on_user(user, await credentials_of(cluster, user, deadline))]
-    await record_grants(cluster, recorded, live | to_record(grants, live, own), deadline)
+    await record_grants(cluster, recorded, live | to_record(grants, live, user_rules), deadline)
     await change_rules(cluster, rules, (), deadline)
     for feed in {grant.value for grant in grants if grant.option == "connector"}:
         from aegis_cluster.cdc.control_topic import separate
@@ -110,8 +110,8 @@ async def _read(
     """Return all ACLs, and a user's own ACLs and recorded grants."""
     await cluster.check_acls([ADMINISTER], deadline)  # or the error would advise too little
     acls = await read_acls(cluster, deadline)
-    own = {rule for rule in acls.rules if rule.principal == principal_of(user)}
-    return acls, own, await read_grants(cluster, user, deadline)
+    user_rules = {rule for rule in acls.rules if rule.principal == principal_of(user)}
+    return acls, user_rules, await read_grants(cluster, user, deadline)
 
 
 @acl.command()
@@ -134,10 +134,12 @@ async def remove(
         raise click.UsageError("Give either --all, or the ACLs to remove.")
     cluster = engine.cluster
     deadline = engine.deadline(None)
-    acls, own, recorded = await _read(cluster, user, deadline)
-    live = in_force(recorded, own)
-    planned = Removal(sorted(own), {}, set()) if everything else removal(grants, live, own)
-    left = own.difference(planned.gone)
+    acls, user_rules, recorded = await _read(cluster, user, deadline)
+    live = in_force(recorded, user_rules)
+    planned = (
+        Removal(sorted(user_rules), {}, set()) if everything else removal(grants, live, user_rules)
+    )
+    left = user_rules.difference(planned.gone)
     kept = [rule for rule in by_rule(grants) if rule in left]
     if not planned.gone and planned.left == live:
         what = "preset" if kept else "ACL"
@@ -282,7 +284,7 @@ async def enable(engine: StreamingEngine, audit: bool, without_keys: bool) -> Ou
 
 
 async def _listener_warnings(cluster: ClusterClient) -> list[str]:
-    """What the nodes that answer will say in their logs."""
+    """Return the warnings that the nodes that answer will write in their logs."""
     survey = await take_survey(cluster, cluster.deadline_in(LISTENERS_S))
     return [
         f"{shard.identity['name']}: {listener.what} {listener.do}"

@@ -80,10 +80,10 @@ def resource_options(command: Command) -> Command:
             resources={kind: names for kind, names in named.items() if names}, **arguments
         )
 
-    made = click.option("--cluster", is_flag=True, help="The cluster itself.")(collecting)
+    decorated = click.option("--cluster", is_flag=True, help="The cluster itself.")(collecting)
     for kind, text in reversed(_NAMED.items()):
-        made = click.option(flag_of(kind), multiple=True, metavar="NAME", help=text)(made)
-    return made
+        decorated = click.option(flag_of(kind), multiple=True, metavar="NAME", help=text)(decorated)
+    return decorated
 
 
 _SET_OPTIONS: Final = (
@@ -138,30 +138,30 @@ def rule_options(command: Command) -> Command:
             _check(rule)
         return command(user=user, grants=grants, **arguments)
 
-    made: Command = collecting
+    decorated: Command = collecting
     for option in reversed(_SET_OPTIONS):
-        made = option(made)
-    made = click.option(
+        decorated = option(decorated)
+    decorated = click.option(
         "--host",
         default=ANY,
         callback=address,
         metavar="ADDRESS",
         help="Only from this IP address.",
-    )(made)
-    made = resource_options(made)
+    )(decorated)
+    decorated = resource_options(decorated)
     for flag, text in (
         ("--deny", "The same, to deny them. That wins over every ACL that allows."),
         ("--allow", "Operations to allow, such as read,write or all."),
     ):
         option = click.option(flag, multiple=True, callback=operations, metavar="LIST", help=text)
-        made = option(made)
+        decorated = option(decorated)
     return click.option(
         "--user",
         required=True,
         callback=user_name,
         metavar="NAME",
         help="The user, or '*' for all users.",
-    )(made)
+    )(decorated)
 
 
 def needs_of(wanted: Sequence[Operation], resources: Resources) -> list[Need]:

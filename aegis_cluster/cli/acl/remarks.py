@@ -87,8 +87,8 @@ def on_prefixes(known: RuleSet, added: Collection[Grant], topics: Collection[str
 def _foreign(app: str, names: Iterable[str]) -> str:
     """List the names under an application's prefix that are not of its internal topics."""
     dots = f"-{app.count('.')}" if "." in app else ""
-    own = rf"\*|dead|progress|questions|[^.]+\.repartition|.+\.changelog{dots}"
-    foreign = re.compile(rf"{re.escape(app)}\.(?!({own})$)")
+    suffixes = rf"\*|dead|progress|questions|[^.]+\.repartition|.+\.changelog{dots}"
+    foreign = re.compile(rf"{re.escape(app)}\.(?!({suffixes})$)")
     found = sorted(filter(foreign.match, names))
     more = f" and {len(found) - NAMES_SHOWN} more" if len(found) > NAMES_SHOWN else ""
     return ", ".join(found[:NAMES_SHOWN]) + more

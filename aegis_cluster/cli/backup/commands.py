@@ -66,12 +66,12 @@ async def create(engine: StreamingEngine, location: str, full: bool) -> Output:
       aegis backup create /backups/app --bootstrap ./data
     """
     with progress("copying") as show:
-        made = await engine.backup(location, full=full, on_progress=show)
+        backup_info = await engine.backup(location, full=full, on_progress=show)
     if "://" not in location and (place := _FLEETING.get(file_system_of(Path(location)))):
         note(f"Warning: {location} is {place}. Copy it elsewhere, or back up to a volume.")
-    return asdict(made), (
-        f"backup {made.number} of {made.time:%Y-%m-%d %H:%M:%S} UTC has"
-        f" {tables.size(made.size_bytes)}; wrote {tables.size(made.written_bytes)} to {location}"
+    return asdict(backup_info), (
+        f"backup {backup_info.number} of {backup_info.time:%Y-%m-%d %H:%M:%S} UTC has"
+        f" {tables.size(backup_info.size_bytes)}; wrote {tables.size(backup_info.written_bytes)} to {location}"
     )
 
 

@@ -57,7 +57,7 @@ async def list_command(engine: StreamingEngine, kind: str | None) -> Output:
     """
     async with census_of(engine.session) as census:
         found = await census.take()
-    consumers = [it for it in map(judged, found.facts) if kind in (None, it.kind)]
+    consumers = [consumer for consumer in map(judged, found.facts) if kind in (None, consumer.kind)]
     empty = none_seen(engine, "consumers")
     if found.unknown:
         note(found.unknown)
@@ -91,7 +91,9 @@ async def status_with_consumers(
     """`cluster_status`, with the consumers unless a coordinator is known to be down."""
     view = await cluster_status(bootstrap, timeout, **access)
     found = Found([], INCOMPLETE)
-    homes = (row for it in view["topics"] if it["name"] in _HOMES for row in it["partitions"])
+    homes = (
+        row for topic in view["topics"] if topic["name"] in _HOMES for row in topic["partitions"]
+    )
     if all(row["leader"] and not is_led_elsewhere(row) for row in (view["metadata"], *homes)):
         with suppress(AegisError):
             async with client_for(bootstrap, timeout, **access) as (cluster, _):
@@ -109,27 +111,29 @@ def _consumers_in(view: dict[str, Any]) -> list[ConsumerSummary]:
 
 def troubled_consumers(view: dict[str, Any]) -> Iterator[str]:
     """The consumers' part of the verdict."""
-    if troubled := [it for it in _consumers_in(view) if it.needs_attention]:
+    if troubled := [consumer for consumer in _consumers_in(view) if consumer.needs_attention]:
         yield listed(map(_trouble, troubled), 4)
 
 
-def _trouble(it: ConsumerSummary) -> str:
-    what = expiry_in_words(it.tasks) or _given_up(it) or causes.state_in_words(it)
-    return f"{it.label} {what}"
+def _trouble(consumer: ConsumerSummary) -> str:
+    what = expiry_in_words(consumer.tasks) or _given_up(consumer) or causes.state_in_words(consumer)
+    return f"{consumer.label} {what}"
 
 
-def _given_up(it: ConsumerSummary) -> str:
-    """Its parked and dead tasks, if only they need attention."""
-    is_well = it.state in ("running", "starting") or (it.cause == "no_process" and not it.lag)
-    if not (it.tasks and is_well and (it.tasks.parked or it.tasks.dead)):
+def _given_up(consumer: ConsumerSummary) -> str:
+    """Describe a consumer's parked and dead tasks, if only they need attention."""
+    is_well = consumer.state in ("running", "starting") or (
+        consumer.cause == "no_process" and not consumer.lag
+    )
+    if not (consumer.tasks and is_well and (consumer.tasks.parked or consumer.tasks.dead)):
         return ""
-    return f"has given up {counted(it.tasks.parked + (it.tasks.dead or 0), 'task')}"
+    return f"has given up {counted(consumer.tasks.parked + (consumer.tasks.dead or 0), 'task')}"
 
 
 def show_consumers(view: dict[str, Any]) -> None:
     consumers = _consumers_in(view)
     unknown = view.get("consumers_unknown")
-    shown = sorted(consumers, key=lambda it: not it.needs_attention)[:ROWS_IN_STATUS]
+    shown = sorted(consumers, key=lambda consumer: not consumer.needs_attention)[:ROWS_IN_STATUS]
     if shown:
         say("")
         _show(shown, "", TOLD_IN_STATUS)
@@ -154,29 +158,31 @@ def _advise_retention(consumers: Sequence[ConsumerSummary]) -> None:
 def _show(consumers: Sequence[ConsumerSummary], empty: str, told: int | None = None) -> None:
     columns = ("consumer", "kind", "state", "lag", "oldest", "last error")
     show(columns, map(_row, consumers), empty=empty)
-    for it in (it for it in consumers if it.tasks):
-        assert it.tasks is not None
-        _, running, _, parked, dead, *_ = msgspec.structs.astuple(it.tasks)
+    for queue in (consumer for consumer in consumers if consumer.tasks):
+        assert queue.tasks is not None
+        _, running, _, parked, dead, *_ = msgspec.structs.astuple(queue.tasks)
         if running or parked or dead:
             known = "an unknown number" if dead is None else f"{dead:,}"
-            say(f"{it.name} has {running:,} running, {parked:,} parked and {known} dead.")
-    for it in [it for it in consumers if it.needs_attention][:told]:
-        why = f"It {given_up}." if (given_up := _given_up(it)) else it.why
-        if expiry := expiry_in_words(it.tasks):
+            say(f"{queue.name} has {running:,} running, {parked:,} parked and {known} dead.")
+    for queue in [consumer for consumer in consumers if consumer.needs_attention][:told]:
+        why = f"It {given_up}." if (given_up := _given_up(queue)) else queue.why
+        if expiry := expiry_in_words(queue.tasks):
             why += f" It {expiry}."
-        error = f" Last error: {str(it.last_error).removesuffix('.')}." if it.last_error else ""
-        say(f"{it.name}: {why}{error} See `{causes.explaining(it)}`.", colour="yellow")
+        error = (
+            f" Last error: {str(queue.last_error).removesuffix('.')}." if queue.last_error else ""
+        )
+        say(f"{queue.name}: {why}{error} See `{causes.explaining(queue)}`.", colour="yellow")
 
 
-def _row(it: ConsumerSummary) -> tuple[object, ...]:
-    error = it.last_error
-    lag = amount(it.lag)
+def _row(consumer: ConsumerSummary) -> tuple[object, ...]:
+    error = consumer.last_error
+    lag = amount(consumer.lag)
     return (
-        it.name,
-        it.kind,
-        Red(it.state) if it.needs_attention else it.state,
-        f"≥ {lag}" if it.lag and it.unknown else lag,
-        None if it.lag_seconds is None else _time(it.lag_seconds),
+        consumer.name,
+        consumer.kind,
+        Red(consumer.state) if consumer.needs_attention else consumer.state,
+        f"≥ {lag}" if consumer.lag and consumer.unknown else lag,
+        None if consumer.lag_seconds is None else _time(consumer.lag_seconds),
         error and f"{error.type}, {_time(error.age_seconds)} ago",
     )
 

@@ -86,14 +86,21 @@ async def _schedules(engine: StreamingEngine, wanted: str | None) -> list[Schedu
 def _show(found: list[ScheduleDescription]) -> None:
     columns = ("topic", "name", "when", "missed", "last", "next")
     show(columns, list(map(_row, found)), empty="There are no schedules that you may see.")
-    for late in (it for it in found if it.is_overdue):
+    for late in (schedule for schedule in found if schedule.is_overdue):
         note(f"{late.name} of {late.topic} is overdue. Start its worker, or delete the schedule.")
 
 
-def _row(it: ScheduleDescription) -> tuple[str, ...]:
-    when = f"{it.cron} {it.timezone}" if it.cron else f"every {it.every}"
-    last = _local(it.last, it.timezone) if it.last else "never"
-    return it.topic, it.name, when, it.missed, last, _local(it.next, it.timezone)
+def _row(schedule: ScheduleDescription) -> tuple[str, ...]:
+    when = f"{schedule.cron} {schedule.timezone}" if schedule.cron else f"every {schedule.every}"
+    last = _local(schedule.last, schedule.timezone) if schedule.last else "never"
+    return (
+        schedule.topic,
+        schedule.name,
+        when,
+        schedule.missed,
+        last,
+        _local(schedule.next, schedule.timezone),
+    )
 
 
 def _local(time: datetime, zone: str) -> str:

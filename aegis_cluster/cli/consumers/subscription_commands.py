@@ -316,7 +316,9 @@ def _show(state: SubscriptionDescription) -> None:
         again,
         f"{counted(lag, 'message')} {are(lag)} not done{some}.",
     )
-    if limits := [f"{it} {getattr(config, it)}" for it in LIMIT_OPTIONS if getattr(config, it)]:
+    if limits := [
+        f"{option} {getattr(config, option)}" for option in LIMIT_OPTIONS if getattr(config, option)
+    ]:
         say(f"Limits: {', '.join(limits)}.")
     if state.has_tasks:
         say(f"It keeps the states of tasks, and their results for {config.result_ttl or '0s'}.")

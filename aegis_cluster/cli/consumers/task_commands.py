@@ -83,14 +83,14 @@ async def list_command(
         return
     rows = [
         (
-            it.id,
-            it.state,
-            it.priority,
-            it.attempts,
-            _time(it.enqueued_at),
-            (it.error or "")[:ERROR_CHARS],
+            task_status.id,
+            task_status.state,
+            task_status.priority,
+            task_status.attempts,
+            _time(task_status.enqueued_at),
+            (task_status.error or "")[:ERROR_CHARS],
         )
-        for it in listed
+        for task_status in listed
     ]
     columns = ("id", "state", "priority", "attempts", "enqueued", "error")
     show(columns, rows, empty=f"{topic} has no such tasks.")
@@ -223,8 +223,8 @@ def _show(status: TaskStatus) -> None:
     if status.history:
         say("")
         rows = [
-            (it.number, it.worker, _time(it.started_at), it.error[:ERROR_CHARS])
-            for it in status.history
+            (attempt.number, attempt.worker, _time(attempt.started_at), attempt.error[:ERROR_CHARS])
+            for attempt in status.history
         ]
         show(("attempt", "worker", "started", "error"), rows)
     if status.traceback:

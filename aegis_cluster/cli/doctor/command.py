@@ -72,7 +72,11 @@ def doctor(
     problems = levels.count("problem")
     warnings = levels.count("warning")
     if as_json:
-        rows = [{"node": name, **check._asdict()} for name, its in checks.items() for check in its]
+        rows = [
+            {"node": name, **check._asdict()}
+            for name, node_checks in checks.items()
+            for check in node_checks
+        ]
         write_json({"problems": problems, "warnings": warnings, "checks": rows})
     else:
         _show(checks, with_ok=with_ok)

@@ -99,8 +99,11 @@ def check_ports(config: NodeConfig, *, runs: bool) -> Iterator[Check]:
         return
     at = config.host, config.base_port
     kinds = (control_endpoint, data_endpoint, peers_endpoint)
-    own = [view_endpoint(*at), *(kind(*at, n) for n in range(config.shards) for kind in kinds)]
-    addresses = [(host, int(endpoint.rpartition(":")[2])) for endpoint in own]
+    node_endpoints = [
+        view_endpoint(*at),
+        *(kind(*at, n) for n in range(config.shards) for kind in kinds),
+    ]
+    addresses = [(host, int(endpoint.rpartition(":")[2])) for endpoint in node_endpoints]
     addresses += [(address.host, address.port) for _, address in config.gateway_addresses]
     if any(port >= EPHEMERAL_PORTS for _, port in addresses):
         yield Check(

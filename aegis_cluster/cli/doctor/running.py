@@ -40,7 +40,7 @@ async def check_nodes(
             if missing := [name for number, name in alive.items() if number not in linked]:
                 what = f"It has no link to {listed(missing)}, though that runs."
                 node.checks.append(Check("ports", "problem", "no_link", what, _OPEN))
-        elif others := [it.info.name for it in nodes if it.has_link_to(node.info)]:
+        elif others := [other.info.name for other in nodes if other.has_link_to(node.info)]:
             what = f"This machine gets no answer from it, but {listed(others)} can reach it."
             node.checks = [Check("ports", "problem", "no_answer", what, _ONLY_HERE)]
     return {node.info.name: node.checks for node in nodes}
@@ -83,7 +83,9 @@ class _Node:
             keys = (await self._cluster.ask(endpoint, AskKeys(None), self._deadline)).keys
             do = "Delete the file among the node's clients, unless that is meant."
             warnings = [key.warning for key in keys if key.warning]
-            self.checks += [Check("doors", "warning", "key_doubtful", it, do) for it in warnings]
+            self.checks += [
+                Check("doors", "warning", "key_doubtful", warning, do) for warning in warnings
+            ]
 
     async def _judge(self, endpoint: str) -> None:
         """Ask again, on a link that is open, so that the clocks can be compared."""

@@ -1,4 +1,4 @@
-"""What `aegis node add` asks of the cluster: a node's id, the plan for it, and its progress."""
+"""The requests of `aegis node add`: for a node's id, the plan of its moves, and their progress."""
 
 from __future__ import annotations
 
@@ -54,10 +54,10 @@ class Cluster:
 
     def _access(self) -> Access:
         config = settings()
-        own = self.like.security
+        template = self.like.security
         keys = configured_links(config)
-        if keys is None and own.gateway is not None and own.peers is not None:
-            keys = load_client_keys(ClientKeys(own.gateway, own.peers))
+        if keys is None and template.gateway is not None and template.peers is not None:
+            keys = load_client_keys(ClientKeys(template.gateway, template.peers))
         if keys is None and self.like.has_secret:
             keys = operator_links(self.like)
         if keys is None and self.like.has_keys:
@@ -170,8 +170,10 @@ def _has_share(name: str, look: Moves) -> bool:
 
 
 def _missing_metadata(name: str, status: dict[str, Any]) -> list[str]:
-    own = status["metadata"]
-    is_settled = own["leader"] is not None and (name not in own["wanted"] or name in own["in_sync"])
+    metadata_status = status["metadata"]
+    is_settled = metadata_status["leader"] is not None and (
+        name not in metadata_status["wanted"] or name in metadata_status["in_sync"]
+    )
     return [] if is_settled else [f"{METADATA_TOPIC}/0"]
 
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 ROWS_SHOWN: Final = 100
 TELL_EVERY_S: Final = 2.0
 STUCK_S: Final = 3.0
-"""What ends by itself within this time, such as an election, is not worth a line."""
+"""A problem that ends by itself within this time, such as an election, is not worth a line."""
 
 
 def names_in(moves: Moves) -> Names:

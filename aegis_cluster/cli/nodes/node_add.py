@@ -137,11 +137,13 @@ def _dry_run(cluster: Cluster, config: NodeConfig, added: Added, value: dict[str
 
     def show() -> None:
         move_report.show_rows(planned.moves, names, are_running=False)
-        own = f"The cluster's own logs would have {counted(added.keepers, 'replica')}."
+        internal_replicas = (
+            f"The cluster's own logs would have {counted(added.keepers, 'replica')}."
+        )
         say(
             *planned.notes,
             f"{would}: {move_report.extent(planned)}.",
-            f"{own} Nothing was changed.",
+            f"{internal_replicas} Nothing was changed.",
         )
 
     plan = move_report.plan_value(planned, names)

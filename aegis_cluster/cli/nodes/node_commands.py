@@ -185,17 +185,17 @@ def format_command(config_files: tuple[Path, ...], join: str | None) -> Output:
     formatted = format_files(config_files, join)
     values = []
     lines = []
-    for config, made in formatted:
+    for config, identity in formatted:
         values.append(
             {
                 "name": config.name,
-                "cluster_id": made.cluster_id,
-                "incarnation": made.incarnation,
-                "founder": bool(made.founders),
+                "cluster_id": identity.cluster_id,
+                "incarnation": identity.incarnation,
+                "founder": bool(identity.founders),
             }
         )
-        role = "founder" if made.founders else "joins"
+        role = "founder" if identity.founders else "joins"
         lines.append(
-            f"{config.name}: cluster {made.cluster_id}, incarnation {made.incarnation} ({role})"
+            f"{config.name}: cluster {identity.cluster_id}, incarnation {identity.incarnation} ({role})"
         )
     return values, lines

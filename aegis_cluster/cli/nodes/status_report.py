@@ -106,9 +106,9 @@ def _short_of_memory(view: dict[str, Any]) -> Iterator[str]:
 
 def _deaths(nodes: list[dict[str, Any]]) -> Iterator[str]:
     for node in nodes:
-        if its := node.get("deaths"):
-            advice = [deaths.MORE_MEMORY] if deaths.lacks_memory(its) else []
-            yield " ".join([f"{node['name']}:", *deaths.told(its), *advice])
+        if node_deaths := node.get("deaths"):
+            advice = [deaths.MORE_MEMORY] if deaths.lacks_memory(node_deaths) else []
+            yield " ".join([f"{node['name']}:", *deaths.told(node_deaths), *advice])
 
 
 def _limit_of_sight(nodes: list[dict[str, Any]]) -> Iterator[str]:
@@ -171,18 +171,18 @@ def _lacks_controller(view: dict[str, Any]) -> bool:
 
 def _own_logs(view: dict[str, Any]) -> str:
     """Say where the cluster's own state is, and how many more nodes may fail."""
-    own = view["metadata"]
-    voters = own["replicas"]
+    metadata_status = view["metadata"]
+    voters = metadata_status["replicas"]
     alive = {node["name"] for node in view["nodes"] if node["alive"]}
     where = f"{METADATA_TOPIC} is on {listed(voters, 7)}"
-    if set(own["wanted"]) != set(voters):
-        where += f" (soon on {listed(own['wanted'], 7)})"
-    if own["leader"] is None:
+    if set(metadata_status["wanted"]) != set(voters):
+        where += f" (soon on {listed(metadata_status['wanted'], 7)})"
+    if metadata_status["leader"] is None:
         needed = len(voters) // 2 + 1
         have = len(alive.intersection(voters))
         return f"{where}; a controller needs {needed} of them, and has {have}."
     logs = [
-        own,
+        metadata_status,
         *(p for t in view["topics"] if t["name"] in INTERNAL_TOPICS for p in t["partitions"]),
     ]
     spare = min(len(holders(log)) - len(log["replicas"]) // 2 - 1 for log in logs)

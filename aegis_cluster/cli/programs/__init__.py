@@ -1,1 +1,1 @@
-"""What each long-running command runs; see `runner.program`."""
+"""The program that each long-running command runs; see `runner.program`."""

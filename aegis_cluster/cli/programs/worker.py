@@ -56,12 +56,12 @@ class WorkerProgram(Program):
                 super().run_loop(engine, main)
 
     async def run(self, engine: StreamingEngine, host: Host) -> None:
-        made = self._loaded
-        if callable(made):
-            made = await self._call(made, engine)
-            if made is None and host.reporter.status.queues:  # it has run them itself
+        loaded = self._loaded
+        if callable(loaded):
+            loaded = await self._call(loaded, engine)
+            if loaded is None and host.reporter.status.queues:  # it has run them itself
                 return
-        await host.serve(engine, self._parts_in(made))
+        await host.serve(engine, self._parts_in(loaded))
 
     def exit_code(self, signal: int, *, was_ready: bool) -> int:
         return 0
@@ -73,21 +73,23 @@ class WorkerProgram(Program):
         given = [self._blocking or engine] if takes(function, engine) else []
         before = FUNCTION.set(self.name)
         try:
-            made = await asyncio.to_thread(function, *given) if self._blocking else function(*given)
-            while inspect.isawaitable(made):
-                made = await made
+            loaded = (
+                await asyncio.to_thread(function, *given) if self._blocking else function(*given)
+            )
+            while inspect.isawaitable(loaded):
+                loaded = await loaded
         finally:
             FUNCTION.reset(before)
-        return made
+        return loaded
 
-    def _parts_in(self, made: object) -> list[OnePart]:
+    def _parts_in(self, loaded: object) -> list[OnePart]:
         """Return the parts in a user's value. Raises `BadParameter`, `Misuse`."""
         from aegis_cluster.background.parts import checked_parts, flattened, is_part
         from aegis_cluster.sync.background import asyncio_form
 
-        listed = [asyncio_form(given) for given in flattened([made])]
+        listed = [asyncio_form(given) for given in flattened([loaded])]
         if not listed or not all(map(is_part, listed)):
-            raise click.BadParameter(f"{self.name} gives {made!r:.60}, not {_WANTED}")
+            raise click.BadParameter(f"{self.name} gives {loaded!r:.60}, not {_WANTED}")
         if any(map(inspect.iscoroutine, listed)):
             raise click.BadParameter("a coroutine cannot restart; list `work`, not `work()`")
         return [_with_own_run(part) for part in checked_parts(listed)]

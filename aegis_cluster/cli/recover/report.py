@@ -64,7 +64,7 @@ def as_json(plan: Plan, *, done: bool) -> dict[str, Any]:
 
 
 def as_lines(plan: Plan) -> Iterator[str]:
-    """What an operator has to know before agreeing."""
+    """Describe the plan to the operator who has to agree to it."""
     if plan.start is not None:
         yield from _about_metadata(plan)
     users = [step for step in plan.steps if not is_internal_topic(step.name.topic)]

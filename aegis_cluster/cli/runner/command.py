@@ -103,11 +103,11 @@ def long_running(make: Callable[..., Launch]) -> Callable[..., int]:
         child_of: int | None,
         bootstrap: str | None,
         timeout_ms: int,
-        **own: Any,
+        **command_options: Any,
     ) -> int:
         from aegis_cluster.cli.runner.scoreboard import Settings
 
-        launch = make(**own)
+        launch = make(**command_options)
         Sentences.are_json = log_format == "json"
         if child_of is not None:
             from aegis_cluster.cli.runner.host import run_child

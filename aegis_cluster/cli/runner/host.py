@@ -97,9 +97,9 @@ class ProgramHost:
             stack.enter_context(
                 nullcontext() if self._program.restarts else unlogged(supervisor.log)
             )
-            for own in _own_engines(parts):
-                if not own.session.is_open:
-                    await stack.enter_async_context(own)
+            for private_engine in _own_engines(parts):
+                if not private_engine.session.is_open:
+                    await stack.enter_async_context(private_engine)
             group = await stack.enter_async_context(ServiceGroup(engine, GRACE_S))
             reporter.starts(group.healthy)
             async with meanwhile(self._work(engine, group, parts, helpers)) as (working,):

@@ -137,7 +137,7 @@ class Parent:
     # ---- starting
 
     async def _serve_until_signal(self) -> bool:
-        """Returns whether the program has ended by itself."""
+        """Run the program until a signal comes. Returns whether the program has ended by itself."""
         async with meanwhile(self._serve()) as (serving,):
             await until(lambda: self._signals.stops, serving)
             if serving.done():

@@ -179,7 +179,8 @@ class Child:
 
     @property
     def takes_work(self) -> bool:
-        """Its own status tells of a dismissal only some heartbeats later."""
+        """Whether the child accepts jobs. Its status shows a dismissal only some heartbeats
+        later."""
         return self.may_start and not (self._is_dismissed or self.status.is_leaving)
 
     @property

@@ -1,4 +1,4 @@
-"""What the runner needs to know of a long-running command."""
+"""The interface between the runner and a long-running command."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Host(Protocol):
 
 
 class Program(ABC):
-    """What a command runs in each of its processes.
+    """The work that a command runs in each of its processes.
 
     name: what messages call it.
     restarts: whether failed parts and processes start again. Otherwise they end the command.

@@ -48,7 +48,7 @@ T = TypeVar("T")
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """What a child is told.
+    """The settings that the parent gives to a child.
 
     is_first: a part that cannot start fails the command.
     """
@@ -62,7 +62,8 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 class Queue(NamedTuple):
-    """What the parent needs to enforce a queue's time limit, and to settle its jobs."""
+    """The settings that the parent needs to enforce a queue's time limit, and to settle its
+    jobs."""
 
     topic: str
     name: str
@@ -80,8 +81,8 @@ class Queue(NamedTuple):
     def replaced(self, most: int, limit_ms: int, delay_ms: int) -> Queue:
         """Return it with the options of a task, of which a negative one is missing."""
         usual = JobTerms(self.time_limit_s, self.retries, self.max_deliveries, self.dead_letter)
-        own = usual.replaced(most, *(None if ms < 0 else ms for ms in (limit_ms, delay_ms)))
-        return self._replace(**own._asdict())
+        task_terms = usual.replaced(most, *(None if ms < 0 else ms for ms in (limit_ms, delay_ms)))
+        return self._replace(**task_terms._asdict())
 
 
 class Status(msgspec.Struct):
@@ -103,7 +104,7 @@ class Status(msgspec.Struct):
 
 
 class Orders(msgspec.Struct, frozen=True):
-    """What the parent wants of a child.
+    """The parent's instructions to a child.
 
     may_start: it may go on after it has loaded the program.
     is_dismissed: it has to finish its jobs, and end.
@@ -231,12 +232,16 @@ class Scoreboard:
         options: see `JobTerms.replaced`.
         """
         most, limit_ms, delay_ms = options
-        own = most, -1 if limit_ms is None else limit_ms, -1 if delay_ms is None else delay_ms
+        task_terms = (
+            most,
+            -1 if limit_ms is None else limit_ms,
+            -1 if delay_ms is None else delay_ms,
+        )
         try:
             slot = self._free.pop()
         except IndexError:
             slot = _SLOTS_AT + self._count_up(_USED_AT) * _SLOT.size
-        _SLOT.pack_into(self._memory, slot, FREE, queue, partition, *own, *lock)
+        _SLOT.pack_into(self._memory, slot, FREE, queue, partition, *task_terms, *lock)
         self._memory[slot] = RUNNING  # last, so that the parent sees no half of a job
         return slot
 

@@ -66,8 +66,8 @@ class Settler:
         with suppress(AegisError):  # the log has it
             reporter = (await self._opened()).session.reporter
             for queue in queues:
-                own = [str(job) for job in jobs if job.queue.key == queue.key]
-                during = f", while it ran {listed(own)}" if own else ""
+                queue_jobs = [str(job) for job in jobs if job.queue.key == queue.key]
+                during = f", while it ran {listed(queue_jobs)}" if queue_jobs else ""
                 crash = ChildProcessError(f"Its process {how}{during}.")
                 reporter.error(Subject("queue", queue.topic, queue.name), crash, is_fatal=True)
 

@@ -95,8 +95,12 @@ async def issue(engine: StreamingEngine, name: str, out: Path | None) -> Output:
     deadline = engine.deadline(None)
     done = await engine.cluster.ask_controller(IssueKey(name, pair.public), deadline)
     await engine.cluster.await_everybody(done.index, deadline)
-    made = {"name": name, "public": pair.public, "credential": credential_of(pair, links.servers)}
-    return _given_out(made, "credential", out)
+    created = {
+        "name": name,
+        "public": pair.public,
+        "credential": credential_of(pair, links.servers),
+    }
+    return _given_out(created, "credential", out)
 
 
 @keys.command()
@@ -122,8 +126,8 @@ def new(name: str, out: Path) -> Output:
     """
     pair = new_pair(name)
     secret, public = write_new_pair(pair, out)
-    made = {"name": name, "public": pair.public, "key": str(secret), "pub": str(public)}
-    return made, [
+    created = {"name": name, "public": pair.public, "key": str(secret), "pub": str(public)}
+    return created, [
         f"{secret}  the secret key of {name}; keep it here",
         f"{public}  the public key; copy it to everyone who shall accept {name}",
     ]

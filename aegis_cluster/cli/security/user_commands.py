@@ -89,8 +89,8 @@ async def add(engine: StreamingEngine, name: str, replace: bool, password: bytes
       aegis user add billing
       aegis user add billing --replace < new-password.txt
     """
-    made = new_user(name, password)
-    await engine.cluster.set_user(made, engine.deadline(None), replace=replace)
+    account = new_user(name, password)
+    await engine.cluster.set_user(account, engine.deadline(None), replace=replace)
     return {"user": name}, f"{name} can authenticate with this password"
 
 
@@ -246,7 +246,8 @@ def _listed(accounts: Accounts) -> Output:
         for name, each in named.items()
     ]
     note(
-        *accounts.unknown, *(key.warning for it in named.values() for key in it.keys if key.warning)
+        *accounts.unknown,
+        *(key.warning for named_user in named.values() for key in named_user.keys if key.warning),
     )
     columns = ["user", "keys", "password", "tokens", "ACLs", "quotas"]
     return rows, lambda: tables.show(columns, [[*row.values()] for row in rows], empty=_NO_USERS)

@@ -76,7 +76,7 @@ class MessageRows:
             target, lambda name: self._cluster.topic(name, self._deadline())
         )
         self._offsets: dict[str, dict[int, range]] = {}
-        """What each topic had at first. Later messages may be our own."""
+        """The offsets that each topic had at first. Later messages may be our own."""
         self._stays: dict[tuple[bytes, int], bool] = {}
         """The decisions by key and partition, so that all messages of a key go the same way."""
 

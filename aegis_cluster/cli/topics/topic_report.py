@@ -39,7 +39,7 @@ def why_behind(partitions: Iterable[Partition]) -> str:
 
 
 def trouble_of(topic: Topic) -> str:
-    """What is wrong with the partitions of a topic; empty if nothing is."""
+    """Describe what is wrong with the partitions of a topic; empty if nothing is."""
     leaderless = sum(partition["leader"] is None for partition in topic["partitions"])
     behind = sum(map(is_behind, topic["partitions"]))
     counts = (

@@ -1,4 +1,4 @@
-"""What the routes of data share: parameters, bodies, and the statuses of errors.
+"""Helpers for the data routes: parameters, bodies, and the statuses of errors.
 
 The rule it protects: 504 means that a write may have happened, and every other error that it has
 not.
@@ -92,7 +92,8 @@ class Call(NamedTuple):
         return cluster
 
     async def topic(self, name: str | None = None) -> TopicInfo:
-        """This topic, or that of the path, as it is now. Raises `TopicNotFound`, `Unavailable`."""
+        """Describe the named topic, or the topic in the path, as it is now. Raises `TopicNotFound`,
+        `Unavailable`."""
         name = self.topic_name if name is None else _served(name)
         cluster = self.engine.cluster
         deadline = self.engine.deadline(None)

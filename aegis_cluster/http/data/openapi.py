@@ -73,7 +73,7 @@ class Described(NamedTuple):
     form: type[Following] = Following
     """The answer of a route that is followed."""
     glossary: Mapping[str, tuple[dict[str, Any], str]] = PARAMETERS
-    """What its parameters mean."""
+    """The meanings of the route's parameters."""
     stores: bool = False
     """Whether a repeated request may have its effect twice."""
 

@@ -68,7 +68,7 @@ _OTHER_BODY: Final = (
 
 
 class Stamp(NamedTuple):
-    """What tells a request from all others: the name of its producer, and its number there."""
+    """The unique id of a request: the name of its producer, and its number there."""
 
     name: str
     number: int
@@ -98,8 +98,8 @@ class Publishing:
         given = await _given_stamp(call)
         info = await call.topic()
         await call.turns.wait()
-        with self._own_stamp() as own:
-            stamp = given or own
+        with self._own_stamp() as gateway_stamp:
+            stamp = given or gateway_stamp
             time_ms = now_ms()
             rows = [_row(info, message, time_ms) for message in messages]
             slots, batches = _batches(info, messages, rows, stamp)

@@ -217,9 +217,11 @@ async def names(call: Call) -> Response:
     (store, info) = await _store(call)
     query = call.request.query_params
     text = query.get("position", "")
-    own = following.id_of(info, "")
+    store_id = following.id_of(info, "")
     try:
-        after = bytes.fromhex(text.removeprefix(own) if text.startswith(own) else text and "?")
+        after = bytes.fromhex(
+            text.removeprefix(store_id) if text.startswith(store_id) else text and "?"
+        )
         last = after.decode()
     except ValueError:
         raise Refusal(
@@ -227,5 +229,5 @@ async def names(call: Call) -> Response:
         ) from None
     found = await store.streams(query.get("prefix", ""), after=last, limit=LIST_NAMES + 1)
     streams = [shapes.Stream(listed.stream, listed.version) for listed in found[:LIST_NAMES]]
-    rest = own + found[-2].stream.encode().hex() if len(found) > LIST_NAMES else None
+    rest = store_id + found[-2].stream.encode().hex() if len(found) > LIST_NAMES else None
     return answer(shapes.Streams(streams, rest))

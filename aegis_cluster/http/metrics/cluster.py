@@ -36,7 +36,7 @@ class ClusterFigures:
     groups: Groups
     seconds: float
     later: tuple[list[WaitingCount], int, float] | None = None
-    """What `client.publish.delayed.count` has returned, and the time of day; None: not known."""
+    """The result of `client.publish.delayed.count`, and the time of day; None: not known."""
 
 
 def cluster_metrics(cluster: ClusterFigures) -> Iterator[Metric]:

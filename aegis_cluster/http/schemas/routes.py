@@ -47,13 +47,13 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Methods: TypeAlias = "Mapping[str, tuple[Needs, Callable[[Request], Awaitable[Any]]]]"
-"""What each method of a route needs, and its handler."""
+"""The permissions that each method of a route needs, and its handler."""
 
 MEDIA_TYPE: Final = "application/vnd.schemaregistry.v1+json"
 ANSWER_S: Final = 15.0
 """Seconds after which a request fails if the cluster does not answer."""
 KNOWN_S: Final = 0.5
-"""The same for an id that the gateway knows, which it then answers from memory."""
+"""The timeout for an id that the gateway knows, which it then answers from memory."""
 SUBJECT_CHARS_MAX: Final = 1_000
 
 _answer: Final = partial(json_answer, media_type=MEDIA_TYPE)
@@ -396,7 +396,7 @@ def _visibility(request: Request) -> Visibility:
 
 
 def _detail(answer: Any, request: Request) -> str:
-    """What the audit topic says of a change."""
+    """Describe a change for the audit topic."""
     if isinstance(answer, Version):
         return f"version {answer.number} with the id {answer.id}"
     return f"{write_json(answer):.200}{' for good' * flag(request, 'permanent')}"

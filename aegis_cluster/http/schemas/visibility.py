@@ -1,4 +1,4 @@
-"""What one user may learn from the registry.
+"""The part of the registry that one user may see.
 
 The rule it protects: nothing tells of a subject that the user may not see: no list, id, reference
 or reason. A schema is only shown with all its references, because a part would be another schema.

@@ -1,4 +1,4 @@
-"""What a gateway and the worker of a query tell each other, and the limits of a query.
+"""The messages between a gateway and the worker of a query, and the limits of a query.
 
 The gateway sends a `Job`. The worker sends requests, each of which gets one answer, and ends with
 `Done` or `Failed`. A message is its size in four bytes, and MessagePack.

@@ -59,7 +59,11 @@ class Queries:
         self._ended = asyncio.Event()
 
     async def ask(self, call: Call) -> Response:
-        accepted = [k for k, its in FILE_TYPES.items() if its == call.request.headers.get("accept")]
+        accepted = [
+            k
+            for k, file_media_type in FILE_TYPES.items()
+            if file_media_type == call.request.headers.get("accept")
+        ]
         kinds = dict.fromkeys([*accepted, "json", *FILE_TYPES])
         kind = call.choice("format", *kinds)
         body = await call.request.body()
@@ -86,7 +90,7 @@ class Queries:
 
     @asynccontextmanager
     async def _turn_of(self, user: str) -> AsyncIterator[None]:
-        """Raises `Throttled`."""
+        """Wait until a query of this user may run. Raises `Throttled`."""
         this_query = Counter([user])
         running = self._running
         self._waiting += this_query

@@ -47,7 +47,7 @@ async def done(change: Awaitable[None], name: str, verb: str) -> Response:
 
 
 async def affected(change: Awaitable[int]) -> Response:
-    """The same as `done`, for a change that returns a number."""
+    """Answer as `done` does, for a change that returns a number."""
     try:
         return answer(shapes.Affected(int(await change)))
     except AegisError as error:
@@ -100,7 +100,7 @@ async def preview_reset(watch: Watch, call: Call) -> shapes.ResetPreview:
     if group.has_hidden_topics:
         remarks.append("Its offsets in topics that you may not see stay as they are.")
     known = (await watch.survey_soon()).infos.values()
-    if any(it.role is PROCESSOR and it.name.startswith(f"{group.name}.") for it in known):
+    if any(info.role is PROCESSOR and info.name.startswith(f"{group.name}.") for info in known):
         remarks.append("A stream processor with state ignores this; use `aegis stream reset`.")
     return shapes.ResetPreview(moves, len(group.members), remarks)
 

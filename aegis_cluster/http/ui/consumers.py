@@ -31,7 +31,7 @@ async def visible_with(watch: Watch, call: Call, name: str) -> Found:
 
 
 async def listed(watch: Watch, call: Call) -> shapes.Consumers:
-    """Those that need attention come first, so that no page size hides them."""
+    """List the consumers. Those that need attention come first, so that no page size hides them."""
     found = await visible(watch, call)
     rows = list(map(judged, found.facts))
     if topic := call.request.query_params.get("topic"):

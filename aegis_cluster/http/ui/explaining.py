@@ -59,6 +59,6 @@ async def explain(watch: Watch, call: Call) -> dict[str, Any]:
 
 
 async def _status(cluster: ClusterClient) -> dict[str, Any]:
-    """What `gather` needs of the cluster's status."""
+    """Return the part of the cluster's status that `gather` needs."""
     await cluster.catch_up(None, cluster.deadline_in(gather.ANSWER_S))
     return status_json(cluster, await take_survey(cluster, cluster.deadline_in(SHARD_S)))

@@ -1,4 +1,4 @@
-"""What the handlers of the dashboard share: permissions, and pages of lists."""
+"""Helpers for the handlers of the dashboard: permissions, and pages of lists."""
 
 from __future__ import annotations
 

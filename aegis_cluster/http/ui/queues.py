@@ -77,7 +77,7 @@ async def _with_letters(watch: Watch, call: Call, row: shapes.QueueRow) -> shape
 
 
 async def _queues(watch: Watch) -> list[shapes.QueueRow]:
-    """Those that do not answer in time have only the figures of the list."""
+    """Describe all queues. Those that do not answer in time have only the figures of the list."""
     engine = watch.engine
     listings = await engine.list_subscriptions()
     deadline = engine.deadline(SURVEY_S)
@@ -111,7 +111,7 @@ def _row(queue: SubscriptionDescription) -> shapes.QueueRow:
 
 
 def _handle(call: Call, on_topic: Operation) -> PersistentSubscription:
-    """Raises `Forbidden`."""
+    """Return the queue that the path names. Raises `Forbidden`."""
     visit_of(call.request).require(Need(on_topic, Kind.TOPIC, call.topic_name))
     return call.engine.persistent_subscription(call.topic_name, in_path(call.request, "queue"))
 
@@ -152,10 +152,10 @@ async def running(watch: Watch, call: Call) -> shapes.RunningJobs:
     clients = {consumer.name: consumer.client for consumer in state.consumers}
     jobs = [
         shapes.RunningJob(
-            it.partition, it.offset, clients.get(it.consumer), it.deliveries, it.for_ms
+            job.partition, job.offset, clients.get(job.consumer), job.deliveries, job.for_ms
         )
-        for it in state.running
-        if text in f"{it.partition}/{it.offset} {clients.get(it.consumer, '')}".casefold()
+        for job in state.running
+        if text in f"{job.partition}/{job.offset} {clients.get(job.consumer, '')}".casefold()
     ]
     is_cut = len(state.running) == RUNNING_LISTED_MAX
     unknown = f"Only the oldest {RUNNING_LISTED_MAX:,} jobs are listed." if is_cut else None
@@ -228,10 +228,17 @@ async def _failed(
     if with_letters:
         stored = _letters(call, handle)
         async with aclosing(stored.newest_first() if is_newest else stored.each()) as letters:
-            async for it in letters:
-                why = it.delivery_count, it.error, it.traceback, it.died_at
-                letter = shapes.Letter("dead", it.partition, it.offset, *why, None)
-                yield letter, partial(_content_of, it)
+            async for dead_letter in letters:
+                why = (
+                    dead_letter.delivery_count,
+                    dead_letter.error,
+                    dead_letter.traceback,
+                    dead_letter.died_at,
+                )
+                letter = shapes.Letter(
+                    "dead", dead_letter.partition, dead_letter.offset, *why, None
+                )
+                yield letter, partial(_content_of, dead_letter)
 
 
 async def _content_of(letter: DeadLetter) -> ReceivedMessage:

@@ -165,7 +165,7 @@ class _Oldest(_Reader):
 
 
 def _search_in(call: Call, info: TopicInfo) -> Search:
-    """Raises `Misuse`, `Refusal`."""
+    """Build the search from the query's parameters. Raises `Misuse`, `Refusal`."""
     query = call.request.query_params
     partition = call.number("partition")
     if partition is not None and partition >= len(info.partitions):
@@ -272,17 +272,21 @@ async def keys(watch: Watch, call: Call) -> following.Items:
     async def lines() -> following.Items:
         newest: dict[bytes, tuple[datetime, int, int, bool]] = {}
         async with aclosing(reader.with_pauses()) as records:
-            async for it in records:
-                if it is None:
+            async for record in records:
+                if record is None:
                     yield "", reader.progress
-                elif (key := it.stored.key) is not None and it.timestamp is not None:
+                elif (key := record.stored.key) is not None and record.timestamp is not None:
                     data = key.encode() if isinstance(key, str) else key
                     before = newest.get(name := hashlib.blake2b(data, digest_size=16).digest())
-                    if before is None or before[1] == it.partition or before[0] <= it.timestamp:
-                        is_shown = it.stored.payload is not None and await is_match(
-                            asked.conditions, codec, it.stored, it
+                    if (
+                        before is None
+                        or before[1] == record.partition
+                        or before[0] <= record.timestamp
+                    ):
+                        is_shown = record.stored.payload is not None and await is_match(
+                            asked.conditions, codec, record.stored, record
                         )
-                        newest[name] = it.timestamp, it.partition, it.offset, is_shown
+                        newest[name] = record.timestamp, record.partition, record.offset, is_shown
                     if len(newest) > KEYS_MAX:
                         raise Misuse(
                             f"{info.name} has more than {KEYS_MAX:,} keys. Name a key or a"

@@ -154,7 +154,7 @@ class PartitionRow(Struct):
 
 
 class May(Struct):
-    """What the user can do with a topic. Feeds, event stores and our own topics take no writes."""
+    """The user's permissions on a topic. Feeds, event stores and our own topics take no writes."""
 
     read: bool
     write: bool
@@ -210,8 +210,8 @@ class Done(Struct):
 
 
 class Content(Struct, kw_only=True):
-    """What a message has. `json`: the payload, or what is `decoded` of it, as exact JSON text; null
-    for bytes. `text`: bytes that are UTF-8."""
+    """The content of a message. `json`: the payload, or what is `decoded` of it, as exact JSON
+    text; null for bytes. `text`: bytes that are UTF-8."""
 
     key: str | Binary | None
     headers: dict[str, str | Binary]
@@ -371,7 +371,7 @@ class OffsetMove(Struct, forbid_unknown_fields=True):
 
 
 class ResetPreview(Struct):
-    """What a reset would do. It is refused while the group has `members`."""
+    """The changes that a reset would make. A reset is refused while the group has `members`."""
 
     moves: list[OffsetMove]
     members: int

@@ -71,8 +71,10 @@ def _check_id(call: Call, task_id: str) -> None:
 
 def _row(status: TaskStatus) -> shapes.TaskRow:
     attempts = [
-        shapes.TaskAttempt(it.number, it.worker, it.started_at, it.ended_at, it.error)
-        for it in status.history
+        shapes.TaskAttempt(
+            attempt.number, attempt.worker, attempt.started_at, attempt.ended_at, attempt.error
+        )
+        for attempt in status.history
     ]
     texts: dict[str, Any] = {
         name: _text(getattr(status, name)) for name in ("key", "payload", "progress", "result")

@@ -89,12 +89,14 @@ class Watch:
             await cluster.catch_up(None, self.engine.deadline(None))
         control = cluster.metadata.routes.control
         nodes = cluster.metadata.nodes.values()
-        await together(self._dial, [control(it, n) for it in nodes for n in range(it.shards)])
+        await together(self._dial, [control(node, n) for node in nodes for n in range(node.shards)])
         pulse = await take_survey(
             cluster, cluster.deadline_in(ANSWER_S), (), lambda _, at: not cluster.link(at).is_ready
         )
-        shards = ((it, *shard) for it, shards in pulse.nodes.items() for shard in enumerate(shards))
-        self._silent = {control(it, number) for it, number, status in shards if status is None}
+        shards = (
+            (node, *shard) for node, shards in pulse.nodes.items() for shard in enumerate(shards)
+        )
+        self._silent = {control(node, number) for node, number, status in shards if status is None}
         newest = pulse.identity.get("metadata_index", 0)
         if not 0 < newest <= cluster.metadata.current_at:
             await asyncio.wait([self._tasks.once("metadata", self._catch_up)], timeout=GLANCE_S)
@@ -210,8 +212,14 @@ class Watch:
 
     async def close(self) -> None:
         await self._tasks.close()
-        own: list[Cached[Any]] = [self.groups, self.queues, self._calm, self._hurried, self.pulse]
-        for recent in (*self._shared.values(), self.consumers, *own):
+        caches: list[Cached[Any]] = [
+            self.groups,
+            self.queues,
+            self._calm,
+            self._hurried,
+            self.pulse,
+        ]
+        for recent in (*self._shared.values(), self.consumers, *caches):
             await recent.close()
         await self._census.close()
         await self._tasks.close()

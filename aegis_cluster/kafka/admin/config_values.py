@@ -20,7 +20,7 @@ DIFFERENCE_MS: Final = "message.timestamp.difference.max.ms"
 BATCH_BYTES: Final = "max.message.bytes"
 RECORD_BYTES: Final = "max.decompressed.message.bytes"
 INTERNAL: Final = "internal.segment.bytes"
-"""This config is described only if it is set."""
+"""A config that is described only if it is set."""
 
 
 class Type(IntEnum):

@@ -142,10 +142,13 @@ async def _configs(
     await gateway.state(Leaders).topics([])  # tells the number of nodes
     configs = _broker_configs(gateway, name)
     defaults = _chosen_configs(Settings())
-    own = {*_OWN, *(config for config, value in defaults.items() if configs[config] != value)}
+    overridden = {
+        *_OWN,
+        *(config for config, value in defaults.items() if configs[config] != value),
+    }
     return [
         DescribeConfigsResourceResult(
-            config, str(value), True, FROM_FILE if config in own else FROM_DEFAULT
+            config, str(value), True, FROM_FILE if config in overridden else FROM_DEFAULT
         )
         for config, value in sorted(configs.items())
     ]

@@ -89,7 +89,7 @@ _PROMISES: Final = (
 
 
 class WriteRules(NamedTuple):
-    """What a topic asks of a batch.
+    """The rules that a topic sets for a batch.
 
     record_bytes_max: in a compressed batch.
     stamps: the time of the append replaces the timestamps.
@@ -125,9 +125,11 @@ def write_rules(settings: TopicSettings) -> WriteRules:
 def configs_of(settings: TopicSettings, replicas: int) -> dict[str, str]:
     """Return all configs of a topic, sorted by name."""
     defaults = {name: config.default for name, config in CONFIGS.items() if name != INTERNAL}
-    own = {name: kind.write(getattr(settings, kind.field)) for name, kind in SETTINGS.items()}
+    native_configs = {
+        name: kind.write(getattr(settings, kind.field)) for name, kind in SETTINGS.items()
+    }
     majority = {"min.insync.replicas": str(replicas // 2 + 1)}
-    return dict(sorted((defaults | own | majority | _stored(settings)).items()))
+    return dict(sorted((defaults | native_configs | majority | _stored(settings)).items()))
 
 
 def set_in(settings: TopicSettings) -> set[str]:

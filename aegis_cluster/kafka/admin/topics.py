@@ -51,9 +51,9 @@ FROM_DEFAULT: Final = 5
 
 def sourced_configs(settings: TopicSettings, replicas: int) -> list[tuple[str, str, int]]:
     """Return each config of a topic with its value, and Kafka's number for its source."""
-    own = set_in(settings)
+    overridden = set_in(settings)
     return [
-        (name, value, FROM_TOPIC if name in own else FROM_DEFAULT)
+        (name, value, FROM_TOPIC if name in overridden else FROM_DEFAULT)
         for name, value in configs_of(settings, replicas).items()
     ]
 

@@ -84,7 +84,7 @@ _OF_MEMBERS: Final = (
 
 
 class Offset(NamedTuple):
-    """What a client commits in one partition."""
+    """The offset that a client commits in one partition."""
 
     offset: int = NO_POSITION
     leader_epoch: int = -1

@@ -38,7 +38,7 @@ _SPELLINGS: Final = {
     "[:xdigit:]": "0-9a-fA-F",
     r"\z": r"\Z",
 }
-"""What RE2 spells in another way than Python."""
+"""The syntax that RE2 spells in another way than Python."""
 _MATCHED: Final = 0
 
 

@@ -1,4 +1,4 @@
-"""What Kafka's group protocols share: members with deadlines, and their stored rows."""
+"""The base of Kafka's group protocols: members with deadlines, and their stored rows."""
 
 from __future__ import annotations
 

@@ -76,14 +76,16 @@ async def list_groups(
         )
     except AegisError:
         return ListGroupsResponse(error_code=ErrorCode.COORDINATOR_LOAD_IN_PROGRESS)
-    own = [part for part in parts if brokers.of(NodeId(part.coordinator)).node == gateway.node]
+    local_parts = [
+        part for part in parts if brokers.of(NodeId(part.coordinator)).node == gateway.node
+    ]
     access = access_of(gateway, caller, request)
     states = {state.lower() for state in request.states_filter}
     kinds = {kind.lower() for kind in request.types_filter}
     return ListGroupsResponse(
         groups=[
             listed
-            for listed in (_listed(group) for part in own for group in part.groups)
+            for listed in (_listed(group) for part in local_parts for group in part.groups)
             if (not states or listed.group_state.lower() in states)
             and (not kinds or listed.group_type in kinds)
             and access.lists(Kind.GROUP, listed.group_id)

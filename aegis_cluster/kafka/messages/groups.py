@@ -381,7 +381,8 @@ class ProtocolPartitions(Part):
 
 
 class ConsumerProtocolSubscription(Part):
-    """What the clients' own assignors write into `JoinGroupRequestProtocol.metadata`."""
+    """The subscription that the clients' own assignors write into
+    `JoinGroupRequestProtocol.metadata`."""
 
     topics: Sequence[str] = ()
     user_data: bytes | None = None
@@ -391,7 +392,8 @@ class ConsumerProtocolSubscription(Part):
 
 
 class ConsumerProtocolAssignment(Part):
-    """What the clients' own assignors write into `SyncGroupRequestAssignment.assignment`."""
+    """The assignment that the clients' own assignors write into
+    `SyncGroupRequestAssignment.assignment`."""
 
     assigned_partitions: Sequence[ProtocolPartitions] = ()
     user_data: bytes | None = None

@@ -90,16 +90,20 @@ def _session_for(
 ) -> tuple[Session, FetchRequest]:
     """Return the session with the request's partitions in it, and the request, which is decoded
     here if it has come as `caller.body`. Raises `Refusal`, `HangUp`."""
-    own = sessions.of_connection(caller)
+    connection_session = sessions.of_connection(caller)
     body = caller.body
     if body is not None:
-        if own and own.repeated and (changes := own.repeated.changes(caller.version, body)):
+        if (
+            connection_session
+            and connection_session.repeated
+            and (changes := connection_session.repeated.changes(caller.version, body))
+        ):
             for topic, asked in changes[1]:
-                own.reading.put(topic, asked)
-            return own, changes[0]
+                connection_session.reading.put(topic, asked)
+            return connection_session, changes[0]
         request = _decoded(caller.version, body)
     if request.session_epoch in (FIRST_EPOCH, NO_EPOCH):
-        session = sessions.for_all(caller, request, own)
+        session = sessions.for_all(caller, request, connection_session)
         session.reading.put_all(_topics_of(request))
         session.name_bytes = 0
     else:

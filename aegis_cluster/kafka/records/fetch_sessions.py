@@ -78,7 +78,9 @@ class Sessions:
             return None
         return session
 
-    def for_all(self, caller: Caller, request: FetchRequest, own: Session | None) -> Session:
+    def for_all(
+        self, caller: Caller, request: FetchRequest, connection_session: Session | None
+    ) -> Session:
         """Return the session for a request that names all its partitions, and end the one that it
         replaces.
 
@@ -89,10 +91,10 @@ class Sessions:
         key = -1 - caller.connection.number
         if request.session_epoch == FIRST_EPOCH:
             key = self._new_id()
-        if own is not None:
-            own.key = key
-            own.repeated = None
-            return own
+        if connection_session is not None:
+            connection_session.key = key
+            connection_session.repeated = None
+            return connection_session
         reading = Reading(self._gateway, caller.connection, request.isolation_level)
         return Session(key, caller.user, caller.version, reading)
 

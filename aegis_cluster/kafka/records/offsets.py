@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 LATEST: Final = -1
 EARLIEST: Final = -2
 NEWEST_TIME: Final = -3
-"""These numbers stand in place of a time. The last one asks for the record with the largest
+"""Special values that stand in place of a time. The last one asks for the record with the largest
 timestamp."""
 _STEP_BYTES: Final = 64 * 1024
 _GROWTH: Final = 16

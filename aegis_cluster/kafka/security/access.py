@@ -1,4 +1,4 @@
-"""What a client may do in one kind of request, by the gateway's copy of the cluster's rules.
+"""A client's permissions for one kind of request, by the gateway's copy of the cluster's rules.
 
     access = access_of(gateway, caller, request)
     access.require(Kind.GROUP, request.group_id)  # the operation is the one in `permissions`

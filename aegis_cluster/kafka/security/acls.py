@@ -86,7 +86,7 @@ def _value(values: Mapping[int, T], number: int, what: str) -> T:
 
 
 def _filter_of(row: messages.DescribeAclsRequest | messages.DeleteAclsFilter) -> Filter:
-    """Raises `Refusal`."""
+    """Convert Kafka's filter of ACLs. Raises `Refusal`."""
 
     def chosen(values: Mapping[int, T], number: int, what: str) -> T | None:
         return None if number == EACH else _value(values, number, what)
@@ -105,7 +105,7 @@ def _filter_of(row: messages.DescribeAclsRequest | messages.DeleteAclsFilter) ->
 
 
 def _rule_of(row: messages.AclCreation) -> Rule:
-    """Raises `Refusal`."""
+    """Convert Kafka's ACL to a rule. Raises `Refusal`."""
     rule = Rule(
         row.principal,
         _value(EFFECTS, row.permission_type, "permission type"),
@@ -147,7 +147,7 @@ async def _present_rules(gateway: Gateway, access: Access) -> list[Rule]:
 async def _change(
     gateway: Gateway, access: Access, added: Sequence[Rule], removed: Sequence[Rule]
 ) -> None:
-    """Raises the errors of the cluster."""
+    """Add and remove rules, and audit the change. Raises the errors of the cluster."""
     if not added and not removed:
         return
     await change_rules(gateway.cluster, added, removed, gateway.cluster.deadline_in(ANSWER_S))

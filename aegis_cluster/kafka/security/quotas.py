@@ -123,7 +123,7 @@ async def alter_quotas(
 
 
 def _changes(entry: messages.AlterEntryData) -> list[Change]:
-    """Raises `Refusal`."""
+    """Convert one entry of a request to changes of quotas. Raises `Refusal`."""
     if len({step.key for step in entry.ops}) < len(entry.ops):
         raise _invalid("The request names a quota of this entity twice.")
     if any(step.key not in KEYS and not step.remove for step in entry.ops):

@@ -43,7 +43,7 @@ OVERTIME_S: Final = 1.0
 """A fetch that gets on may take so much longer than it wants to wait."""
 SCAN_BYTES: Final = 256 * limits.KIB
 SCANS_BYTES: Final = 4 * limits.MIB
-"""What is read ahead in one partition, and in all."""
+"""The bytes that are read ahead in one partition, and in all."""
 RECORD_LIMIT: Final = 1
 """The mode in which a member gets no more records than it asks for (KIP-1206)."""
 
@@ -119,7 +119,7 @@ class Acquiring:
             line.release()
 
     async def _round(self, until: float) -> bool:
-        """Returns whether another round may get further at once."""
+        """Try once to acquire records. Returns whether another round may get further at once."""
         holders = await self._holders()
         made_progress = False
         offers = await self._scan(holders, until)

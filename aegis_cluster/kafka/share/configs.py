@@ -27,16 +27,16 @@ VALUE_CHARS_MAX: Final = 64
 async def described(gateway: Gateway, group: str) -> list[DescribeConfigsResourceResult]:
     """Return a group's configs. Raises `AegisError`, `Refusal`."""
     await queues.check_group(gateway, group)
-    own = await queues.configs_of(gateway, group)
+    group_configs = await queues.configs_of(gateway, group)
     return [
         DescribeConfigsResourceResult(
             name,
-            own.get(name, default),
-            config_source=FROM_GROUP if name in own else FROM_DEFAULT,
+            group_configs.get(name, default),
+            config_source=FROM_GROUP if name in group_configs else FROM_DEFAULT,
             config_type=CONFIGS[name].type,
         )
         for name, default in DEFAULTS.items()
-        if name != REJECTED or name in own
+        if name != REJECTED or name in group_configs
     ]
 
 

@@ -38,7 +38,7 @@ prolongs locks."""
 
 @dataclass(eq=False)
 class Queue:
-    """What the members at this gateway know of a queue.
+    """The state of a queue that the members at this gateway share.
 
     scans: by log, where the next offer begins, and whether it is needed now.
     """

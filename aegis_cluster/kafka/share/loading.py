@@ -22,14 +22,15 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.subscriptions import Run
 
     Read = Callable[[int, int], Awaitable[list[memoryview]]]
-    """Returns the batches from an offset on, up to so many bytes, but at least one."""
+    """A function that returns the batches from an offset on, up to so many bytes, but at least
+    one."""
 
 FRAME_BYTES: Final = 100
 """A size above what a frame adds to its batch."""
 
 
 class Load:
-    """What has become of the messages.
+    """The outcome of loading acquired messages.
 
     batches: they have those in `read`.
     replaced, lost: compaction or retention has removed these.

@@ -84,15 +84,15 @@ async def _described(
     access.require(Kind.GROUP, group)
     refused = access.refused(Kind.TOPIC, (row.topic_name for row in asked.topics or ()))
     await queues.check_group(gateway, group)
-    own = set(await queues.topics_of(gateway, group))
-    named = own.union(row.topic_name for row in asked.topics or ())
+    group_topics = set(await queues.topics_of(gateway, group))
+    named = group_topics.union(row.topic_name for row in asked.topics or ())
     infos = await _existing(gateway, filter(access.view, named))
     wanted: list[tuple[str, Sequence[int]]] = (
         [(name, range(len(info.partitions))) for name, info in infos.items()]
         if asked.topics is None
         else [(row.topic_name, row.partitions) for row in asked.topics]
     )
-    names = sorted({name for name, _ in wanted if name in own and name in infos})
+    names = sorted({name for name, _ in wanted if name in group_topics and name in infos})
     rows = await together(lambda name: _offsets(gateway, name, group), names)
     offsets = dict(zip(names, rows, strict=True))
     for name, numbers in (row for row in wanted if row[0] in refused):
@@ -197,10 +197,10 @@ async def delete(
         access.require(Kind.GROUP, group)
         refused = access.refused(Kind.TOPIC, names)
         await queues.check_group(gateway, group)
-        own = set((await queues.stored_group(gateway, group))[1])
+        group_topics = set((await queues.stored_group(gateway, group))[1])
         await _change_topics(gateway, group)  # refuses a group with members
         infos = await _existing(gateway, set(names) - refused)
-        gone = sorted(own.intersection(infos))
+        gone = sorted(group_topics.intersection(infos))
         await queues.delete(gateway, access, gone, group)
         await _change_topics(gateway, group, removed=gone)
     except (AegisError, Refusal) as error:
@@ -212,7 +212,7 @@ async def delete(
     return DeleteShareGroupOffsetsResponse(
         responses=[
             DeletedShareTopic(name, topic_id(infos[name]))
-            if name in own and name in infos
+            if name in group_topics and name in infos
             else DeletedShareTopic(name, *((NO_ID, _REFUSED) if name in refused else unknown))
             for name in names
         ]

@@ -95,10 +95,12 @@ async def add_partitions(
         code = _code_for(caller, error)
 
     def result(partition: TopicPartition) -> AddPartitionsToTxnPartitionResult:
-        own = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if partition in unknown else code
-        own = ErrorCode.TOPIC_AUTHORIZATION_FAILED if partition.topic in refused else own
+        partition_code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if partition in unknown else code
+        partition_code = (
+            ErrorCode.TOPIC_AUTHORIZATION_FAILED if partition.topic in refused else partition_code
+        )
         return AddPartitionsToTxnPartitionResult(
-            partition_index=partition.partition, partition_error_code=own
+            partition_index=partition.partition, partition_error_code=partition_code
         )
 
     return AddPartitionsToTxnResponse(

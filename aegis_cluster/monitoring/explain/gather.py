@@ -75,10 +75,10 @@ Partitions = dict[TopicPartition, PartitionFacts]
 
 def metadata_topic(status: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return `__cluster` in the shape of the topics of a status, if that has it."""
-    own = status.get("metadata")
-    if not own or not own["replicas"]:
+    metadata_status = status.get("metadata")
+    if not metadata_status or not metadata_status["replicas"]:
         return []
-    return [{"name": METADATA_TOPIC, "partitions": [own], "settings": {}}]
+    return [{"name": METADATA_TOPIC, "partitions": [metadata_status], "settings": {}}]
 
 
 def partitions_of(status: Mapping[str, Any]) -> Partitions:
@@ -105,10 +105,14 @@ def partitions_of(status: Mapping[str, Any]) -> Partitions:
         s.get("no_majority") for node in status["nodes"] for s in node["shards"] if s.get("alive")
     ]
     no_majority = said[0] if said and all(said) else None
-    own = status.get("metadata")
-    if own and own["replicas"] and own["leader"] is None:
-        able = sum(alive.get(name, False) or name in reached for name in own["replicas"])
-        if 2 * able <= len(own["replicas"]) or own["group"] in lost:  # else it is being elected
+    metadata_status = status.get("metadata")
+    if metadata_status and metadata_status["replicas"] and metadata_status["leader"] is None:
+        able = sum(
+            alive.get(name, False) or name in reached for name in metadata_status["replicas"]
+        )
+        if (
+            2 * able <= len(metadata_status["replicas"]) or metadata_status["group"] in lost
+        ):  # else it is being elected
             no_majority = next(filter(None, said), "The cluster has no controller.")
     partitions: Partitions = {}
     for topic in (*status["topics"], *metadata_topic(status)):

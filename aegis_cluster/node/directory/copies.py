@@ -103,8 +103,8 @@ def original_of(config: NodeConfig, file: Path | None) -> str | None:
         theirs = load_node_config(Path(os.fsdecode(home.file))) if home.file else None
     if theirs is not None and _is_same(theirs.data, config.data):
         return None
-    own = cluster_id_in(config.data)
-    if not own or _is_same(original, config.data) or cluster_id_in(original) != own:
+    cluster_id = cluster_id_in(config.data)
+    if not cluster_id or _is_same(original, config.data) or cluster_id_in(original) != cluster_id:
         return None
     originals = {} if theirs is None else _advertised(theirs)
     for told, listens_at in _advertised(config).items():

@@ -64,7 +64,7 @@ RESTORE_NAME: Final = "unfinished-restore"
 OF_VOLUME: Final = frozenset(
     {"lost+found", ".snapshot", ".snapshots", ".zfs", ".fseventsd", ".Trashes", ".DS_Store"}
 )
-"""What file systems put at the root of a volume that is otherwise empty."""
+"""The entries that file systems put at the root of a volume that is otherwise empty."""
 SHARED_NAME: Final = "shared"
 """The folder through which processes share the directory; see `shared_directory`."""
 NO_DATA: Final = {
@@ -115,7 +115,7 @@ class Identity(NamedTuple):
     release: int = versions.FIRST
     """The release at which the cluster is finalized, as far as this node knows; see `versions`."""
     names: tuple[str, ...] = ()
-    """Those of the founders; releases before 0.5 store none."""
+    """The names of the founders; releases before 0.5 store none."""
     is_unnumbered: bool = False
     """Whether the node has found its cluster by itself. Positions in `peers` are no ids then."""
     has_gone_back: bool = False

@@ -48,7 +48,11 @@ async def ask_all(
 
 def members_in(answers: Answers) -> dict[str, Standing]:
     """Return the answers of the nodes that have a cluster. Raises `ConfigError` if they differ."""
-    members = {at: it for at, it in answers.items() if isinstance(it, Standing) and it.cluster_id}
+    members = {
+        at: answer
+        for at, answer in answers.items()
+        if isinstance(answer, Standing) and answer.cluster_id
+    }
     places = {standing.cluster_id: at for at, standing in members.items()}
     if len(places) > 1:
         named = ", and ".join(f"{at} to {cluster_id}" for cluster_id, at in places.items())

@@ -108,7 +108,7 @@ def _peers_in(answers: Answers) -> list[NodeAddress]:
         if isinstance(answer, Standing)
     }
     if len(lists) > 1:
-        named = "; ".join(f"{at} has {','.join(map(str, it))}" for it, at in lists.items())
+        named = "; ".join(f"{at} has {','.join(map(str, peers))}" for peers, at in lists.items())
         raise ConfigError(f"The nodes have different `peers`: {named}. Give all the same.")
     if () in lists:
         raise ConfigError(f"The node at {lists[()]} has no `peers`, so it only joins a cluster.")
@@ -126,9 +126,9 @@ def founders_in(answers: Answers, peers: Sequence[NodeAddress]) -> list[NodeInfo
         if isinstance(answer, AegisError):
             raise NotReady(f"All peers must run, since any of them may have a cluster. {answer}")
         node = node_from_fields(answer.node)
-        if (own := NodeAddress(node.host, node.base_port)) != peer:
+        if (actual := NodeAddress(node.host, node.base_port)) != peer:
             raise ConfigError(
-                f"The node at {peer} takes {own} for its address. Name each node once in `peers`,"
+                f"The node at {peer} takes {actual} for its address. Name each node once in `peers`,"
                 " and set its `host` to that entry."
             )
         founders.append(replace(node, node=NodeId(number)))

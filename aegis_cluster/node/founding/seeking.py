@@ -80,7 +80,7 @@ class Seeker:
         if members:
             await self._join(list(members), next(iter(members.values())).cluster_id)
             return ""
-        if refusals := [it for it in answers.values() if isinstance(it, Unauthorized)]:
+        if refusals := [answer for answer in answers.values() if isinstance(answer, Unauthorized)]:
             return f"it cannot ask all peers. {refusals[0]}"
         silent = [at for at, answer in answers.items() if isinstance(answer, AegisError)]
         if silent:

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.node_config import NodeConfig
 
 UNFINISHED: Final = f"{NODES_DIRECTORY}/unfinished-replication"
-"""This file exists until all topics have their replicas, so that any later `up` continues."""
+"""A file that exists until all topics have their replicas, so that any later `up` continues."""
 
 
 def check(directory: Path, source: Path, new: Sequence[NodeConfig]) -> None:

@@ -437,8 +437,10 @@ class LocalCluster:
         if len(nodes) >= USUAL_MAX:
             for _ in tries_until(deadline):
                 with contextlib.suppress(AegisError):
-                    own = self._probe(nodes[0].config.endpoint, _PROBE_SECONDS).get("metadata")
-                    if own is None or len(own["in_sync"]) >= USUAL_MAX:
+                    metadata_status = self._probe(nodes[0].config.endpoint, _PROBE_SECONDS).get(
+                        "metadata"
+                    )
+                    if metadata_status is None or len(metadata_status["in_sync"]) >= USUAL_MAX:
                         return
 
     def _wait_until_caught_up(
@@ -465,8 +467,8 @@ class LocalCluster:
         Raises `WrongCluster` if another cluster answers at its address, and `UnsupportedVersion`.
         """
         view = self._probe(node.config.endpoint, _PROBE_SECONDS)
-        own = cluster_id_in(node.config.data)
-        if own and view.get("cluster_id", own) != own:
+        stored_id = cluster_id_in(node.config.data)
+        if stored_id and view.get("cluster_id", stored_id) != stored_id:
             raise _another_cluster(node.config)
         _require_neighbours(_programs(view))
         alive = {seen["name"] for seen in view["nodes"] if seen["alive"]}

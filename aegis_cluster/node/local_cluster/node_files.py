@@ -109,7 +109,7 @@ _CHANGEABLE: Final = ("kafka_create_topics", "kafka_partitions", "http_ui")
 
 
 class Change(NamedTuple):
-    """What a node's file lacks for the options of a command."""
+    """The edits that a node's file needs for the options of a command."""
 
     node: LocalNode
     gateways: dict[str, HostPort]
@@ -214,8 +214,12 @@ def check_one_cluster(nodes: list[LocalNode], *, is_founded: bool = False) -> No
 def _check_distinct(nodes: list[LocalNode]) -> None:
     seen: dict[tuple[str, str], Path] = {}
     for node in nodes:
-        own = {"name": node.name, "data": node.config.data, "base_port": node.config.address}
-        for key, value in own.items():
+        node_settings = {
+            "name": node.name,
+            "data": node.config.data,
+            "base_port": node.config.address,
+        }
+        for key, value in node_settings.items():
             other = seen.setdefault((key, str(value)), node.file)
             if other != node.file:
                 raise ConfigError(f"{other} and {node.file} have the same `node.{key}`: {value}")
@@ -425,8 +429,13 @@ def added_node(nodes: Sequence[LocalNode], number: int, options: Mapping[str, ob
     for key in _NOT_INHERITED:
         table.pop(key, None)
     data = _as_setting(file.parent.parent, _data_of(file.parent.parent, name))
-    own = {"name": name, "id": number, "base_port": base_port, "data": data}
-    table = own | {"join": [str(node.config.address) for node in nodes]} | table | dict(options)
+    node_settings = {"name": name, "id": number, "base_port": base_port, "data": data}
+    table = (
+        node_settings
+        | {"join": [str(node.config.address) for node in nodes]}
+        | table
+        | dict(options)
+    )
     for key in ("kafka", "http", "http_metrics"):
         if (address := getattr(like, key)) is not None:
             table[key] = str(address._replace(port=address.port + shift))

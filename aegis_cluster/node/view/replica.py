@@ -60,7 +60,7 @@ if TYPE_CHECKING:
 no_pickle.install()  # before any object of the library is created
 
 LIBRARY_VERSIONS: Final = ("0.3.16", "0.3.17")
-"""The same as in pyproject.toml."""
+"""The supported versions of PySyncObj, as in pyproject.toml."""
 APPEND_S: Final = 0.19
 FOLLOWER_WAIT_S: Final = 0.22
 """A follower is woken by an append before this time is over."""
@@ -128,7 +128,7 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
     """The replica of one node between two restarts. Only one thread may use it."""
 
     def __init__(self, setup: Setup, context: zmq.Context[zmq.Socket[bytes]]) -> None:
-        """Raises `ConfigError` if our address is taken."""
+        """Start the replica. Raises `ConfigError` if our address is taken."""
         if VERSION not in LIBRARY_VERSIONS:
             needed = " or ".join(LIBRARY_VERSIONS)
             raise Misuse(f"the cluster view needs pysyncobj {needed}, not {VERSION}")

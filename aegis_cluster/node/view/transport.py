@@ -134,7 +134,7 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
         setup: Setup,
         context: zmq.Context[zmq.Socket[bytes]],
     ) -> None:
-        """Raises `ConfigError` if our address is taken."""
+        """Open the sockets. Raises `ConfigError` if our address is taken."""
         super().__init__(receiver, me, others)
         self._receiver = receiver
         self._setup = setup

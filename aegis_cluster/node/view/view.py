@@ -91,7 +91,7 @@ class View:
         self._measured_at: float | None = None
         """The time up to which the table's clock was advanced; None before our reign."""
         self.announcement: dict[str, Any] = {}
-        """This node's announcement, which the owner replaces."""
+        """The local node's announcement, which the owner replaces."""
         self.rebuilds = 0
         self._wanted: tuple[int, ...] = ()
         self._endpoints: Mapping[int, str] = {}
@@ -102,8 +102,8 @@ class View:
     @property
     def sockets(self) -> list[zmq.Socket[bytes]]:
         """The sockets to wait for between turns. They change when the replica is rebuilt."""
-        own = [] if self._zap is None else [self._zap.socket]
-        return own + ([] if self._replica is None else self._replica.transport.sockets)
+        zap_sockets = [] if self._zap is None else [self._zap.socket]
+        return zap_sockets + ([] if self._replica is None else self._replica.transport.sockets)
 
     @property
     def wait_s(self) -> float | None:

@@ -131,10 +131,16 @@ class Joins(Workload):
             latest[number] = inf if number in self._in_doubt else time_ms
         for order in orders:
             number = order.value["number"]
-            own = [row for row in rows if row.value["customer"] == order.value["customer"]]
-            values = range(1, len(own) + 1) if self._counts_rows else [_row(r.value) for r in own]
-            before = [n for n, r in enumerate(own, 1) if latest[r.value["number"]] <= order.time_ms]
-            most = sum(row.time_ms <= latest[number] for row in own)
+            matching = [row for row in rows if row.value["customer"] == order.value["customer"]]
+            values = (
+                range(1, len(matching) + 1)
+                if self._counts_rows
+                else [_row(r.value) for r in matching]
+            )
+            before = [
+                n for n, r in enumerate(matching, 1) if latest[r.value["number"]] <= order.time_ms
+            ]
+            most = sum(row.time_ms <= latest[number] for row in matching)
             allowed = [None, *values][max(before, default=0) : most + 1]
             if seen[number] not in allowed:
                 self.broken(f"order {number} got the row {seen[number]}, and not one of {allowed}")

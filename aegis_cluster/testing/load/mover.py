@@ -169,9 +169,9 @@ class Mover(Client):
     # ---- contents
 
     def new_transaction(self) -> Transaction:
-        made = Transaction(next(self._numbers), self.name, self.number, self.now_us)
-        self._record.transactions.append(made)
-        return made
+        attempt = Transaction(next(self._numbers), self.name, self.number, self.now_us)
+        self._record.transactions.append(attempt)
+        return attempt
 
     def partitions(self, topic: str) -> list[TopicPartition]:
         return [TopicPartition(topic, number) for number in range(len(self._keys[topic]))]

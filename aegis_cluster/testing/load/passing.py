@@ -116,21 +116,21 @@ class PassingTopic(Client):
 
 
 def wrong_records(
-    made: int, partition: int, written: Sequence[bytes], read: Sequence[bytes]
+    generation: int, partition: int, written: Sequence[bytes], read: Sequence[bytes]
 ) -> list[str]:
     """Check that a topic has all acknowledged records in order, and none of an earlier topic."""
-    mine = b"%d.%d." % (made, partition)
+    mine = b"%d.%d." % (generation, partition)
     problems = [
-        f"topic {made} holds {value!r} in partition {partition}"
+        f"topic {generation} holds {value!r} in partition {partition}"
         for value in read
         if not value.startswith(mine)
     ]
     problems += [
-        f"topic {made} has lost {value!r} from partition {partition}"
+        f"topic {generation} has lost {value!r} from partition {partition}"
         for value in written
         if value not in read
     ]
     first = [value for index, value in enumerate(read) if value not in read[:index]]
     if not problems and first != sorted(first, key=lambda value: int(value.split(b".")[2])):
-        problems.append(f"partition {partition} of topic {made} is out of order: {first}")
+        problems.append(f"partition {partition} of topic {generation} is out of order: {first}")
     return problems

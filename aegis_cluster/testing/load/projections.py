@@ -172,7 +172,7 @@ class Projections(Workload):
         if is_there:
             for name, events in loaded.items():
                 if [got.event_id for got in events] != [
-                    own.event_id for own in append.events[name]
+                    appended.event_id for appended in append.events[name]
                 ]:
                     self.broken(f"append {number} is there in part, or twice: {events}")
                 elif append.first and events[0].version != append.first[name]:

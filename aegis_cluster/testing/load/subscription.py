@@ -42,7 +42,7 @@ DRIFT: Final = 0.9
 
 @dataclass(slots=True)
 class Job:
-    """What consumers have seen of one job."""
+    """The deliveries of one job that consumers have seen."""
 
     number: int
     kind: str
@@ -90,7 +90,7 @@ class Subscription(Workload):
         self._doubts: list[str] = []
         """Problems that count only if the coordinator has not changed meanwhile."""
         self._miscounts: list[str] = []
-        """The same, for wrong numbers of deliveries."""
+        """Wrong numbers of deliveries, which count under the same condition."""
         self.keep("sender", self._send)
         for number in range(self.rng.choice((1, 2, 3))):
             self.keep(f"consumer-{number}", self._consume)

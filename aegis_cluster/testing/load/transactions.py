@@ -171,16 +171,16 @@ class TransactionRun:
 
     def _new_life(self, name: str) -> None:
         self._lives[name] = self._lives.get(name, 0) + 1
-        made: OrderHandler | Teller
+        new_client: OrderHandler | Teller
         if name.startswith("worker"):
             load = self.load
-            own = {"think_us": load.think_us, "balance_bytes": load.balance_bytes}
-            made = OrderHandler(name=name, **own, **self._mover())
+            load_options = {"think_us": load.think_us, "balance_bytes": load.balance_bytes}
+            new_client = OrderHandler(name=name, **load_options, **self._mover())
         else:
-            made = Teller(name=name, **self._mover())
-        self._network.repeat_requests_of(made.program.port.machine)
-        self._movers.append(made)
-        self._now[name] = made
+            new_client = Teller(name=name, **self._mover())
+        self._network.repeat_requests_of(new_client.program.port.machine)
+        self._movers.append(new_client)
+        self._now[name] = new_client
 
     def _send_order(self) -> None:
         if self._active:

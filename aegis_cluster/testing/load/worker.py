@@ -33,7 +33,7 @@ GROUP: Final = "bank"
 ORDERS_MAX: Final = 3
 """The limit for orders in one transaction."""
 HURRY_ORDERS_MAX: Final = 20
-"""The same limit after all faults have ended."""
+"""The limit for orders in one transaction after all faults have ended."""
 MEMBERSHIP: Final = SubscribeConfig(
     group_id=GROUP,
     start=Offset.EARLIEST,

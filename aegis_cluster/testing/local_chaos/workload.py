@@ -30,7 +30,7 @@ POLL_S: Final = 0.2
 
 
 class RecordCounts(NamedTuple):
-    """What has become of the records.
+    """The numbers of records, by outcome.
 
     unacknowledged: their writes failed or timed out, so they may be stored or not.
     redelivered: the group got them more than once, which at-least-once delivery allows.

@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 LOOKS: Final = Backoff(0.002, 0.03)
 DUE_MS: Final = 5
-"""What is due within this time counts as due, since delays are rounded up."""
+"""Work that is due within this time counts as due, since delays are rounded up."""
 TICKS_MAX: Final = 2_000
 
 

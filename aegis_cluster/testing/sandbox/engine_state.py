@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class EngineState:
-    """What the background work of an engine has left to do.
+    """The pending background work of an engine.
 
     busy: the names of work that is not done.
     served, polled: the queues that background work consumes, and those that the test itself does.

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class NodeState:
-    """What a node has left to do.
+    """The pending work of a node.
 
     ends: those of the partitions with an application's records.
     public_ends: the same without the topics of processors.

@@ -61,12 +61,16 @@ class Sandbox:
             # freezegun would stop the timers of the application's event loops, and all their work.
             stack.enter_context(patch("asyncio.BaseEventLoop.time", lambda _: system.monotonic()))
             self._start_node(stack)
-            self._observer = Observer(self._node.call(lambda it: it.context.cluster_id).result())
+            self._observer = Observer(
+                self._node.call(lambda shard: shard.context.cluster_id).result()
+            )
             OBSERVERS.append(self._observer)
             stack.callback(OBSERVERS.remove, self._observer)
             stack.callback(_point_to, os.environ.get(BOOTSTRAP_VARIABLE))
             _point_to(self.bootstrap)
-            self._opened_before = [it for it in list(BY_ENVIRONMENT) if it.is_open]
+            self._opened_before = [
+                open_engine for open_engine in list(BY_ENVIRONMENT) if open_engine.is_open
+            ]
             self.engine = stack.enter_context(sync.StreamingEngine.connect(self.bootstrap))
             self._stack = stack.pop_all()
         return self
@@ -78,8 +82,8 @@ class Sandbox:
             stack.__exit__(*raised)
 
     def _start_node(self, stack: ExitStack) -> None:
-        made = tempfile.TemporaryDirectory(prefix="aegis-", dir=self._directory)
-        self.bootstrap = data = os.path.abspath(stack.enter_context(made))
+        temporary = tempfile.TemporaryDirectory(prefix="aegis-", dir=self._directory)
+        self.bootstrap = data = os.path.abspath(stack.enter_context(temporary))
         endpoints = stack.enter_context(closing(EmbeddedGateways(KafkaSettings()))).endpoints
         self._node = InProcessNode(
             Path(data),

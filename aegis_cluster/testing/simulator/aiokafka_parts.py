@@ -1,4 +1,4 @@
-"""What aiokafka takes from outside a simulation, and the replacements for it.
+"""Replacements for the parts of aiokafka that depend on anything outside a simulation.
 
 Its compiled codec reads the machine's clock, it numbers the producers of the whole process, and it
 goes through sets whose order depends on addresses and on the hashes of texts. Only the time

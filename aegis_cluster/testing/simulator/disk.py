@@ -264,7 +264,7 @@ class SimulatedDisk:
                 content[position] ^= 1 << bit
 
     def stored(self, ending: str) -> dict[str, bytes]:
-        """What a power loss would leave of the files whose names end with `ending`."""
+        """Return what a power loss would leave of the files whose names end with `ending`."""
         return {path: bytes(inode.stored) for path, inode in self._walk() if path.endswith(ending)}
 
     def roll_back(self, path: str, position: int, older: bytes) -> None:

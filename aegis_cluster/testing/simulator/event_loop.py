@@ -249,10 +249,10 @@ class SimulatedLoop(Loop):
     ) -> asyncio.Task[T]:
         self._check_open()
         if self._factory is not None:
-            made: asyncio.Task[T] = self._factory(self, coro, context=context, **options)
+            created: asyncio.Task[T] = self._factory(self, coro, context=context, **options)
             if name is not None:
-                made.set_name(name)
-            return made
+                created.set_name(name)
+            return created
         task: SimulatedTask[T] = SimulatedTask.__new__(SimulatedTask)
         task.number = self.program.next_task()
         name = f"Task-{task.number}" if name is None else str(name)

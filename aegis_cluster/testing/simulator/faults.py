@@ -233,7 +233,7 @@ class Adversary:
         self._scheduler.after(self._rng.choice((100, 300, 700)) * MS, reverse)
 
     def _cut_kill(self) -> None:
-        """The same as `_pause_kill`, with network cuts in place of pauses."""
+        """Do as `_pause_kill` does, with network cuts in place of pauses."""
         sleeper, killed, others = self._three_parts()
         if killed is None:
             return

@@ -84,7 +84,7 @@ class Machine:
         """The stored segments at the last checkpoint of each shard. Damage there cannot be a torn
         tail."""
         self.older: dict[int, dict[str, bytes]] = {}
-        """The same segments, one checkpoint earlier."""
+        """The stored segments, one checkpoint earlier."""
         self._founders = tuple(founders)
         self._powers = 0
         """The number of power losses."""

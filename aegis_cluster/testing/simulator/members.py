@@ -56,8 +56,8 @@ class Members:
             yield f"uses members {have} at index {at}, not by {want}"
         newest, payload = next(reversed(partition.log.memberships), (NO_INDEX, b""))
         if newest > replica.commit_index:
-            own = membership_from_fields(decode_fields(payload))
-            if replica.membership != own:
+            membership = membership_from_fields(decode_fields(payload))
+            if replica.membership != membership:
                 yield f"uses members {members_named(replica.membership)}, which its log changes"
         elif replica.membership_index > replica.commit_index:
             yield f"uses members {members_named(replica.membership)}, which its log has not"

@@ -93,7 +93,7 @@ class SimulatedNode(Machine):
             yield from shard.manager.partitions.items()
 
     def partition(self, log_id: LogId) -> Partition | None:
-        """This node's replica of a log, if it is open now."""
+        """Return this node's replica of a log, if it is open now."""
         for number, partition in self.partitions():
             if number == log_id:
                 return partition

@@ -93,7 +93,8 @@ class Program:
         """The open databases and locked directories, which are closed when the program is
         killed."""
         self.failed_assertions: list[AssertionError] = []
-        """Those of callbacks, and of tasks that were dropped without a look at their results."""
+        """Failed assertions of callbacks, and of tasks that were dropped without a look at their
+        results."""
         self._started: WeakSet[asyncio.Task[Any]] = WeakSet()
         self._rng = rng
         self.loops: list[Loop] = []

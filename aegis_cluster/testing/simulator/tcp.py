@@ -125,7 +125,7 @@ class Stream(asyncio.Transport):
         self._under_way: deque[tuple[int, Callable[..., None], tuple[Any, ...]]] = deque()
         """The arrival time of each message, and what to call at the other end then."""
         self._inbox: deque[bytes] = deque()
-        """What has arrived and is not read yet; empty bytes are the end."""
+        """The chunks that have arrived and are not read yet; empty bytes are the end."""
         self._is_reading = True
         self._closing = False
         self._is_held_up = False

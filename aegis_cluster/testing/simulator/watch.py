@@ -414,7 +414,7 @@ def _is_rotten(frames: bytes, known: bytes) -> bool:
     """Whether frames differ only by damage. A frame's own checksum does not cover the link of the
     chain."""
     pairs = zip(iter_frames(frames), iter_frames(known), strict=False)
-    return all(own.crc == other.crc for (_, own), (_, other) in pairs)
+    return all(frame.crc == other.crc for (_, frame), (_, other) in pairs)
 
 
 def _read(partition: Partition, first: int, last: int) -> Iterator[tuple[int, bytes]]:
@@ -461,9 +461,9 @@ def applied_state(partition: Partition) -> tuple[object, ...]:
     ]
     noted = [_content(name, table) for name, table in partition.state.noted.items()]
     state_machine = partition.state.state_machine
-    own = [] if state_machine is None else list(state_machine.slices())
+    slices = [] if state_machine is None else list(state_machine.slices())
     # As snapshots have them: a list in one release may be a tuple in the other.
-    states = msgspec.msgpack.encode((noted, own), order="deterministic")
+    states = msgspec.msgpack.encode((noted, slices), order="deterministic")
     return table, producers.open_transactions, producers.aborted_ranges, states
 
 

@@ -1,4 +1,5 @@
-"""What clients of a simulated cluster did and saw, which is all that the checks of clients use.
+"""The history of what clients of a simulated cluster did and saw, which is all that the checks of
+clients use.
 
 The idea, from Jepsen: an operation starts, and ends as `ok`, `refused` (certainly not done) or
 `unknown`. One that never ended is unknown, too. Times are microseconds of virtual time.

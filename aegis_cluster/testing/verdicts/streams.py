@@ -48,7 +48,7 @@ class Look(NamedTuple):
 
 @dataclass(slots=True)
 class StreamHistory:
-    """What clients did to one stream, and saw of it.
+    """The appends to one stream, and its reads.
 
     final: its events, read after all calls have ended.
     """

@@ -1,4 +1,5 @@
-"""What transactional clients did and saw, which is all that the checks of transactions use.
+"""The history of what transactional clients did and saw, which is all that the checks of
+transactions use.
 
 The idea: every value is written by only one transaction, so each value that is read identifies its
 transaction. Times are microseconds. An outcome is `ok` (certainly committed), `refused` (certainly

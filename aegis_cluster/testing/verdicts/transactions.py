@@ -182,11 +182,13 @@ def fenced(history: TransactionHistory) -> Iterator[str]:
             continue
         client = transaction.client
         takeovers = [each for each in history.takeovers if each.name == transaction.name]
-        own = max((each.at_us for each in takeovers if each.client == client), default=0)
+        last_takeover_us = max(
+            (each.at_us for each in takeovers if each.client == client), default=0
+        )
         for takeover in takeovers:
             if (
                 takeover.client != client
-                and own < takeover.asked_us
+                and last_takeover_us < takeover.asked_us
                 and takeover.at_us < transaction.commit_us
             ):
                 yield (
