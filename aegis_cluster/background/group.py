@@ -12,7 +12,7 @@ from aegis_cluster.background.supervisor import Supervisor
 from aegis_cluster.basics.concurrency.failure import end_block
 from aegis_cluster.basics.concurrency.tasks import Tasks, together
 from aegis_cluster.client.health import Health
-from aegis_cluster.client.service import Part, Service
+from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.client.session import leaving_s
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ class ServiceGroup:
             return
         if isinstance(given, Setup):  # nobody waits for its error, so it is supervised
             given = given.function
-        if isinstance(given, Part):
+        if isinstance(given, BackgroundPart):
             service = given.as_service()
         else:
             service = Function(given, partial(self._adopt, restarts=restarts))

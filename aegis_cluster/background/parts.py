@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from aegis_cluster.client.connection.in_flight import IN_FLIGHT, RequestCount
-from aegis_cluster.client.service import Part, Service
+from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.client.session import FUNCTION
 from aegis_cluster.client.user_functions import as_outcome, call, is_async
 from aegis_cluster.engine import StreamingEngine
@@ -44,7 +44,7 @@ class Setup:
 
 
 OnePart: TypeAlias = (
-    Part
+    BackgroundPart
     | Setup
     | Callable[[StreamingEngine], Awaitable[object]]
     | Callable[[], Awaitable[object]]
@@ -60,7 +60,7 @@ def flattened(parts: Iterable[object]) -> Iterator[Any]:
 
 def is_part(given: object) -> bool:
     is_function = is_async(given) and (takes(given) or takes(given, "engine"))
-    return isinstance(given, Part | Setup) or is_function or inspect.iscoroutine(given)
+    return isinstance(given, BackgroundPart | Setup) or is_function or inspect.iscoroutine(given)
 
 
 def checked_parts(parts: Iterable[object]) -> list[OnePart]:
@@ -74,7 +74,7 @@ def checked_parts(parts: Iterable[object]) -> list[OnePart]:
                 " started yet, or an async function that takes the engine or nothing. Blocking"
                 " objects need aegis_cluster.sync.Background."
             )
-    for kind in dict.fromkeys(type(given) for given in listed if isinstance(given, Part)):
+    for kind in dict.fromkeys(type(given) for given in listed if isinstance(given, BackgroundPart)):
         kind.check_together([given for given in listed if isinstance(given, kind)])
     return listed
 
@@ -120,7 +120,7 @@ class Function(Service):
         FUNCTION.set(self.name)
         IN_FLIGHT.set(self._requests)
         result = await _run(self._work, self._engine)
-        if any(isinstance(given, Part | Setup) for given in flattened([result])):
+        if any(isinstance(given, BackgroundPart | Setup) for given in flattened([result])):
             await self._adopt(checked_parts([result]))
 
     async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:

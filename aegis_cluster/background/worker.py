@@ -11,7 +11,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import check_names
 from aegis_cluster.basics.payload_types import NO_TYPE, ModelT
 from aegis_cluster.basics.quantities import Seconds  # noqa: TC001 - editors resolve the keys
-from aegis_cluster.client.service import Part, Service
+from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.client.subscriptions.descriptions import PersistentConfig, PersistentOptions
 from aegis_cluster.client.subscriptions.handlers import check_handler
 from aegis_cluster.client.subscriptions.persistent import _MessageInThread
@@ -34,7 +34,7 @@ class WorkerOptions(PersistentOptions, total=False):
     max_retry_delay: Seconds
 
 
-class Worker(Part, Generic[ModelT]):
+class Worker(BackgroundPart, Generic[ModelT]):
     """A queue with its handler: `jobs = Worker("mails", "senders", send, concurrency=20)`.
 
     type: that of the payloads, as in `engine.subscribe`.

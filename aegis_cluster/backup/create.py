@@ -81,7 +81,7 @@ async def create_backup(
     cutter = Cutter(cluster)
     await cluster.refresh([], cluster.deadline_in(patience_s))
     async with Presence(archive, CREATING).kept() as presence:
-        await presence.outlast(REMOVING)
+        await presence.retry_transient(REMOVING)
         chunks = await asyncio.to_thread(Chunks, archive)
         copies = {}
         if not full:

@@ -116,7 +116,7 @@ class Presence:
             self._archive.delete(*dead)
         return living
 
-    async def outlast(self, kind: str) -> None:
+    async def retry_transient(self, kind: str) -> None:
         """Wait until no command of a kind is at work."""
         if await asyncio.to_thread(self.others, kind):
             log.warning("Waiting for a removal from %s, which runs or was killed.", self._archive)

@@ -60,8 +60,9 @@ PACKAGES = {
     " cli.txn_commands",
     "client": "message topics home_loop portal",
     "client.admin": "client.view=status client.connection.status client.connection.moves"
-    " client.connection.joining client.connection.lagging=survey http.ui.survey"
-    " client.connection.rights=acls client.connection.metadata_status=survey client.quotas"
+    " client.connection.joining client.connection.lagging=status_snapshot"
+    " http.ui.survey=status_snapshot client.admin.survey=status_snapshot"
+    " client.connection.rights=acls client.connection.metadata_status=status_snapshot client.quotas"
     " client.tokens",
     "client.connection": "client.link client.socket client.cluster client.metadata"
     " client.background client.first_answer client.coordinator=coordinators",

@@ -15,8 +15,8 @@ class Outputs:
     tell: called once for each topic, in any thread.
     """
 
-    def __init__(self, tell: Callable[[str], None]) -> None:
-        self.tell = tell
+    def __init__(self, on_topic: Callable[[str], None]) -> None:
+        self.on_topic = on_topic
         self.outer = _CURRENT.get()
         while self.outer is not None and self.outer.topics is None:
             self.outer = self.outer.outer
@@ -46,4 +46,4 @@ def note_output(topic: object) -> None:
     if isinstance(topic, str) and topic not in known and len(known) < REPORT_NAMES_MAX:
         known.add(topic)
         if topic.isascii() and len(topic) <= TOPIC_NAME_CHARS_MAX:
-            outputs.tell(topic)
+            outputs.on_topic(topic)

@@ -333,7 +333,7 @@ class Entered(Blocking[Inner]):
         self._end(inner.__aexit__(*raised))
 
 
-class Job(Entered[Inner]):
+class BlockingJob(Entered[Inner]):
     """Works in the background from entering to leaving, also without a reference, and only in the
     process that has entered it."""
 
@@ -421,14 +421,14 @@ def _stepped(portal: Portal, steps: AsyncIterator[T]) -> Iterator[T]:
         yield item
 
 
-class Read(Generic[T]):
+class ReadProperty(Generic[T]):
     """The declared type of a property that `reads` returns."""
 
     def __get__(self, instance: object, owner: type[Any]) -> T:
         raise NotImplementedError
 
 
-def reads(of: Callable[[Any], T]) -> Read[T]:
+def reads(of: Callable[[Any], T]) -> ReadProperty[T]:
     """Turn a property into one that is read on the loop.
 
     of: the property of the inner class.
@@ -467,7 +467,7 @@ class OneReader:
         self._lock = threading.Lock()
 
 
-class Reader(Entered[Inner]):
+class BlockingReader(Entered[Inner]):
     """The blocking form of a subscription. If Ctrl-C interrupts a read, the next one returns its
     items."""
 

@@ -51,7 +51,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class _Consumer:
+class _ReportedConsumer:
     """A consumer of this process, on which the reporter reports.
 
     looks: one for each running instance.
@@ -75,7 +75,7 @@ class Reporter:
 
     def __init__(self, cluster: Callable[[], ClusterClient | None]) -> None:
         self._cluster = cluster
-        self._consumers: dict[Subject, _Consumer] = {}
+        self._consumers: dict[Subject, _ReportedConsumer] = {}
         self._tasks = Tasks()
         self._sending: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
@@ -126,11 +126,11 @@ class Reporter:
             consumer = self._of(subject)
             consumer.outputs = (*dict.fromkeys((*consumer.outputs, topic)),)[:REPORT_NAMES_MAX]
 
-        def tell(topic: str) -> None:
+        def on_topic(topic: str) -> None:
             with suppress(RuntimeError):  # the event loop is closed
                 loop.call_soon_threadsafe(note, topic)
 
-        return Outputs(tell)
+        return Outputs(on_topic)
 
     def _ended(self, subject: Subject, look: Look, error: BaseException | None) -> None:
         if error is not None:
@@ -139,15 +139,15 @@ class Reporter:
         self._of(subject).end = replace(_looked(look), state=state, trouble="")
         self._news.set()
 
-    def _of(self, subject: Subject) -> _Consumer:
+    def _of(self, subject: Subject) -> _ReportedConsumer:
         if self._cluster() is None:
-            return _Consumer()
+            return _ReportedConsumer()
         if self._sending is None or self._sending.done():
             self._closing = asyncio.Event()
             self._news = asyncio.Event()
             # In the context of a job, it would count as work that the handler has left behind.
             self._sending = self._tasks.start_awaited(self._keep_sending(), context=Context())
-        return self._consumers.setdefault(subject, _Consumer())
+        return self._consumers.setdefault(subject, _ReportedConsumer())
 
     async def _keep_sending(self) -> None:
         while self._consumers:
@@ -186,7 +186,7 @@ class Reporter:
                 consumer.outputs = consumer.outputs[len(outputs) :]
 
     async def _is_taken(
-        self, cluster: ClusterClient, request: SendReport, consumer: _Consumer
+        self, cluster: ClusterClient, request: SendReport, consumer: _ReportedConsumer
     ) -> bool:
         try:
             await ask_coordinator(cluster, request, cluster.deadline_in(SEND_S))

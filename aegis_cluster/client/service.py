@@ -1,7 +1,7 @@
 """The one life cycle of background work, which `Background` and the long-running commands follow.
 
-A `Part` is what an application lists, such as a worker or a schedule. Its `Service` is started,
-awaited and stopped, and after a failure it may be started again.
+A `BackgroundPart` is what an application lists, such as a worker or a schedule. Its `Service` is
+started, awaited and stopped, and after a failure it may be started again.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Engine = Any
 """A `StreamingEngine`, which belongs to a higher layer."""
 
 
-class Part(ABC):
+class BackgroundPart(ABC):
     """Work that can run in a `Background`."""
 
     @abstractmethod
@@ -37,7 +37,7 @@ class Part(ABC):
         """Raise `Misuse` if these parts of one kind cannot run in the same block."""
 
 
-class Service(Part):
+class Service(BackgroundPart):
     """A part at work.
 
     name: what logs, probes and errors call it.
@@ -77,7 +77,7 @@ class Service(Part):
         return True
 
 
-class BlockTask(Part, Work):
+class BlockTask(BackgroundPart, Work):
     """Work that runs in a task of its own, while its `async with` block lasts."""
 
     def __init__(self, engine: Engine, failure: Failure) -> None:

@@ -22,7 +22,7 @@ from aegis_cluster.client.connection.cluster import CONNECT_S
 from aegis_cluster.client.connection.failures import is_answer
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.client.connection.link import reply_to
-from aegis_cluster.client.connection.retries import outlast
+from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.read.fetcher import fetch_once
 from aegis_cluster.errors import (
     AegisError,
@@ -230,7 +230,9 @@ class EventLink:
                 self._warning.warn("seal", text)
                 raise
 
-        ends = await together(lambda p: outlast(partial(end_of, p)), partitions, len(partitions))
+        ends = await together(
+            lambda p: retry_transient(partial(end_of, p)), partitions, len(partitions)
+        )
         return dict(zip(partitions, ends, strict=True))
 
     async def reserve(self, partition: int, hold_ms: int, deadline: float) -> int:

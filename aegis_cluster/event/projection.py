@@ -36,12 +36,12 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import Failure
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
-from aegis_cluster.client.connection.retries import RESTART, outlast
+from aegis_cluster.client.connection.retries import RESTART, retry_transient
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.client.read.continuity import check, has_lost_records
 from aegis_cluster.client.running_code import running_code
-from aegis_cluster.client.service import Part, Service
+from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.client.session import Work
 from aegis_cluster.client.user_functions import as_is, as_nothing, as_value, call, call_plain
 from aegis_cluster.databases import positions
@@ -235,7 +235,7 @@ class StateProjection(Projection):
         db.execute(self._sql(_PUT_STATE, db), (key, kept))
 
 
-class ProjectionRunner(Part, Work):
+class ProjectionRunner(BackgroundPart, Work):
     """Runs a projection on a target; an async context manager. Several runners may run the same
     projection at the same time.
 
@@ -520,12 +520,14 @@ class ProjectionRunner(Part, Work):
                 await self._require_revision()
                 if self._may_rebuild:
                     await self._rebuild_if_edited()
-                await (outlast(self._send_dead_letters) if live else self._send_dead_letters())
+                await (
+                    retry_transient(self._send_dead_letters) if live else self._send_dead_letters()
+                )
                 if postgres is not None and postgres.is_rebuilding:
                     await self._on_target(postgres.rehearse, name, revision, self._drop)
                 while postgres is not None and postgres.is_rebuilding:
                     switch = partial(self._switch, postgres, catch_up)
-                    await (outlast(switch) if live else switch())
+                    await (retry_transient(switch) if live else switch())
                 await self._subscribe(progress, ends, live=live)
             except _WentBack:
                 log.warning("The target of projection %r has lost its last rebuild.", name)
@@ -583,7 +585,7 @@ class ProjectionRunner(Part, Work):
         types = self._projection.event_types
         is_done = False
         while not is_done:
-            await (outlast(self._warn_of_expired) if live else self._warn_of_expired())
+            await (retry_transient(self._warn_of_expired) if live else self._warn_of_expired())
             begin = self._checkpoint
             try:
                 async with self._store.subscribe(
@@ -648,7 +650,7 @@ class ProjectionRunner(Part, Work):
                     self._warning.warn("skips", text)
                     self._store.engine.session.reporter.error(self._subject, text)
             if is_next and self._failed:
-                await outlast(self._send_dead_letters)
+                await retry_transient(self._send_dead_letters)
             return is_next
 
     async def _is_named_to_skip(self) -> bool:

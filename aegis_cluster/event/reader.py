@@ -17,7 +17,7 @@ from itertools import chain, count
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.concurrency.tasks import together
-from aegis_cluster.client.connection.retries import outlast
+from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point, Span
 from aegis_cluster.client.read.continuity import check
 from aegis_cluster.client.read.fetcher import Fetcher
@@ -187,7 +187,7 @@ class Reader:
         cursor = self._indexed[partition]
         link = self._store.link
         size = self._fetcher.buffer_bytes_max // len(self._positions)
-        read, batches = await outlast(
+        read, batches = await retry_transient(
             partial(link.read_prefix, partition, self._filter, cursor.point, cursor.frames, size)
         )
         if read is None:
@@ -201,7 +201,7 @@ class Reader:
         if batches:
             cursor.point = Point(*Span.of(batches[-1])[1:])
         if not cursor.frames and cursor.end > cursor.point.offset:
-            cursor.point = await outlast(partial(self._point_at, partition, cursor.end))
+            cursor.point = await retry_transient(partial(self._point_at, partition, cursor.end))
             self._add(_Frame(partition, Span.before(cursor.point)))
             self._positions[partition] = cursor.point.offset
         if not cursor.frames and cursor.is_last:

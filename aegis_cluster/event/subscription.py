@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.tasks import Tasks
-from aegis_cluster.client.connection.retries import outlast
+from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.delivery import AsyncLoopIterator, Delivery
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point, Span, point_in
 from aegis_cluster.client.read.continuity import check
@@ -370,7 +370,7 @@ class EventSubscription(Work):
             partition = await self._store.partition_of(name)
             partitions = range(partition, partition + 1)
         is_bounded = self._from_now or not self._live
-        await (self._find_bounds() if is_bounded else outlast(self._find_bounds))
+        await (self._find_bounds() if is_bounded else retry_transient(self._find_bounds))
         begin = dict(self._read_so_far().points)
         if name is not None and self._start is None and not self._from_now:
             after = self._offsets.get(partitions[0], 0)  # more than 0 after an error
@@ -381,7 +381,7 @@ class EventSubscription(Work):
                     begin |= ends
         at = Checkpoint(begin) if name is None else Checkpoint(begin).only(partitions)
         while True:
-            checked = await outlast(partial(self._checked, at, partitions))
+            checked = await retry_transient(partial(self._checked, at, partitions))
             for number, point in checked.points.items():
                 known = self._points.get(number)
                 if number not in at.points or (known and known.offset == point.offset):
@@ -444,7 +444,7 @@ class EventSubscription(Work):
         last = -1
         behind = 0
         while not self._closed:
-            page = await outlast(partial(self._store.page, name, start))
+            page = await retry_transient(partial(self._store.page, name, start))
             if not end and last < 0:
                 end = page.head.stable
                 last = page.head.last
@@ -469,7 +469,7 @@ class EventSubscription(Work):
             start = page.following
         # An open transaction on other streams may have begun before the newest event of this one.
         at = Checkpoint.of({partition: max(end, behind)})
-        point = (await outlast(partial(self._checked, at))).points[partition]
+        point = (await retry_transient(partial(self._checked, at))).points[partition]
         yield Piece([], {partition: [Span.before(point)]})
 
     def _follow(self, info: TopicInfo, begin: Checkpoint) -> AsyncGenerator[Piece]:

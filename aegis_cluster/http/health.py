@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.text.stuck import stuck_reason
 from aegis_cluster.client.admin.readiness import sentences, shortfalls
-from aegis_cluster.client.admin.status import take_survey
+from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.access import Declared, Open
 from aegis_cluster.http.cache import Cached
@@ -104,7 +104,7 @@ class HealthRoutes:
             return []
         await cluster.catch_up(None, cluster.deadline_in(ANSWER_S))
         heard = {self._node.id, *(node for shard in shards for node in shard.linked)}
-        survey = await take_survey(
+        survey = await take_status_snapshot(
             cluster, cluster.deadline_in(ANSWER_S), is_down=lambda info, _: info.node not in heard
         )
         me = next((info for info in survey.nodes if info.node == self._node.id), None)

@@ -43,7 +43,7 @@ from eventsourcing.persistence import (
 )
 from eventsourcing.utils import resolve_topic
 
-from aegis_cluster.client.connection.retries import outlast
+from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.errors import (
     AegisError,
     MessageTooLarge,
@@ -418,7 +418,7 @@ class AegisApplicationRecorder(AegisAggregateRecorder, ApplicationRecorder):
 
     def wait_for(self, first: int, topics: Sequence[str]) -> Future[Any]:
         """Like `scan`, but wait up to `WAIT_MS` for a new event, and through an outage."""
-        waiting = outlast(lambda: self.scan(first, 500, None, topics, wait_ms=WAIT_MS))
+        waiting = retry_transient(lambda: self.scan(first, 500, None, topics, wait_ms=WAIT_MS))
         return self._datastore.submit(waiting)
 
 

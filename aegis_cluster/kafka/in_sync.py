@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.client.admin.status import SHARD_S, take_survey
+from aegis_cluster.client.admin.status import SHARD_S, take_status_snapshot
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import NodeId
@@ -79,7 +79,9 @@ class InSync:
         cluster = self._gateway.cluster
         is_down = self._gateway.brokers.is_down
         deadline = self._now() + SHARD_S
-        survey = await take_survey(cluster, deadline, topics, lambda info, _: is_down(info.node))
+        survey = await take_status_snapshot(
+            cluster, deadline, topics, lambda info, _: is_down(info.node)
+        )
         rows = [row for rows in survey.topics.values() for row in rows]
         now = self._now()
         self._fresh_until = now + FRESH_S * (1 + len(rows) // 1_000)

@@ -19,7 +19,7 @@ from aegis_cluster.wire.messages.base import read_result
 from aegis_cluster.wire.messages.records import FoundHistory, ListOffsets
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.survey import Survey
+    from aegis_cluster.client.admin.status_snapshot import StatusSnapshot
     from aegis_cluster.client.session import Session
     from aegis_cluster.ids import LogId, TopicPartition
 
@@ -59,7 +59,7 @@ class Ages:
         """The time of day by the nodes' clocks, as far as they have shown it."""
         return time.time_ns() // 1_000_000 + self._ahead_ms
 
-    def begin(self, survey: Survey) -> None:
+    def begin(self, survey: StatusSnapshot) -> None:
         """Begin a collection."""
         now_ms = self._now_ms()
         rows = [row for rows in survey.topics.values() for row in rows]
@@ -72,7 +72,9 @@ class Ages:
         self._found = {}
         self._lookups = 0
 
-    async def of(self, survey: Survey, at: TopicPartition, position: int, deadline: float) -> Age:
+    async def of(
+        self, survey: StatusSnapshot, at: TopicPartition, position: int, deadline: float
+    ) -> Age:
         """The age at a position in a partition that has a leader."""
         row = survey.topics[at.topic][at.partition]
         assert row.bounds is not None

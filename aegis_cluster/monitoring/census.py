@@ -18,7 +18,7 @@ from msgspec import structs
 from aegis_cluster.basics.concurrency.tasks import Tasks, together
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC, SCHEDULES_PREFIX
 from aegis_cluster.cdc.control_topic import STATUS, ControlTopics, newest_in
-from aegis_cluster.client.admin.status import take_survey
+from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.subscriptions.descriptions import listed
 from aegis_cluster.errors import AegisError, SubscriptionNotFound, Unavailable, UnsupportedVersion
@@ -34,7 +34,7 @@ from aegis_cluster.wire.messages.subscriptions import RUNNING_LISTED_MAX, Descri
 
 if TYPE_CHECKING:
     from aegis_cluster.background.scheduling.store import Stored
-    from aegis_cluster.client.admin.survey import PartitionStatus, Survey
+    from aegis_cluster.client.admin.status_snapshot import PartitionStatus, StatusSnapshot
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.session import Session
     from aegis_cluster.monitoring.groups import Groups
@@ -88,7 +88,7 @@ class Census:
         """
         cluster = self._session.cluster
         await cluster.catch_up(None, self._session.deadline(None))
-        survey = await take_survey(cluster, cluster.deadline_in(STEP_S))
+        survey = await take_status_snapshot(cluster, cluster.deadline_in(STEP_S))
         if is_named is None:
             return await self.at(survey, await self._groups.groups_at(survey))
         reported = {subject.name for subject in (await self._reports(survey))[0]}
@@ -97,7 +97,7 @@ class Census:
         )
         return await self.at(survey, groups)
 
-    async def at(self, survey: Survey, groups: Groups) -> Found:
+    async def at(self, survey: StatusSnapshot, groups: Groups) -> Found:
         """Collect all consumers, from a status and groups that the caller has just collected with
         this object's group collector."""
         cluster = self._session.cluster
@@ -136,7 +136,7 @@ class Census:
         reported = before.reported and _aged(before.reported, self._since_last_ms)
         return replace(before, reported=reported, behind=(), tasks=None, unknown=NO_ANSWER)
 
-    async def _reports(self, survey: Survey) -> tuple[Rows, list[Subject]]:
+    async def _reports(self, survey: StatusSnapshot) -> tuple[Rows, list[Subject]]:
         """Return the reports, and the known consumers whose coordinator has not listed them."""
         cluster = self._session.cluster
         deadline = cluster.deadline_in(STEP_S)
@@ -186,7 +186,7 @@ class Census:
 
         return await together(measure, subjects, GROUPS_AT_ONCE)
 
-    async def _queues(self, survey: Survey, readers: Readers, rows: Rows) -> list[Facts]:
+    async def _queues(self, survey: StatusSnapshot, readers: Readers, rows: Rows) -> list[Facts]:
         cluster = self._session.cluster
         if SUBSCRIPTIONS_TOPIC not in survey.topics:
             return []
@@ -220,7 +220,7 @@ class Census:
             return None  # a refusal would be audited
         return (await self.letter_counts.of(queue.topic, queue.name, STEP_S))[0]
 
-    async def _schedules(self, survey: Survey, rows: Rows) -> list[Facts]:
+    async def _schedules(self, survey: StatusSnapshot, rows: Rows) -> list[Facts]:
         stores = [
             name.removeprefix(SCHEDULES_PREFIX)
             for name, info in survey.infos.items()
@@ -244,7 +244,7 @@ class Census:
         measure = partial(writers.of_schedule, now_ms=self._groups.ages.time_ms())
         return [measure(it, rows.get(it), subjects.get(it)) for it in (*subjects, *others)]
 
-    async def _stored(self, survey: Survey, topic: str) -> dict[str, Stored] | None:
+    async def _stored(self, survey: StatusSnapshot, topic: str) -> dict[str, Stored] | None:
         """A gateway loads the engine only if there are schedules."""
         from aegis_cluster.background.scheduling.store import ScheduleStore
         from aegis_cluster.engine import StreamingEngine
@@ -261,7 +261,7 @@ class Census:
             self._is_whole = False
             return None
 
-    async def _connectors(self, survey: Survey, rows: Rows) -> list[Facts]:
+    async def _connectors(self, survey: StatusSnapshot, rows: Rows) -> list[Facts]:
         cluster = self._session.cluster
         now_ms = self._groups.ages.time_ms()
         feeds = [name for name, info in survey.infos.items() if info.settings.kind == "cdc"]
@@ -294,7 +294,7 @@ def _require_leaders(partitions: Iterable[PartitionStatus]) -> None:
         raise Unavailable(NO_ANSWER)
 
 
-def _with_outputs(facts: Facts, survey: Survey, rows: Rows) -> Facts:
+def _with_outputs(facts: Facts, survey: StatusSnapshot, rows: Rows) -> Facts:
     """Add the topics that its handlers have published to. A processor declares its own."""
     kind, _, name = subject = facts.subject
     row = rows.get(Subject("group", "", name) if kind in IN_GROUP else subject)

@@ -24,7 +24,7 @@ from aegis_cluster.limits import FIGURES_OLD_S_MAX
 from aegis_cluster.monitoring.ages import Ages
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.survey import Survey
+    from aegis_cluster.client.admin.status_snapshot import StatusSnapshot
     from aegis_cluster.client.read.consumer_group import GroupDescription
     from aegis_cluster.client.read.lag import QueueProgress
     from aegis_cluster.client.session import Session
@@ -92,7 +92,7 @@ class GroupCollector:
         self._not_asked: set[str] = set()
 
     async def groups_at(
-        self, survey: Survey, is_wanted: Callable[[ListedGroup], bool] = lambda _: True
+        self, survey: StatusSnapshot, is_wanted: Callable[[ListedGroup], bool] = lambda _: True
     ) -> Groups:
         """Return the consumer groups, with their lags at the ends of a survey.
 
@@ -169,7 +169,7 @@ class GroupCollector:
         if group and self._session.cluster.now() - group.asked_at > FIGURES_OLD_S_MAX:
             del self._groups[name]
 
-    async def _figures(self, name: str, survey: Survey, deadline: float) -> GroupFigures:
+    async def _figures(self, name: str, survey: StatusSnapshot, deadline: float) -> GroupFigures:
         members = self._members.get(name, 0)
         if (group := self._groups.get(name)) is None:
             why = NOT_ASKED if name in self._not_asked else SILENT

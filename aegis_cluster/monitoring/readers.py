@@ -10,7 +10,7 @@ from aegis_cluster.ids import TopicPartition
 from aegis_cluster.monitoring.model import HIDDEN, Behind, Facts, Tasks
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.survey import Survey
+    from aegis_cluster.client.admin.status_snapshot import StatusSnapshot
     from aegis_cluster.client.read.group_description import GroupDescription
     from aegis_cluster.monitoring.ages import Ages
     from aegis_cluster.monitoring.groups import GroupFigures
@@ -29,7 +29,9 @@ class _Expiry(NamedTuple):
 class Readers:
     """Measures against one survey."""
 
-    def __init__(self, survey: Survey, ages: Ages, stillness: Stillness, deadline: float) -> None:
+    def __init__(
+        self, survey: StatusSnapshot, ages: Ages, stillness: Stillness, deadline: float
+    ) -> None:
         self._survey = survey
         self._ages = ages
         self._stillness = stillness

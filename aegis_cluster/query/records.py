@@ -18,7 +18,7 @@ from aegis_cluster.wire.layout import APPEND_TIME_BIT, batch_header
 from aegis_cluster.wire.payload import RESERVED_HEADERS
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.read.fetcher import Stored
+    from aegis_cluster.client.read.fetcher import FetchedBatch
     from aegis_cluster.client.read.scan import Ranges
     from aegis_cluster.query.bounds import Bounds
     from aegis_cluster.query.source import OfTopics
@@ -99,7 +99,7 @@ class Records:
             if offsets:
                 yield from self.parts({number: offsets}, bounds, is_counted=is_counted)
 
-    def _with_more(self, stored: Stored) -> tuple[Rows, list[dict[str, Any] | None]]:
+    def _with_more(self, stored: FetchedBatch) -> tuple[Rows, list[dict[str, Any] | None]]:
         batch = decode_columns(stored.batch)
         more: list[dict[str, Any] | None] = [{} for _ in batch.offsets]
         if self.info.settings.holds_events:

@@ -22,8 +22,8 @@ from aegis_cluster.security.acl.model import Operation
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
-    from aegis_cluster.client.read.fetcher import Fetcher, Stored
-    from aegis_cluster.client.read.scan import OnProgress, Piece, Ranges
+    from aegis_cluster.client.read.fetcher import FetchedBatch, Fetcher
+    from aegis_cluster.client.read.scan import OnProgress, Ranges, ScanChunk
     from aegis_cluster.client.session import Session
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.schemas.catalog import Catalog
@@ -39,7 +39,7 @@ _READ_AHEAD_BYTES: Final = 4 * MIB
 
 async def next_stored(
     fetcher: Fetcher, deadline: float
-) -> tuple[TopicPartition, list[Stored]] | None:
+) -> tuple[TopicPartition, list[FetchedBatch]] | None:
     """How the `scan` of a table takes its batches."""
     fetcher.buffer_bytes_max = _READ_AHEAD_BYTES
     return await fetcher.next_stored(deadline)
@@ -62,7 +62,7 @@ class OfTopics(Protocol):
 
     def pieces(
         self, info: TopicInfo, ranges: Ranges, *, is_counted: bool = True
-    ) -> Iterator[Piece[Stored]]:
+    ) -> Iterator[ScanChunk[FetchedBatch]]:
         """Yield the batches of these ranges.
 
         is_counted: it is part of the progress.
@@ -95,7 +95,7 @@ class Source:
         self._loop = asyncio.get_running_loop()
         self._loops_thread = threading.get_ident()
         self._calls: set[asyncio.Task[Any]] = set()
-        self._scans: list[AsyncGenerator[Piece[Stored]]] = []
+        self._scans: list[AsyncGenerator[ScanChunk[FetchedBatch]]] = []
         self._is_closed = False
         self._read = self._total = 0
         self.interrupt: Callable[[], None] = lambda: None
@@ -169,12 +169,12 @@ class Source:
 
     def pieces(
         self, info: TopicInfo, ranges: Ranges, *, is_counted: bool = True
-    ) -> Iterator[Piece[Stored]]:
+    ) -> Iterator[ScanChunk[FetchedBatch]]:
         pieces = scan(self._cluster, info, ranges, self._deadline, next_stored)
         self._scans.append(pieces)
         self._total += is_counted * sum(map(len, ranges.values()))
 
-        async def following() -> Piece[Stored] | None:
+        async def following() -> ScanChunk[FetchedBatch] | None:
             piece = await anext(pieces, None)
             if piece is not None and is_counted and self._on_progress is not None:
                 self._read += len(piece.offsets)

@@ -93,7 +93,8 @@ class TopicTable:
         types = self._wanted.types or {}
         if reserved := sorted(name for name in types if name.lower() in self._reserved):
             raise Misuse(
-                f"The column {reserved[0]} has a fixed type. A field of this name is {PREFIX}{reserved[0]}."
+                f"The column {reserved[0]} has a fixed type. A field of this name is"
+                f" {PREFIX}{reserved[0]}."
             )
         return {
             name.removeprefix(PREFIX) if stem_of(name) in self._reserved else name: kind

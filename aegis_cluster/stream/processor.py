@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Unpack
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import refusal
-from aegis_cluster.client.service import Part, Service
+from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.client.user_functions import as_nothing, call_plain
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.limits import STREAM_WINDOW_VALUES_MAX
@@ -65,7 +65,7 @@ class _Default(timedelta):
 NO_GRACE: Final = _Default(0)
 
 
-class StreamProcessor(Part):
+class StreamProcessor(BackgroundPart):
     """An application that reads and writes topics. Processes with the same `application_id` share
     its work.
 

@@ -11,7 +11,7 @@ from aegis_cluster.background.parts import flattened
 from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.portal import (
     Blocking,
-    Job,
+    BlockingJob,
     Portal,
     closing,
     inner_of,
@@ -63,7 +63,7 @@ class Worker(worker.Worker[ModelT]):
             return jobs.run(self.handler, **self._of_run)
 
 
-class Background(Job[background.Background]):
+class Background(BlockingJob[background.Background]):
     """See `aegis_cluster.Background`. Async functions run on the engine's event loop, and get its
     asyncio form."""
 

@@ -6,7 +6,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import cdc
-from aegis_cluster.client.portal import Job, Reader, blocking, closing, probing, returning_fork_safe
+from aegis_cluster.client.portal import (
+    BlockingJob,
+    BlockingReader,
+    blocking,
+    closing,
+    probing,
+    returning_fork_safe,
+)
 from aegis_cluster.sync.engine import StreamingEngine, parts
 
 if TYPE_CHECKING:
@@ -15,7 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.topics import TopicConfig
 
 
-class ChangeSubscription(Reader[cdc.ChangeSubscription]):
+class ChangeSubscription(BlockingReader[cdc.ChangeSubscription]):
     """See `aegis_cluster.cdc.ChangeSubscription`; a step blocks until there is a change."""
 
     close = closing(cdc.ChangeSubscription.close)
@@ -35,7 +42,7 @@ class ChangeSubscription(Reader[cdc.ChangeSubscription]):
         return self._step(lambda: self._inner)
 
 
-class Mirror(Job[cdc.Mirror]):
+class Mirror(BlockingJob[cdc.Mirror]):
     """See `aegis_cluster.cdc.Mirror`; it works in the background from entering to leaving."""
 
     caught_up = blocking(cdc.Mirror.caught_up)
@@ -55,7 +62,7 @@ class Mirror(Job[cdc.Mirror]):
         return self._inner.target
 
 
-class OutboxRouter(Job[cdc.OutboxRouter]):
+class OutboxRouter(BlockingJob[cdc.OutboxRouter]):
     """See `aegis_cluster.cdc.OutboxRouter`; it works in the background."""
 
     stopped = blocking(cdc.OutboxRouter.stopped)
@@ -69,7 +76,7 @@ class OutboxRouter(Job[cdc.OutboxRouter]):
         return self._inner.published
 
 
-class DebeziumPublisher(Job[cdc.DebeziumPublisher]):
+class DebeziumPublisher(BlockingJob[cdc.DebeziumPublisher]):
     """See `aegis_cluster.cdc.DebeziumPublisher`; it works in the background."""
 
     stopped = blocking(cdc.DebeziumPublisher.stopped)
@@ -83,7 +90,7 @@ class DebeziumPublisher(Job[cdc.DebeziumPublisher]):
         return self._inner.published
 
 
-class CDCEngine(Job[cdc.CDCEngine]):
+class CDCEngine(BlockingJob[cdc.CDCEngine]):
     """See `aegis_cluster.cdc.CDCEngine`; uses an engine of `aegis_cluster.sync`."""
 
     snapshot = blocking(cdc.CDCEngine.snapshot)

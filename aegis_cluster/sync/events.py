@@ -9,9 +9,9 @@ from aegis_cluster import event
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.portal import (
     Blocking,
-    Job,
+    BlockingJob,
+    BlockingReader,
     Portal,
-    Reader,
     blocking,
     closing,
     inner_of,
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.databases.address import Place
 
 
-class EventSubscription(Reader[event.EventSubscription]):
+class EventSubscription(BlockingReader[event.EventSubscription]):
     """See `aegis_cluster.event.EventSubscription`; a step blocks until there is an event."""
 
     close = closing(event.EventSubscription.close)
@@ -151,7 +151,7 @@ class EventStore(Blocking[event.EventStore]):
         self._again = make
 
 
-class ProjectionRunner(Job[event.ProjectionRunner]):
+class ProjectionRunner(BlockingJob[event.ProjectionRunner]):
     """See `aegis_cluster.event.ProjectionRunner`; `run` blocks until the engine is closed."""
 
     catch_up = blocking(event.ProjectionRunner.catch_up)

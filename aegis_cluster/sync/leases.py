@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from aegis_cluster.client import leases
-from aegis_cluster.client.portal import Job, Portal, blocking, closing, plain
+from aegis_cluster.client.portal import BlockingJob, Portal, blocking, closing, plain
 
 
-class Lease(Job[leases.Lease]):
+class Lease(BlockingJob[leases.Lease]):
     """See `aegis_cluster.client.leases.Lease`. It is renewed in the background of a `with` block,
     however long the code in that block takes."""
 

@@ -27,7 +27,7 @@ from aegis_cluster.sync.tasks import Task
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
-    from aegis_cluster.client.publish.posts import Queue
+    from aegis_cluster.client.publish.posts import PostQueue
     from aegis_cluster.sync.subscribers import Subscriber
 
 
@@ -55,12 +55,14 @@ class Pending(Blocking[pending.Pending]):
 class ThreadPosting(Posting, Entered[Sender]):
     """The call `post` from any thread. It waits while the buffer is full."""
 
-    def _queue_for(self, topic: str, size: int, *, has_key: bool) -> Queue:
-        queue: Queue = self._portal.run(self._inner._queue_in_time(topic, size, has_key=has_key))
+    def _queue_for(self, topic: str, size: int, *, has_key: bool) -> PostQueue:
+        queue: PostQueue = self._portal.run(
+            self._inner._queue_in_time(topic, size, has_key=has_key)
+        )
         self._queues = queue.posts.queues
         return queue
 
-    def _take_rest(self, queue: Queue) -> None:
+    def _take_rest(self, queue: PostQueue) -> None:
         self._portal.run(result_of(lambda: queue.posts.take_rest(queue)))
 
 

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Generic
 
 from aegis_cluster.basics.payload_types import ModelT, PayloadT
 from aegis_cluster.client.portal import (
+    BlockingReader,
     Inner,
     Portal,
-    Reader,
     blocking,
     closing,
     health_through,
@@ -81,7 +81,7 @@ class LeasedMessage(Settled, persistent.LeasedMessage[PayloadT]):  # type: ignor
         self._portal.run(self._inner.progress(value, timeout=timeout))
 
 
-class QueueReader(Reader[Inner]):
+class QueueReader(BlockingReader[Inner]):
     """A reader that threads may share, because its messages are acknowledged singly."""
 
     def __init__(self, portal: Portal, inner: Inner) -> None:

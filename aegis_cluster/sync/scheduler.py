@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from aegis_cluster.background.scheduling import schedule
-from aegis_cluster.client.portal import Job, closing, probing
+from aegis_cluster.client.portal import BlockingJob, closing, probing
 from aegis_cluster.sync.engine import StreamingEngine, parts
 
 
-class Scheduler(Job[schedule.Scheduler]):
+class Scheduler(BlockingJob[schedule.Scheduler]):
     """See `aegis_cluster.Scheduler`; it publishes in the background of a `with` block."""
 
     healthy = probing(schedule.Scheduler.healthy)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from weakref import WeakSet
 
 from aegis_cluster.client.delivery import Loop, LoopIterator
-from aegis_cluster.client.read.buffer import Run
+from aegis_cluster.client.read.buffer import MessageRun
 from aegis_cluster.host import python_internals, system
 from aegis_cluster.sync.messages import ReceivedMessage
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.delivery import Delivery
     from aegis_cluster.client.portal import Portal
 
-_RUNS: Final[WeakSet[Run]] = WeakSet()
+_RUNS: Final[WeakSet[MessageRun]] = WeakSet()
 
 
 class Steps(LoopIterator):
@@ -36,11 +36,11 @@ class Steps(LoopIterator):
     def __init__(
         self,
         delivery: Delivery[Any],
-        step: Callable[[Run | None], ReceivedMessage],
+        step: Callable[[MessageRun | None], ReceivedMessage],
     ) -> None:
         super().__init__(delivery)
         self._step = step
-        self._run = Run()
+        self._run = MessageRun()
         self._thread: int | None = None
         """The thread that has got the last message."""
         _RUNS.add(self._run)

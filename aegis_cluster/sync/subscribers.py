@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final, Generic
 from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.portal import (
     Blocking,
+    BlockingReader,
     Portal,
-    Reader,
     blocking,
     inner_of,
     next_of,
@@ -27,7 +27,7 @@ from aegis_cluster.sync.steps import Steps
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.delivery import Delivery
-    from aegis_cluster.client.read.buffer import Run
+    from aegis_cluster.client.read.buffer import MessageRun
     from aegis_cluster.client.read.subscriber import MessageBatch
     from aegis_cluster.ids import TopicPartition
 
@@ -47,7 +47,7 @@ def _in_thread(callback: OnPartitions | None) -> OnPartitions | None:
     return lambda partitions: asyncio.to_thread(begin, callback, partitions)
 
 
-class Subscriber(Reader[subscriber.Subscriber], Generic[ModelT]):
+class Subscriber(BlockingReader[subscriber.Subscriber], Generic[ModelT]):
     """See `aegis_cluster.Subscriber`; a step of the iterator blocks until there is a message.
 
     `on_assigned` and `on_revoked` are called on a thread of their own.
@@ -159,7 +159,7 @@ class Subscriber(Reader[subscriber.Subscriber], Generic[ModelT]):
         inner = self._step(lambda: self._inner)
         return ReceivedMessage(self._portal, inner)
 
-    def _step_with_run(self, run: Run | None) -> ReceivedMessage[ModelT]:
+    def _step_with_run(self, run: MessageRun | None) -> ReceivedMessage[ModelT]:
         """Read the next message, and give a run the rest of its block if that is possible."""
 
         async def step() -> Any:

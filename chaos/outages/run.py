@@ -8,7 +8,7 @@ import time
 from contextlib import AsyncExitStack, suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.client.admin.status import SHARD_S, take_survey
+from aegis_cluster.client.admin.status import SHARD_S, take_status_snapshot
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import ShardId
 from aegis_cluster.wire.messages.moves import ElectPreferred
@@ -158,7 +158,7 @@ class Run:
             await cluster.refresh(None, cluster.deadline(SHARD_S))
         except AegisError as error:
             return [str(error)]
-        survey = await take_survey(cluster, cluster.deadline(SHARD_S))
+        survey = await take_status_snapshot(cluster, cluster.deadline(SHARD_S))
         rows = {f"{t}/{n}": row for t, its in survey.topics.items() for n, row in enumerate(its)}
         if astray := [row.log for row in rows.values() if row.leader != row.replicas[0]]:
             for node in self._nodes.nodes.values():

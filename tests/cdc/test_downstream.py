@@ -35,7 +35,7 @@ from aegis_cluster.cdc.mirror.mirror import Mirror
 from aegis_cluster.client.delivery import Delivery
 from aegis_cluster.client.message import ReceivedMessage
 from aegis_cluster.client.read.subscribe_config import AckMode
-from aegis_cluster.client.service import Part
+from aegis_cluster.client.service import BackgroundPart
 from aegis_cluster.client.session import Work
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.errors import (
@@ -634,5 +634,7 @@ def test_the_blocking_api_works_without_asyncio(
         with capture.subscribe("users", CDCConfig(operations=[Operation.INSERT])) as changes:
             assert [next(changes).key for _ in range(3)][-1] == {"id": 1}
     public = {n for n in dir(cdc.CDCEngine) if not n.startswith("_")}
-    life_cycle = {*vars(Part), *vars(Work)} - {"healthy"}  # only runners and sandboxes call these
+    life_cycle = {*vars(BackgroundPart), *vars(Work)} - {
+        "healthy"
+    }  # only runners and sandboxes call these
     assert public - life_cycle <= set(dir(sync.CDCEngine))

@@ -114,6 +114,6 @@ def test_enabling_names_the_doors_that_are_open(aegis, cluster, monkeypatch):
         shard = SimpleNamespace(identity={"name": "node-1", "machine": {"doors": [door]}})
         return SimpleNamespace(nodes={1: [shard]})
 
-    monkeypatch.setattr("aegis_cluster.cli.acl.commands.take_survey", status)
+    monkeypatch.setattr("aegis_cluster.cli.acl.commands.take_status_snapshot", status)
     code, said = aegis("acl enable --audit")
     assert (code, "node-1: HTTP at [::1]:8081 has no authentication" in said) == (0, True)

@@ -24,7 +24,7 @@ from aegis_cluster.http.metrics.cluster import (
 from aegis_cluster.http.metrics.text import render
 from aegis_cluster.monitoring.groups import Groups
 from aegis_cluster.node.machine_facts import low_bytes
-from tests.client.reports import LOG, replica, shard, survey_of
+from tests.client.reports import LOG, replica, shard, snapshot_of
 
 GIB = 1 << 30
 DISK = {"bytes": 100 * GIB, "free_bytes": 50 * GIB, "is_low": False}
@@ -112,7 +112,7 @@ def test_status_and_metrics_warn_and_give_the_reason():
         "see below",
     ]
     led = replica("leader", in_sync=[1], lagging=[(2, "no_link", 1)])
-    survey = survey_of(shard(led, machine={"disk": low}), shard(replica()))
+    survey = snapshot_of(shard(led, machine={"disk": low}), shard(replica()))
     survey.topics = {"t": [survey.partition(LOG, [1, 2])]}
     text = render(cluster_metrics(ClusterFigures(survey, Groups({}), 0)))
     assert 'aegis_disk_nearly_full{node="1"} 1' in text

@@ -6,7 +6,7 @@ from aegis_cluster.cli.nodes.status_report import problems
 from aegis_cluster.client.admin.status import node_json, partition_json
 from aegis_cluster.wire.messages.records import Status
 from tests.cli.test_own_logs import explained, printed
-from tests.client.reports import LOG, replica, survey_of
+from tests.client.reports import LOG, replica, snapshot_of
 
 NODES = [1, 2, 3]
 
@@ -23,7 +23,7 @@ def seen(*, leader, silent, linked, behind=()):
         replicas = [replica(role, group=log, **fields) for log in (0, LOG)]
         return Status({"keepers": NODES}, list(linked), replicas, [], None)
 
-    survey = survey_of(*(None if node in silent else report(node) for node in NODES))
+    survey = snapshot_of(*(None if node in silent else report(node) for node in NODES))
     own = partition_json(survey, 0, survey.metadata)
     orders = partition_json(survey, 0, survey.partition(LOG, NODES))
     return {

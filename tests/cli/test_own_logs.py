@@ -4,7 +4,7 @@ from aegis_cluster.cli.nodes.status_report import print_status
 from aegis_cluster.client.admin.status import partition_json
 from aegis_cluster.monitoring.explain.gather import partitions_of
 from aegis_cluster.monitoring.explain.partitions import explain_partition
-from tests.client.reports import replica, shard, survey_of
+from tests.client.reports import replica, shard, snapshot_of
 
 VOTERS = [1, 2, 3, 4, 5]
 
@@ -17,7 +17,7 @@ def status_of(*alive):
         own = replica(role, group=0, leader=alive[0], voters=VOTERS, in_sync=VOTERS)
         return shard(own, keepers=VOTERS)
 
-    survey = survey_of(*(report(n) if n in alive else None for n in VOTERS))
+    survey = snapshot_of(*(report(n) if n in alive else None for n in VOTERS))
     own = partition_json(survey, 0, survey.metadata)
     own["wanted"] = own["replicas"]
     leader = f"node-{alive[0]}"

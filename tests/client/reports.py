@@ -1,6 +1,6 @@
 """Statuses of shards, for tests of what is made of them."""
 
-from aegis_cluster.client.admin.survey import Survey
+from aegis_cluster.client.admin.status_snapshot import StatusSnapshot
 from aegis_cluster.wire.descriptions import NodeInfo
 from aegis_cluster.wire.messages.records import ReplicaReport, Status
 
@@ -16,7 +16,9 @@ def shard(*replicas, damaged=(), hidden=None, **identity):
     return Status(identity, [], list(replicas), list(damaged), hidden)
 
 
-def survey_of(*shards):
+def snapshot_of(*shards):
     """shards: of the nodes 1, 2 and so on; None for one that does not answer."""
     numbered = enumerate(shards, start=1)
-    return Survey({NodeInfo(n, "", f"node-{n}", "h", 7100, 1, ""): [it] for n, it in numbered}, {})
+    return StatusSnapshot(
+        {NodeInfo(n, "", f"node-{n}", "h", 7100, 1, ""): [it] for n, it in numbered}, {}
+    )

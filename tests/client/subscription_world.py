@@ -20,7 +20,7 @@ from aegis_cluster.client.connection.delays import Delays
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.read_ahead import AheadReader
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
-from aegis_cluster.client.subscriptions.settling import Decision
+from aegis_cluster.client.subscriptions.settling import SettleDecision
 from aegis_cluster.errors import AegisError, OutcomeUnknown, RequestTimeout
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.subscriptions import Opened
@@ -91,7 +91,7 @@ class Given:
 
     async def settle(self, kind: str, *, timeout: float = 10.0) -> None:
         deadline = asyncio.get_running_loop().time() + timeout
-        await self._session.settling.settle(Decision(kind), [self.lock], deadline)
+        await self._session.settling.settle(SettleDecision(kind), [self.lock], deadline)
 
 
 class Consumer:
@@ -175,7 +175,7 @@ class World:
         progress = self.model.partition.state_machine.table.subscriptions[KEY].of(LOG)
         return progress.position == self.count and not progress.open
 
-    def tell(self, consumer: Consumer, request: SubscriptionRequest[Any]) -> None:
+    def send_one_way(self, consumer: Consumer, request: SubscriptionRequest[Any]) -> None:
         """Deliver a request without waiting for its answer."""
         if not consumer.is_cut:
             self._handle(consumer, request, _Exchange(self._loop.create_future()), 1.0)
@@ -273,8 +273,8 @@ class _Calls(SubscriptionCalls):
     def connection(self) -> object:
         return None if self._consumer.is_cut else self._consumer.connection
 
-    def tell(self, request: SubscriptionRequest[Any]) -> None:
-        self._world.tell(self._consumer, request)
+    def send_one_way(self, request: SubscriptionRequest[Any]) -> None:
+        self._world.send_one_way(self._consumer, request)
 
 
 class _Reader:
@@ -298,6 +298,6 @@ def without_reading_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
         AheadReader, "__init__", lambda self, *_, **__: setattr(self, "partitions", ())
     )
     monkeypatch.setattr(
-        AheadReader, "tell", lambda self, mine, **_: setattr(self, "partitions", mine)
+        AheadReader, "assign", lambda self, mine, **_: setattr(self, "partitions", mine)
     )
     monkeypatch.setattr(AheadReader, "run", run)

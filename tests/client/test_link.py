@@ -207,17 +207,17 @@ def test_a_link_reconnects_once_the_process_has_free_descriptors(kind: str, monk
 def test_waiting_for_a_broken_connection_ends_far() -> None:
     async def test() -> None:
         async with fake_node() as node, link_to(node.endpoint) as link:
-            assert link.patience_s(9.0) == 9.0
+            assert link.connect_wait_s(9.0) == 9.0
             await link.ready(far())
             await node.close()
             await until(lambda: not link.is_ready)
-            assert link.patience_s(9.0) < 9.0
+            assert link.connect_wait_s(9.0) < 9.0
             with pytest.raises(Unavailable):
                 await link.ready(far())
             other = FakeNode(base_port=node.base_port)
             try:
                 await until(lambda: link.is_ready)
-                assert link.patience_s(9.0) == 9.0
+                assert link.connect_wait_s(9.0) == 9.0
             finally:
                 await other.close()
 
@@ -320,7 +320,7 @@ def test_a_request_cancelled_while_the_link_closes_leaves_no_unretrieved_error(
             node.answers[Api.FETCH] = mute
             await link.ready(far())
             if is_patient:
-                asking = link.request_patiently(Api.FETCH, [], wait_s=5, answer_s=PATIENCE_S)
+                asking = link.request_while_receiving(Api.FETCH, [], wait_s=5, answer_s=PATIENCE_S)
             else:
                 asking = link.request(Api.FETCH, [], deadline=far())
             task = asyncio.create_task(asking)
@@ -347,7 +347,7 @@ def test_an_answer_is_released_without_a_garbage_collection(is_patient: bool) ->
             gc.disable()
             try:
                 if is_patient:
-                    reply = await link.request_patiently(
+                    reply = await link.request_while_receiving(
                         Api.FETCH, [], wait_s=5, answer_s=PATIENCE_S
                     )
                 else:
@@ -377,7 +377,7 @@ def test_a_large_answer_over_a_slow_link_arrives(monkeypatch) -> None:
         ):
             node.answers[Api.FETCH] = lambda _: ([], [piece])
             await link.ready(far())
-            reply = await link.request_patiently(Api.FETCH, [], wait_s=0.1, answer_s=1.0)
+            reply = await link.request_while_receiving(Api.FETCH, [], wait_s=0.1, answer_s=1.0)
             assert len(reply.parts[0]) == len(piece)
             assert node.count(Api.HELLO) == 1, "the link keeps its connection"
 

@@ -303,7 +303,7 @@ def test_retriable_refusals_keep_the_epoch() -> None:
 def test_closing_ends_sent_batches_as_unknown_and_unsent_ones_as_timed_out() -> None:
     queue, results = queue_with(3)
     queue.take()
-    queue.trouble = NotLeader("no leader")
+    queue.problem = NotLeader("no leader")
     queue.close()
     assert [type(results.of[number]) for number in range(3)] == [
         OutcomeUnknown,

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from aegis_cluster.client.subscriptions import record_reader
-from aegis_cluster.client.subscriptions.record_reader import Kept, RecordReader
+from aegis_cluster.client.subscriptions.record_reader import CachedBatch, RecordReader
 from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.ids import LogId
 from aegis_cluster.wire.batch import encode_batch
@@ -33,10 +33,12 @@ class Reader(RecordReader):
         self.stored = stored
         self.fetched: list[int] = []
 
-    async def _fetch(self, log: LogId, offset: int, deadline: float) -> tuple[list[Kept], int]:
+    async def _fetch(
+        self, log: LogId, offset: int, deadline: float
+    ) -> tuple[list[CachedBatch], int]:
         self.fetched.append(offset)
         found = next(one for one in self.stored if one.last_offset >= offset)
-        return [Kept(found)], found.last_offset + 1
+        return [CachedBatch(found)], found.last_offset + 1
 
     def values(self, first: int, end: int) -> list[Any]:
         return [record.value for record in asyncio.run(self.read(LOG, first, end, 0))]
@@ -44,7 +46,9 @@ class Reader(RecordReader):
 
 def test_a_batch_is_decoded_only_when_its_messages_are_read() -> None:
     """Ten parked messages may lie among a hundred thousand others."""
-    kept = [Kept(None, encode_batch([(0, None, value, [])])) for value in (b"one", b"damaged")]
+    kept = [
+        CachedBatch(None, encode_batch([(0, None, value, [])])) for value in (b"one", b"damaged")
+    ]
     kept[1]._payload = kept[1]._payload[:-1] + b"?"
     assert [record.value for record in kept[0].between(0, 1)] == [b"one"]
     assert list(kept[1].offsets) == [0]

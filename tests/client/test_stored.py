@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from aegis_cluster.client.publish.outcome import BatchOutcome, Lost, Stored
+from aegis_cluster.client.publish.outcome import BatchLocation, BatchOutcome, Lost
 from aegis_cluster.errors import OutcomeUnknown
 
-OUTCOME = Stored(partition=0, base_offset=7, count=2, time_ms=1)
+OUTCOME = BatchLocation(partition=0, base_offset=7, count=2, time_ms=1)
 
 
 def test_early_and_late_waiters_get_the_outcome() -> None:
@@ -26,7 +26,7 @@ def test_a_cancelled_waiter_does_not_cancel_the_others() -> None:
     async def main() -> None:
         batch = BatchOutcome(asyncio.get_running_loop(), Lost())
 
-        async def wait() -> Stored:
+        async def wait() -> BatchLocation:
             return await batch.waiter()
 
         given_up, patient = asyncio.create_task(wait()), asyncio.create_task(wait())

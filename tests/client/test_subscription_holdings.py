@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster.client.subscriptions.holdings import Holdings, MessageLock, Portion
+from aegis_cluster.client.subscriptions.holdings import Holdings, MessageLock, ReceivedBatch
 from aegis_cluster.ids import LogId
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ def holding(count: int, *, at_most: int = 100, alone: bool = False, since: float
     """Holdings in which messages wait. Their offsets stand for them."""
     held = Holdings(at_most, LOCK_S)
     numbers = range(count)
-    held.add(Portion(since, [lock(n) for n in numbers], list(numbers), alone))
+    held.add(ReceivedBatch(since, [lock(n) for n in numbers], list(numbers), alone))
     return held
 
 
@@ -36,7 +36,7 @@ def test_nothing_is_fetched_ahead_before_the_program_settles_messages() -> None:
     held = Holdings(100, LOCK_S)
     assert held.wanted(0, now=0) == 0
     assert held.wanted(1, now=0) == 1
-    held.add(Portion(0, [lock(0)], [0]))
+    held.add(ReceivedBatch(0, [lock(0)], [0]))
     held.take(1, now=0)
     assert held.wanted(0, now=0) == 0, "the program may handle this message for hours"
     held.settled([lock(0)], now=0.5)
@@ -49,7 +49,7 @@ def test_a_fast_program_fetches_ahead_up_to_its_limit() -> None:
     held = holding(80)
     held.settled([lock(n) for n in held.take(80, now=0)], now=0)
     assert held.wanted(500, now=0) == 100
-    held.add(Portion(0, [lock(n) for n in range(70)], list(range(70))))
+    held.add(ReceivedBatch(0, [lock(n) for n in range(70)], list(range(70))))
     assert held.wanted(0, now=0) == 0, "a request for ten messages is not worth it"
     assert held.wanted(80, now=0) == 30
 
@@ -66,8 +66,8 @@ def test_messages_that_the_program_does_not_ask_for_are_given_back() -> None:
 
 def test_a_message_on_its_last_delivery_is_returned_alone() -> None:
     held = holding(2)
-    held.add(Portion(0, [lock(n) for n in (2, 3)], [2, 3], alone=True))
-    held.add(Portion(0, [lock(4)], [4]))
+    held.add(ReceivedBatch(0, [lock(n) for n in (2, 3)], [2, 3], alone=True))
+    held.add(ReceivedBatch(0, [lock(4)], [4]))
     assert [held.take(10, now=0) for _ in range(4)] == [[0, 1], [2], [3], [4]]
 
 
@@ -115,7 +115,7 @@ def test_messages_that_were_put_back_are_taken_first() -> None:
 def test_a_message_waits_for_less_than_half_of_its_lock_time(lock_s: float) -> None:
     held = Holdings(10, lock_s)
     assert held.moment_s <= 1
-    held.add(Portion(0, [lock(0)], [0]))
+    held.add(ReceivedBatch(0, [lock(0)], [0]))
     assert held.is_stale(now=lock_s / 2)
 
 

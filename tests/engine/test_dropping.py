@@ -114,7 +114,7 @@ def test_a_dropped_subscriber_leaves_its_group_however_it_has_read(tmp_path, rea
 
 @pytest.mark.parametrize("ack_mode", ["auto", "manual"])
 def test_a_cell_that_runs_again_gets_messages_or_a_warning(tmp_path, caplog, monkeypatch, ack_mode):
-    monkeypatch.setattr("aegis_cluster.client.read.forgotten.PATIENCE_S", 0.05)
+    monkeypatch.setattr("aegis_cluster.client.read.forgotten.IDLE_WARNING_S", 0.05)
     with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
         engine.create_topic("t")
         engine.publish_many("t", range(3))

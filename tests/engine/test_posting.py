@@ -496,7 +496,7 @@ def test_a_thread_learns_that_the_producer_was_closed_during_its_call(tmp_path: 
         engine.create_topic("t")
         producer = engine.producer()
         producer.post("t", 0)
-        queue = posts.Queue(producer._inner._accumulator.posts, "t", None, 1_000, 0.0)
+        queue = posts.PostQueue(producer._inner._accumulator.posts, "t", None, 1_000, 0.0)
         producer.close()
         queue.is_taken = True
         producer._queues = {"t": queue}  # what the thread had found before

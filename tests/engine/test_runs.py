@@ -67,7 +67,9 @@ def test_a_loop_ends_with_the_error_that_has_ended_the_membership(
         async for message in subscriber:
             found.append(message.payload)
             if message.payload == last:
-                subscriber.consumer.membership._hear(MemberInUse("Another program has this name."))
+                subscriber.consumer.membership._on_news(
+                    MemberInUse("Another program has this name.")
+                )
 
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)

@@ -20,7 +20,7 @@ from aegis_cluster import (
     TransactionOutcome,
 )
 from aegis_cluster.broker.delayed.staged import Forwarder
-from aegis_cluster.client.connection.retries import outlast
+from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.tasks.staged import StagedTasks
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.world import FAULTS
@@ -168,7 +168,7 @@ def outcomes_under_faults(seed):
                     if number % 3 == 0:
                         raise Rollback
             except OutcomeUnknown:
-                if await outlast(tx.outcome) is not TransactionOutcome.COMMITTED:
+                if await retry_transient(tx.outcome) is not TransactionOutcome.COMMITTED:
                     return
             committed.append(number)
 

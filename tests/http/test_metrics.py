@@ -20,7 +20,7 @@ from aegis_cluster.monitoring import ages, census, groups
 from aegis_cluster.monitoring.append_times import POINTS_MAX, AppendTimes
 from aegis_cluster.monitoring.groups import GroupFigures, Groups
 from aegis_cluster.wire.messages.records import DeleteRecords
-from tests.client.reports import LOG, replica, shard, survey_of
+from tests.client.reports import LOG, replica, shard, snapshot_of
 from tests.http.door import doors
 
 
@@ -36,7 +36,7 @@ def test_text_of_users_stays_in_its_label():
 def test_what_has_no_offset_does_not_count_in_the_lag():
     rows = PartitionLag(7, 3), PartitionLag(-1, None, "not_committed")
     lag = GroupLag({TopicPartition("t", number): row for number, row in enumerate(rows)})
-    survey = survey_of(shard(replica("leader", in_sync=[1, 2])), shard(replica()))
+    survey = snapshot_of(shard(replica("leader", in_sync=[1, 2])), shard(replica()))
     survey.topics = {"t": [survey.partition(LOG, [2, 1, 3])]}
     figures = ClusterFigures(survey, Groups({"g": GroupFigures(1, lag, "consumer")}), 0.1)
     lines = render(cluster_metrics(figures)).splitlines()

@@ -16,7 +16,7 @@ from aegis_cluster.http.proxy import Proxy
 from aegis_cluster.http.ui.history import History
 from aegis_cluster.node_config import node_config_of
 from aegis_cluster.wire.descriptions import TopicSettings, settings_to_fields
-from tests.client.reports import LOG, replica, shard, survey_of
+from tests.client.reports import LOG, replica, shard, snapshot_of
 from tests.http.test_dashboard import ask, begin_group, look
 
 URL = "https://ops.example.test/aegis"
@@ -196,7 +196,7 @@ def test_the_history_keeps_an_hour_in_few_samples_with_every_message():
     history = History()
     for second in range(100, 4_000):
         led = replica("leader", voters=[1], high_watermark=second // 60 * 600)
-        survey = survey_of(shard(led))
+        survey = snapshot_of(shard(led))
         survey.topics = {"t": [survey.partition(LOG, [1])]}
         history.note(survey, second * 1000)
     samples = history.samples

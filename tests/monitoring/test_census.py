@@ -16,7 +16,7 @@ from aegis_cluster.broker.groups import reports
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.cli.consumers.consumer_commands import show_consumers, troubled_consumers
 from aegis_cluster.client import reporter
-from aegis_cluster.client.admin.status import take_survey
+from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.errors import Forbidden, Misuse, UnsupportedVersion
 from aegis_cluster.event import Event, EventStore, Projection, ProjectionRunner
 from aegis_cluster.http.metrics.consumers import consumer_metrics
@@ -364,7 +364,7 @@ def test_in_an_outage_consumers_stay_and_are_unknown(cluster, tmp_path):
             before = await census.take()
             for node in cluster.world.nodes[1:]:
                 node.kill()
-            survey = await take_survey(engine.cluster, engine.deadline(2))
+            survey = await take_status_snapshot(engine.cluster, engine.deadline(2))
             return before, await census.at(survey, await census._groups.groups_at(survey))
 
     append(cluster)
@@ -389,7 +389,7 @@ def test_in_an_outage_the_last_error_grows_older(cluster, tmp_path):
                 node.kill()
             for _ in range(2):
                 await asyncio.sleep(30)
-                survey = await take_survey(engine.cluster, engine.deadline(2))
+                survey = await take_status_snapshot(engine.cluster, engine.deadline(2))
                 found.append(await census.at(survey, await census._groups.groups_at(survey)))
             return [judged(*it.facts).last_error.age_seconds for it in found]
 

@@ -12,7 +12,7 @@ from aegis_cluster.broker.groups import requests
 from aegis_cluster.broker.groups.expiry import Expiry
 from aegis_cluster.broker.groups.reports import Reports
 from aegis_cluster.broker.groups.table import GroupTable
-from aegis_cluster.client.admin.status import take_survey
+from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.coordinators import ask_coordinator, commit_positions
 from aegis_cluster.client.read import many_groups
@@ -109,7 +109,7 @@ def test_a_spent_budget_blames_no_coordinator_and_later_lists_catch_up(world, mo
 
     async def work(engine):
         collector = groups.GroupCollector(engine.session)
-        survey = await take_survey(engine.cluster, engine.deadline(None))
+        survey = await take_status_snapshot(engine.cluster, engine.deadline(None))
         first = (await collector.groups_at(survey)).by_name
         assert {group.lag.missing for group in first.values()} == {"", groups.NOT_ASKED}
         for _ in range(4):

@@ -3,7 +3,7 @@
 import json
 from types import SimpleNamespace
 
-from aegis_cluster.client.read.scan import Piece
+from aegis_cluster.client.read.scan import ScanChunk
 from aegis_cluster.errors import TopicNotFound
 from aegis_cluster.query.sql import run_query
 from aegis_cluster.schemas.decoder import Decoder
@@ -81,7 +81,9 @@ class StoredTopic:
         wanted = {number: offsets for number, offsets in ranges.items() if offsets}
         (self.readings if is_counted else self.samples).append(wanted)
         for number, offsets in wanted.items():
-            yield Piece(number, offsets, [SimpleNamespace(batch=b) for b in self._logs[number][1]])
+            yield ScanChunk(
+                number, offsets, [SimpleNamespace(batch=b) for b in self._logs[number][1]]
+            )
 
 
 def _stored(value):

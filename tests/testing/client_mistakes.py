@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.partition_queue import PartitionQueue
-from aegis_cluster.client.publish.posts import Posts, Queue
+from aegis_cluster.client.publish.posts import PostQueue, Posts
 from aegis_cluster.client.read.buffer import ReadBuffer
 from aegis_cluster.client.read.progress import Handled
 from aegis_cluster.client.subscriptions.holdings import Holdings
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
-from aegis_cluster.client.subscriptions.settling import Decision, Settling
+from aegis_cluster.client.subscriptions.settling import SettleDecision, Settling
 from tests.chaos.client_mistakes import answers_count_after_a_seek
 
 if TYPE_CHECKING:
@@ -83,7 +83,9 @@ def a_poll_that_is_given_up_is_forgotten(patch: pytest.MonkeyPatch) -> None:
 def a_delay_is_sent_in_seconds(patch: pytest.MonkeyPatch) -> None:
     right = Settling.settle
 
-    def settle(self: Settling, decision: Decision, *what: Any, **how: Any) -> asyncio.Future[None]:
+    def settle(
+        self: Settling, decision: SettleDecision, *what: Any, **how: Any
+    ) -> asyncio.Future[None]:
         return right(self, decision._replace(delay_ms=decision.delay_ms // 1000), *what, **how)
 
     patch.setattr(Settling, "settle", settle)
@@ -126,7 +128,7 @@ def posted_messages_stay_in_their_queue(patch: pytest.MonkeyPatch) -> None:
     """They are stored, and then stored again with the next ones."""
     right = Posts._batch
 
-    def batch(self: Posts, queue: Queue, info: TopicInfo) -> None:
+    def batch(self: Posts, queue: PostQueue, info: TopicInfo) -> None:
         kept = queue.items[:]
         right(self, queue, info)
         if len(kept) > 1:

@@ -43,7 +43,7 @@ from aegis_cluster.client.fixed_messages import fixed_payload
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.message import Message, from_ms, now_ms, to_row
 from aegis_cluster.client.publish.delayed import When
-from aegis_cluster.client.service import Part, Service
+from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.client.session import Work
 from aegis_cluster.client.tasks.enqueueing import Naming, send_named
 from aegis_cluster.client.tasks.options import TaskConfig, TaskOptions
@@ -86,7 +86,7 @@ class _ScheduleOptions(Options):
     overlap: str = option(one_of("allow", "skip"))
 
 
-class Schedule(Part):
+class Schedule(BackgroundPart):
     """A periodic job: `Schedule("reports", "nightly", {"full": True}, cron="30 2 * * *")`.
 
     It publishes `payload` to `topic` exactly once for each tick, however many processes run it.

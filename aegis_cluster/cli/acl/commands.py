@@ -21,7 +21,7 @@ from aegis_cluster.client.admin.acls import (
     record_grants,
     set_mode,
 )
-from aegis_cluster.client.admin.status import take_survey
+from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.client.admin.users import credentials_of
 from aegis_cluster.errors import Forbidden
 from aegis_cluster.security.acl.grants import Grant, Removal, by_rule, in_force, removal, to_record
@@ -285,7 +285,7 @@ async def enable(engine: StreamingEngine, audit: bool, without_keys: bool) -> Ou
 
 async def _listener_warnings(cluster: ClusterClient) -> list[str]:
     """Return the warnings that the nodes that answer will write in their logs."""
-    survey = await take_survey(cluster, cluster.deadline_in(LISTENERS_S))
+    survey = await take_status_snapshot(cluster, cluster.deadline_in(LISTENERS_S))
     return [
         f"{shard.identity['name']}: {listener.what} {listener.do}"
         for shard, *_ in survey.nodes.values()

@@ -17,7 +17,7 @@ from aegis_cluster.cli.connection import BOOTSTRAP_VARIABLE, cluster_meant
 from aegis_cluster.cli.runner.log import prepared_logging
 from aegis_cluster.cli.runner.reporter import Reporter
 from aegis_cluster.cli.runner.scoreboard import Scoreboard, until
-from aegis_cluster.client.service import Part
+from aegis_cluster.client.service import BackgroundPart
 from aegis_cluster.client.subscriptions.runner import WATCHER
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host import process_end, system, task_process
@@ -150,7 +150,7 @@ class ProgramHost:
 
 def _own_engines(parts: Sequence[OnePart]) -> list[StreamingEngine]:
     """A module makes its connectors and projections with an engine that it cannot open itself."""
-    services = (part.as_service() for part in parts if isinstance(part, Part))
+    services = (part.as_service() for part in parts if isinstance(part, BackgroundPart))
     return [service.own_engine for service in services if service.own_engine is not None]
 
 

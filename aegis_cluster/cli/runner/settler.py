@@ -14,7 +14,7 @@ from aegis_cluster.client.subscriptions.delays import check_delay
 from aegis_cluster.client.subscriptions.failures import class_of, in_one_line
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.runner import TimeLimitExceeded, log_failure, retry_delay_s
-from aegis_cluster.client.subscriptions.settling import EXTEND, Decision, settle_as_nobody
+from aegis_cluster.client.subscriptions.settling import EXTEND, SettleDecision, settle_as_nobody
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.monitoring.explain.findings import listed
 from aegis_cluster.wire.messages.reports import Subject
@@ -92,7 +92,7 @@ class Settler:
             await check_delay(calls, reader, [job.lock], delay_ms, deadline)
         except ConfigError as refusal:  # the topic does not keep the message for so long
             delay_ms = round(refusal.details.get("at_most", 0) * 1000 / 2)
-        failure = Decision("nack", delay_ms, why, trace, error_class=class_of(late))
+        failure = SettleDecision("nack", delay_ms, why, trace, error_class=class_of(late))
         await settle_as_nobody(calls, queue.token, failure, [job.lock], FAIL_S)
 
     async def _calls(self, queue: Queue) -> SubscriptionCalls:

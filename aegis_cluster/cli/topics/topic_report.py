@@ -7,7 +7,7 @@ from typing import Any, TypeAlias
 
 from aegis_cluster.cli.output.tables import Red, amount, offsets, show, size
 from aegis_cluster.cli.output.terminal import note
-from aegis_cluster.client.admin.survey import REASONS
+from aegis_cluster.client.admin.status_snapshot import REASONS
 from aegis_cluster.monitoring.explain.findings import counted, listed
 
 Topic: TypeAlias = dict[str, Any]

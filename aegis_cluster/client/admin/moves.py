@@ -44,7 +44,7 @@ async def ask(cluster: ClusterClient, request: Request[R], deadline: float) -> R
 async def follow(
     cluster: ClusterClient,
     is_done: Callable[[Moves], bool],
-    tell: Callable[[Moves | AegisError], None] = lambda _: None,
+    on_progress: Callable[[Moves | AegisError], None] = lambda _: None,
     deadline: float = math.inf,
 ) -> Moves:
     """Wait until the moves are done, also through times without a controller.
@@ -57,11 +57,11 @@ async def follow(
         try:
             moves = await ask(cluster, AskMoves(), min(deadline, cluster.now() + LOOK_S))
         except (OutcomeUnknown, RequestTimeout, Unavailable) as error:
-            tell(error)
+            on_progress(error)
         else:
             if is_done(moves):
                 return moves
-            tell(moves)
+            on_progress(moves)
         await asyncio.sleep(LOOK_EVERY_S)
     raise RequestTimeout("It is not done yet, and goes on; `aegis cluster moves` shows how far.")
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from aegis_cluster.ids import METADATA_TOPIC
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.survey import PartitionStatus, Survey
+    from aegis_cluster.client.admin.status_snapshot import PartitionStatus, StatusSnapshot
     from aegis_cluster.ids import NodeId
     from aegis_cluster.wire.descriptions import NodeInfo
 
@@ -38,34 +38,34 @@ class Shortfall(NamedTuple):
     blame: Blame = Blame.NODE
 
 
-def shortfalls(survey: Survey, info: NodeInfo) -> Iterator[Shortfall]:
+def shortfalls(snapshot: StatusSnapshot, info: NodeInfo) -> Iterator[Shortfall]:
     """Yield what a node lacks, by a survey of all topics."""
-    shards = [shard for shard in survey.nodes[info] if shard]
-    if len(shards) < len(survey.nodes[info]):
-        state = "has an empty disk and waits" if info.node in survey.waiting else "does not answer"
+    shards = [shard for shard in snapshot.nodes[info] if shard]
+    if len(shards) < len(snapshot.nodes[info]):
+        state = (
+            "has an empty disk and waits" if info.node in snapshot.waiting else "does not answer"
+        )
         yield Shortfall(f"{info.name} {state}", blame=Blame.UNCLEAR)
         return
     if shards[0].identity.get("boot_id") != info.boot_id:
         yield Shortfall(f"{info.name} has not registered since its start")
-    yield from _of_links(survey, info)
-    troubled = {
-        trouble["group"] for shard in shards for trouble in shard.damaged if _stops(trouble)
-    }
-    for name, row in _logs(survey):
+    yield from _of_links(snapshot, info)
+    damaged = {damage["group"] for shard in shards for damage in shard.damaged if _stops(damage)}
+    for name, row in _logs(snapshot):
         is_voter = row.report is not None and info.node in row.report.voters
         if is_voter or info.node in row.replicas:
-            yield from _of_log(survey, info, name, row, is_troubled=row.log in troubled)
+            yield from _of_log(snapshot, info, name, row, is_damaged=row.log in damaged)
 
 
-def _stops(trouble: dict[str, object]) -> bool:
-    return trouble.get("about") in (None, "partition")
+def _stops(damage: dict[str, object]) -> bool:
+    return damage.get("about") in (None, "partition")
 
 
-def _of_links(survey: Survey, info: NodeInfo) -> Iterator[Shortfall]:
-    for other, shards in survey.nodes.items():
+def _of_links(snapshot: StatusSnapshot, info: NodeInfo) -> Iterator[Shortfall]:
+    for other, shards in snapshot.nodes.items():
         if other == info:
             continue
-        if not all(shards) and (any(shards) or survey.reached_by.get(other.node)):
+        if not all(shards) and (any(shards) or snapshot.reached_by.get(other.node)):
             yield Shortfall(f"{other.name} runs, but does not answer", blame=Blame.UNCLEAR)
         for shard in filter(None, shards):
             if info.node not in shard.linked or info.node in shard.identity.get("unlinked", ()):
@@ -73,34 +73,34 @@ def _of_links(survey: Survey, info: NodeInfo) -> Iterator[Shortfall]:
                 yield Shortfall(f"{other.name} has no link to {info.name}", blame=blame)
 
 
-def _logs(survey: Survey) -> Iterator[tuple[str, PartitionStatus]]:
-    metadata = survey.metadata
+def _logs(snapshot: StatusSnapshot) -> Iterator[tuple[str, PartitionStatus]]:
+    metadata = snapshot.metadata
     yield (
         METADATA_TOPIC,
-        metadata._replace(replicas=survey.identity.get("keepers") or metadata.replicas),
+        metadata._replace(replicas=snapshot.identity.get("keepers") or metadata.replicas),
     )
-    for topic, rows in survey.topics.items():
+    for topic, rows in snapshot.topics.items():
         yield from ((f"{topic}/{number}", row) for number, row in enumerate(rows))
-    yield from ((f"log {row.log}", row) for row in survey.hidden)
+    yield from ((f"log {row.log}", row) for row in snapshot.hidden)
 
 
 def _of_log(
-    survey: Survey, info: NodeInfo, name: str, row: PartitionStatus, *, is_troubled: bool
+    snapshot: StatusSnapshot, info: NodeInfo, name: str, row: PartitionStatus, *, is_damaged: bool
 ) -> Iterator[Shortfall]:
     if row.leader is None:
-        running = sum(_runs(survey, node) for node in row.replicas)
+        running = sum(_runs(snapshot, node) for node in row.replicas)
         blame = Blame.UNCLEAR if 2 * running > len(row.replicas) else Blame.OTHERS
         yield Shortfall("there is no leader for", name, blame)
         return
     voters = row.replicas if row.report is None else row.report.voters
     if info.node not in voters and len(voters) >= len(row.replicas):
         return
-    if is_troubled or info.node not in voters or info.node not in row.in_sync:
+    if is_damaged or info.node not in voters or info.node not in row.in_sync:
         yield Shortfall(f"{info.name} is not in sync in", name)
 
 
-def _runs(survey: Survey, node: NodeId) -> bool:
-    return node in survey.names and survey.reached_by.get(node) != []
+def _runs(snapshot: StatusSnapshot, node: NodeId) -> bool:
+    return node in snapshot.names and snapshot.reached_by.get(node) != []
 
 
 def sentences(found: list[Shortfall]) -> list[str]:
@@ -115,13 +115,13 @@ def _some(names: list[str]) -> str:
     return ", ".join(names[:3]) + (f" and {len(names) - 3:,} more" if names[3:] else "")
 
 
-def not_ready(survey: Survey) -> list[str]:
+def not_ready(snapshot: StatusSnapshot) -> list[str]:
     """Return the reasons why no node should be stopped now."""
-    found = [Shortfall(f"{name} has never started") for name in survey.unstarted]
-    for info in survey.nodes:
-        found += shortfalls(survey, info)
-    if not survey.nodes:
+    found = [Shortfall(f"{name} has never started") for name in snapshot.unstarted]
+    for info in snapshot.nodes:
+        found += shortfalls(snapshot, info)
+    if not snapshot.nodes:
         found.append(Shortfall("no node has joined the cluster yet"))
-    if survey.unknown:
-        found.append(Shortfall(survey.unknown))
+    if snapshot.unknown:
+        found.append(Shortfall(snapshot.unknown))
     return sentences(found)

@@ -9,34 +9,34 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.basics.topic_roles import METADATA_TOPIC, is_internal_topic
 from aegis_cluster.client.admin import moves
-from aegis_cluster.client.admin.status import SHARD_S, take_survey
-from aegis_cluster.client.admin.survey import REASONS
+from aegis_cluster.client.admin.status import SHARD_S, take_status_snapshot
+from aegis_cluster.client.admin.status_snapshot import REASONS
 from aegis_cluster.errors import Forbidden, RequestTimeout, TopicNotFound, UnsupportedVersion
 from aegis_cluster.wire.messages.moves import Rebalance
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.survey import PartitionStatus, Survey
+    from aegis_cluster.client.admin.status_snapshot import PartitionStatus, StatusSnapshot
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.ids import LogId
 
 
 async def replicate_all(
-    cluster: ClusterClient, replicas: int, patience_s: float, tell: Callable[[int, int], None]
+    cluster: ClusterClient, replicas: int, timeout_s: float, on_progress: Callable[[int, int], None]
 ) -> None:
     """Return when every log has at least so many voters, and each was seen in sync.
 
     tell: gets the bytes that all replicas have, and those that they will have.
 
-    Raises `RequestTimeout` after `patience_s` without progress, and `Forbidden`.
+    Raises `RequestTimeout` after `timeout_s` without progress, and `Forbidden`.
     """
     sizes: dict[LogId, int] = {}  # as first seen, so that new writes do not count as progress
     done: set[LogId] = set()
     best = (0, 0)
-    deadline = cluster.deadline(patience_s)
+    deadline = cluster.deadline(timeout_s)
     while True:
-        await _widen_topics(cluster, replicas, patience_s)
-        survey = await take_survey(cluster, cluster.deadline(SHARD_S))
-        if any(len(row.replicas) < replicas for row in survey.hidden):
+        await _widen_topics(cluster, replicas, timeout_s)
+        snapshot = await take_status_snapshot(cluster, cluster.deadline(SHARD_S))
+        if any(len(row.replicas) < replicas for row in snapshot.hidden):
             raise Forbidden(
                 "ACLs hide topics from this user, so it cannot replicate them. Set"
                 " AEGIS_STREAMING__SECURITY__KEY to the key of a user who may alter all topics."
@@ -44,10 +44,10 @@ async def replicate_all(
             )
         rows = {
             f"{t}/{n}": row
-            for t, partitions in survey.topics.items()
+            for t, partitions in snapshot.topics.items()
             for n, row in enumerate(partitions)
         }
-        rows[METADATA_TOPIC] = survey.metadata
+        rows[METADATA_TOPIC] = snapshot.metadata
         for row in rows.values():
             if row.report is not None:
                 sizes.setdefault(row.log, row.report.bytes or 0)
@@ -56,22 +56,22 @@ async def replicate_all(
         waiting = next((name for name, row in rows.items() if row.log not in done), None)
         if waiting is None:
             return
-        copied = _copied(survey, sizes)
-        tell(copied, max(copied, replicas * sum(sizes.values())))
+        copied = _copied(snapshot, sizes)
+        on_progress(copied, max(copied, replicas * sum(sizes.values())))
         if (len(done), copied) > best:
             best = (len(done), copied)
-            deadline = cluster.deadline(patience_s)
+            deadline = cluster.deadline(timeout_s)
         elif cluster.now() > deadline:
-            why = _why(survey, rows[waiting])
-            raise RequestTimeout(f"Nothing was copied for {patience_s:g} s; {waiting} {why}.")
+            why = _why(snapshot, rows[waiting])
+            raise RequestTimeout(f"Nothing was copied for {timeout_s:g} s; {waiting} {why}.")
         await asyncio.sleep(moves.LOOK_EVERY_S)
 
 
-async def spread_leaders(cluster: ClusterClient, patience_s: float) -> None:
+async def spread_leaders(cluster: ClusterClient, timeout_s: float) -> None:
     """Rebalance, since the first node still leads everything. A long rebalance goes on without us,
     and the data of release 0.2 or older allows none."""
     with suppress(RequestTimeout, UnsupportedVersion):
-        deadline = cluster.deadline(patience_s)
+        deadline = cluster.deadline(timeout_s)
         await moves.ask(cluster, Rebalance(), deadline)
         await moves.follow(cluster, moves.is_balanced, deadline=deadline)
 
@@ -88,8 +88,8 @@ async def _widen_topics(cluster: ClusterClient, replicas: int, timeout: float) -
                 )
 
 
-def _copied(survey: Survey, sizes: dict[LogId, int]) -> int:
-    shards = (shard for statuses in survey.nodes.values() for shard in statuses if shard)
+def _copied(snapshot: StatusSnapshot, sizes: dict[LogId, int]) -> int:
+    shards = (shard for statuses in snapshot.nodes.values() for shard in statuses if shard)
     return sum(
         min(replica.bytes or 0, sizes.get(replica.group, 0))
         for s in shards
@@ -97,8 +97,8 @@ def _copied(survey: Survey, sizes: dict[LogId, int]) -> int:
     )
 
 
-def _why(survey: Survey, row: PartitionStatus) -> str:
+def _why(snapshot: StatusSnapshot, row: PartitionStatus) -> str:
     if row.out_of_sync:
         lag = row.out_of_sync[0]
-        return f"waits for {survey.name_of(lag.node)}, which {REASONS[lag.reason]}"
+        return f"waits for {snapshot.name_of(lag.node)}, which {REASONS[lag.reason]}"
     return "has no leader" if row.leader is None else "has too few replicas"

@@ -20,7 +20,7 @@ from msgspec.structs import asdict
 
 from aegis_cluster import versions
 from aegis_cluster.client.admin.readiness import not_ready
-from aegis_cluster.client.admin.survey import Survey, keeping_up
+from aegis_cluster.client.admin.status_snapshot import StatusSnapshot, keeping_up
 from aegis_cluster.client.connection.cluster import ClusterClient, addresses_of
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.errors import AegisError
@@ -29,7 +29,7 @@ from aegis_cluster.wire.messages.founding import EMPTY_DISK
 from aegis_cluster.wire.messages.records import AskMetadata, AskStatus, AskView, StepDown
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.survey import PartitionStatus
+    from aegis_cluster.client.admin.status_snapshot import PartitionStatus
     from aegis_cluster.ids import LogId
     from aegis_cluster.security.keys import LinkKeys
     from aegis_cluster.wire.descriptions import NodeInfo
@@ -91,14 +91,14 @@ async def cluster_status(
         await cluster.refresh(None, deadline)
         infos = sorted(cluster.metadata.nodes.values(), key=lambda info: info.node)
         soon = min(deadline, cluster.now() + SHARD_S)
-        reasons, views, survey = await asyncio.gather(
+        reasons, views, snapshot = await asyncio.gather(
             asyncio.gather(*(_hear_of_topics(cluster, info, soon) for info in infos)),
             asyncio.gather(*(_ask_view(cluster, info, deadline) for info in infos)),
-            take_survey(cluster, soon),
+            take_status_snapshot(cluster, soon),
         )
-        nodes = {info: survey.nodes.get(info, [None]) for info in infos}
+        nodes = {info: snapshot.nodes.get(info, [None]) for info in infos}
         waiting = {info.node: why for info, why in zip(infos, reasons, strict=True) if why}
-        status = status_json(cluster, Survey(nodes, cluster.metadata.topics, waiting))
+        status = status_json(cluster, StatusSnapshot(nodes, cluster.metadata.topics, waiting))
         _add_view(status, {info.node: view for info, view in zip(infos, views, strict=True)})
         if "client" in access:  # nothing listens at the address that a directory's node registers
             status["nodes"][0]["endpoint"] = bootstrap
@@ -107,7 +107,7 @@ async def cluster_status(
 
 async def topics_status(cluster: ClusterClient, deadline: float) -> list[dict[str, Any]]:
     """The `topics` of a status, for a client that is connected and has fresh metadata."""
-    return _topics(await take_survey(cluster, min(deadline, cluster.now() + SHARD_S)))
+    return _topics(await take_status_snapshot(cluster, min(deadline, cluster.now() + SHARD_S)))
 
 
 async def shard_status(endpoint: str, timeout: float, **access: Unpack[Access]) -> dict[str, Any]:
@@ -174,12 +174,12 @@ async def _hear_of_topics(cluster: ClusterClient, info: NodeInfo, deadline: floa
     return None
 
 
-async def take_survey(
+async def take_status_snapshot(
     cluster: ClusterClient,
     deadline: float,
     topics: Iterable[str] | None = None,
     is_down: Callable[[NodeInfo, str], bool] = lambda _node, _endpoint: False,
-) -> Survey:
+) -> StatusSnapshot:
     """Ask all shards about the metadata's log and these topics; None: for their whole status.
 
     is_down: tells the shards that are not worth waiting for.
@@ -198,16 +198,16 @@ async def take_survey(
         answers = await asyncio.gather(*(_look_twice(cluster, e, until, named) for e in endpoints))
         return {e: answer for e, answer in zip(endpoints, answers, strict=True) if answer}
 
-    def survey_of(answers: dict[str, Status]) -> Survey:
+    def snapshot_of(answers: dict[str, Status]) -> StatusSnapshot:
         shards = {node: [answers.get(endpoint) for endpoint in at[node]] for node in nodes}
-        return Survey(shards, dict(known) if topics is None else infos)
+        return StatusSnapshot(shards, dict(known) if topics is None else infos)
 
     first = await ask(wanted, deadline)
-    survey = survey_of(first)
-    if len(first) < len(wanted) and any(survey.reached_by.values()):
+    snapshot = snapshot_of(first)
+    if len(first) < len(wanted) and any(snapshot.reached_by.values()):
         # They have answered before the wait. If that node has just failed, they know it by now.
-        return survey_of(first | await ask(list(first), cluster.now() + AGAIN_S))
-    return survey
+        return snapshot_of(first | await ask(list(first), cluster.now() + AGAIN_S))
+    return snapshot
 
 
 async def _look_twice(
@@ -244,37 +244,39 @@ async def ask_shard(
 # ---- a survey as JSON
 
 
-def status_json(cluster: ClusterClient, survey: Survey) -> dict[str, Any]:
+def status_json(cluster: ClusterClient, snapshot: StatusSnapshot) -> dict[str, Any]:
     """A survey in the shape of `aegis cluster status --json`, without the cluster view."""
-    metadata = partition_json(survey, 0, survey.metadata)
-    wanted = list(map(survey.name_of, survey.identity.get("keepers") or ())) or metadata["replicas"]
+    metadata = partition_json(snapshot, 0, snapshot.metadata)
+    wanted = (
+        list(map(snapshot.name_of, snapshot.identity.get("keepers") or ())) or metadata["replicas"]
+    )
     return {
         "cluster_id": cluster.metadata.cluster_id,
-        "controller": metadata["leader"] or survey.names.get(cluster.metadata.controller),
+        "controller": metadata["leader"] or snapshot.names.get(cluster.metadata.controller),
         "metadata": metadata | {"wanted": wanted, "compaction": None, "limits": []},
-        "release": _release(cluster.metadata.release, survey),
-        "nodes": [node_json(survey, info) for info in survey.nodes],
-        "topics": _topics(survey),
-        "hidden": [_replication(survey, row) for row in survey.hidden],
-        "unknown": survey.unknown,
-        "last_backup": last_backup(survey),
-        "failed_backups": survey.identity.get("failed_backups", 0),
-        "reduced_topics": survey.identity.get("reduced_topics", 0),
-        "unstarted": survey.unstarted,
-        "not_ready": not_ready(survey),
+        "release": _release(cluster.metadata.release, snapshot),
+        "nodes": [node_json(snapshot, info) for info in snapshot.nodes],
+        "topics": _topics(snapshot),
+        "hidden": [_replication(snapshot, row) for row in snapshot.hidden],
+        "unknown": snapshot.unknown,
+        "last_backup": last_backup(snapshot),
+        "failed_backups": snapshot.identity.get("failed_backups", 0),
+        "reduced_topics": snapshot.identity.get("reduced_topics", 0),
+        "unstarted": snapshot.unstarted,
+        "not_ready": not_ready(snapshot),
     }
 
 
-def last_backup(survey: Survey) -> dict[str, int] | None:
+def last_backup(snapshot: StatusSnapshot) -> dict[str, int] | None:
     """The time and the age of the last backup's cut; None if the cluster has recorded none."""
-    if not (time_ms := survey.identity.get("last_backup_ms")):
+    if not (time_ms := snapshot.identity.get("last_backup_ms")):
         return None
     return {"time_ms": time_ms, "age_seconds": max(0, int(time.time() - time_ms / 1_000))}
 
 
-def _release(finalized: int, survey: Survey) -> dict[str, Any]:
+def _release(finalized: int, snapshot: StatusSnapshot) -> dict[str, Any]:
     """The release at which the cluster is finalized, and the one to which its nodes can go back."""
-    programs = [_program(shard) for shards in survey.nodes.values() for shard in shards if shard]
+    programs = [_program(shard) for shards in snapshot.nodes.values() for shard in shards if shard]
     is_open = any(versions.release_of(program) > finalized for program in programs)
     name = versions.name_of(finalized)
     return {"finalized": name, "way_back": name if is_open else None}
@@ -285,31 +287,31 @@ def _program(shard: Status) -> str:
     return str(shard.identity.get("program", versions.FIRST_PROGRAM))
 
 
-def node_json(survey: Survey, info: NodeInfo) -> dict[str, Any]:
-    shards = survey.nodes[info]
+def node_json(snapshot: StatusSnapshot, info: NodeInfo) -> dict[str, Any]:
+    shards = snapshot.nodes[info]
     return {
         "name": info.name,
         "endpoint": control_endpoint(info.host, info.base_port),
         "alive": all(shards),
-        "waiting": survey.waiting.get(info.node),
-        "reached_by": list(map(survey.name_of, survey.reached_by.get(info.node, ()))),
+        "waiting": snapshot.waiting.get(info.node),
+        "reached_by": list(map(snapshot.name_of, snapshot.reached_by.get(info.node, ()))),
         "version": ", ".join(sorted({_program(shard) for shard in shards if shard})) or None,
         "rack": info.rack or None,
-        "state": dict(survey.identity.get("states", ())).get(info.node, "active"),
+        "state": dict(snapshot.identity.get("states", ())).get(info.node, "active"),
         "disk": disk_of(shards),
-        "deaths": fact_of(shards, "deaths") or [],
-        "memory_limit_bytes": (fact_of(shards, "memory") or {}).get("limit_bytes"),
+        "deaths": machine_field(shards, "deaths") or [],
+        "memory_limit_bytes": (machine_field(shards, "memory") or {}).get("limit_bytes"),
         "shards": [_shard_line(number, shard) for number, shard in enumerate(shards)],
     }
 
 
 def disk_of(shards: Sequence[Status | None]) -> dict[str, Any] | None:
     """The size and free space of a node's disk, and whether it is nearly full, if a shard says."""
-    disk: dict[str, Any] | None = fact_of(shards, "disk")
+    disk: dict[str, Any] | None = machine_field(shards, "disk")
     return disk
 
 
-def fact_of(shards: Sequence[Status | None], name: str) -> Any:
+def machine_field(shards: Sequence[Status | None], name: str) -> Any:
     """One of the facts about a node's machine; None if no shard says it."""
     machines = (shard.identity.get("machine") or {} for shard in shards if shard)
     return next((machine[name] for machine in machines if name in machine), None)
@@ -333,25 +335,25 @@ def _shard_line(number: int, shard: Status | None) -> dict[str, Any]:
     }
 
 
-def _topics(survey: Survey) -> list[dict[str, Any]]:
+def _topics(snapshot: StatusSnapshot) -> list[dict[str, Any]]:
     return [
         {
             "name": name,
-            "partitions": [partition_json(survey, *numbered) for numbered in enumerate(rows)],
-            "settings": dataclasses.asdict(survey.infos[name].settings),
-            "internal": not survey.infos[name].role.is_listed,
+            "partitions": [partition_json(snapshot, *numbered) for numbered in enumerate(rows)],
+            "settings": dataclasses.asdict(snapshot.infos[name].settings),
+            "internal": not snapshot.infos[name].role.is_listed,
         }
-        for name, rows in survey.topics.items()
+        for name, rows in snapshot.topics.items()
     ]
 
 
-def partition_json(survey: Survey, number: int, row: PartitionStatus) -> dict[str, Any]:
+def partition_json(snapshot: StatusSnapshot, number: int, row: PartitionStatus) -> dict[str, Any]:
     figures = {name: row.report and getattr(row.report, name) for name in _FIGURES.split()}
-    return {"partition": number, **_replication(survey, row), **figures}
+    return {"partition": number, **_replication(snapshot, row), **figures}
 
 
-def _replication(survey: Survey, row: PartitionStatus) -> dict[str, Any]:
-    name = survey.name_of
+def _replication(snapshot: StatusSnapshot, row: PartitionStatus) -> dict[str, Any]:
+    name = snapshot.name_of
     return {
         "group": row.log,
         "leader": name(row.leader) if row.leader else None,

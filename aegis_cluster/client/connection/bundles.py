@@ -37,7 +37,7 @@ R = TypeVar("R", bound="Message")
 BUNDLE_BYTES: Final = 128 * KIB
 
 
-class _Change(NamedTuple):
+class _PendingChange(NamedTuple):
     request: Request[Any]
     deadline: float
     outcome: asyncio.Future[Any]
@@ -52,14 +52,14 @@ class Bundles:
 
     def __init__(self, ask: Ask) -> None:
         self._ask = ask
-        self._gathering: dict[str, list[_Change]] = {}
+        self._gathering: dict[str, list[_PendingChange]] = {}
 
     async def ask(self, endpoint: str, request: Request[R], deadline: float) -> R:
         """Send a request, together with others if it can be. The first caller sends for all."""
         if request.api not in TOPIC_CHANGES:
             alone: R = await self._ask(endpoint, request, deadline)
             return alone
-        pending = _Change(request, deadline, asyncio.get_running_loop().create_future())
+        pending = _PendingChange(request, deadline, asyncio.get_running_loop().create_future())
         changes = self._gathering.setdefault(endpoint, [])
         changes.append(pending)
         if len(changes) == 1:
@@ -84,7 +84,7 @@ class Bundles:
                 if not change.outcome.done():
                     _settle(change, kind("The call that was to send the request has ended."))
 
-    async def _send(self, endpoint: str, bundle: list[_Change]) -> None:
+    async def _send(self, endpoint: str, bundle: list[_PendingChange]) -> None:
         deadline = min(change.deadline for change in bundle)
         try:
             if len(bundle) == 1:
@@ -107,8 +107,8 @@ class Bundles:
                 _settle(change, error)
 
 
-def _bundled(changes: list[_Change]) -> Iterator[list[_Change]]:
-    bundle: list[_Change] = []
+def _bundled(changes: list[_PendingChange]) -> Iterator[list[_PendingChange]]:
+    bundle: list[_PendingChange] = []
     size = 0
     for change in changes:
         if bundle and (len(bundle) == TOPIC_CHANGES_MAX or size >= BUNDLE_BYTES):
@@ -123,6 +123,6 @@ def _bundled(changes: list[_Change]) -> Iterator[list[_Change]]:
         yield bundle
 
 
-def _settle(change: _Change, outcome: object) -> None:
+def _settle(change: _PendingChange, outcome: object) -> None:
     if not change.outcome.done():
         change.outcome.set_result(outcome)

@@ -58,15 +58,15 @@ class Delays:
         deadline = self.moving(loop.time() + seconds)
         timer: asyncio.TimerHandle
 
-        def ring(at: float) -> None:
+        def on_timer(at: float) -> None:
             nonlocal timer
             if deadline() > at:
-                timer = loop.call_at(deadline(), ring, deadline())
+                timer = loop.call_at(deadline(), on_timer, deadline())
             else:
                 limit.reschedule(at)
 
         async with asyncio.timeout(None) as limit:
-            timer = loop.call_at(deadline(), ring, deadline())
+            timer = loop.call_at(deadline(), on_timer, deadline())
             try:
                 yield limit
             finally:

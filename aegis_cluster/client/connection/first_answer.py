@@ -34,8 +34,8 @@ async def first_answer(
         while waiting or asked:
             if waiting:
                 asked.append(tasks.start_awaited(waiting.pop(0)()))
-            patience_s = silent_s if waiting else None
-            await asyncio.wait(asked, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
+            timeout_s = silent_s if waiting else None
+            await asyncio.wait(asked, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
             for task in [task for task in asked if task.done()]:
                 asked.remove(task)
                 outcome = task.result()

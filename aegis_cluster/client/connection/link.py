@@ -204,7 +204,7 @@ class Link:
             f" {self._me.cluster_id}."
         )
 
-    def patience_s(self, longest: float) -> float:
+    def connect_wait_s(self, longest: float) -> float:
         """Seconds to wait for the connection before other nodes are asked.
 
         After a broken connection the node has probably died, and others will lead soon. So the wait
@@ -221,8 +221,8 @@ class Link:
         its refusal (`WrongCluster`, …); and `NotAccepted` as soon as that is known.
         """
         if not self._is_greeted and self.refusal is None:
-            patience_s = self.patience_s(deadline - self._loop.time())
-            if not await is_set_within(self._news, patience_s):
+            timeout_s = self.connect_wait_s(deadline - self._loop.time())
+            if not await is_set_within(self._news, timeout_s):
                 unknown = self._dialer.name.trouble
                 raise Unavailable(unknown or self._silence())
         if self.refusal is not None:
@@ -233,9 +233,9 @@ class Link:
                 " port 7101), or `kafka.bootstrap` in a test.",
                 endpoint=self.endpoint,
             )
-        trouble = self._dialer.handshakes.trouble
-        if not self._is_greeted and trouble is not None:
-            raise NotAccepted(trouble, endpoint=self.endpoint)
+        problem = self._dialer.handshakes.trouble
+        if not self._is_greeted and problem is not None:
+            raise NotAccepted(problem, endpoint=self.endpoint)
 
     def _silence(self) -> str:
         if self._last_event == UNDECIDED:
@@ -294,7 +294,7 @@ class Link:
         for done in [self._pending.pop(number) for number in late]:
             done(self._too_late())
 
-    async def request_patiently(
+    async def request_while_receiving(
         self, api: Api, fields: Iterable[Any], *, answer_s: float, wait_s: float
     ) -> Reply:
         """Send a request with a long reply, whose deadline is extended while its bytes arrive.
@@ -319,17 +319,17 @@ class Link:
     def _look(
         self,
         future: asyncio.Future[Reply],
-        patience_s: float,
+        timeout_s: float,
         again_s: float,
         timers: list[asyncio.TimerHandle],
         before: int,
     ) -> None:
         """Give up a request if almost nothing has arrived since `before` bytes; or look again."""
         received = self.received_bytes
-        if received - before <= HEARTBEAT_BYTES_PER_S * patience_s:
+        if received - before <= HEARTBEAT_BYTES_PER_S * timeout_s:
             _resolve(future, self._too_late())
         else:
-            look = partial(self._look, future, patience_s, again_s, timers)
+            look = partial(self._look, future, timeout_s, again_s, timers)
             timers[0] = self._loop.call_later(again_s, look, received)
 
     def _too_late(self) -> OutcomeUnknown:
@@ -440,10 +440,10 @@ class Link:
         is_unknown = self.hello is None and self._probe is None and address.startswith("tcp://")
         if event not in (UNREACHABLE, UNANSWERED) and has_tried_all and is_unknown:
             self._probe = started_in_thread(partial(other_protocol, address))
-            self._probe.add_done_callback(self._tell_trouble)
-        self._tell_trouble()
+            self._probe.add_done_callback(self._report_problem)
+        self._report_problem()
 
-    def _tell_trouble(self, _: object = None) -> None:
+    def _report_problem(self, _: object = None) -> None:
         probe = self._probe
         if probe is not None and not probe.done():
             return

@@ -52,7 +52,7 @@ class PlainSocket(PlainLink):
         """Send a message. Returns False if there is no connection or its queue is full."""
         is_sent = super().send(message)
         if self.wants_to_write is not self._is_writing:
-            self._await_room()
+            self._await_writable()
         if self.is_resting:
             self.wake(self._loop.time())
             self._follow_when_due()
@@ -87,9 +87,9 @@ class PlainSocket(PlainLink):
         if self.has_news:
             self._follow()
         else:
-            self._await_room()
+            self._await_writable()
 
-    def _await_room(self) -> None:
+    def _await_writable(self) -> None:
         """Have the loop call `_writable` as long as something waits to be sent."""
         if self.wants_to_write is self._is_writing:
             return
@@ -106,7 +106,7 @@ class PlainSocket(PlainLink):
             self._on_event(event)
         if self.closed:
             return
-        self._await_room()
+        self._await_writable()
         self._follow_when_due()
 
     def _follow_when_due(self) -> None:

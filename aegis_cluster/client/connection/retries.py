@@ -90,7 +90,7 @@ async def ask_until(
     raise verdict from (verdict.__cause__ if verdict is failures.best else failures.best)
 
 
-async def outlast(attempt: Callable[[], Awaitable[T]]) -> T:
+async def retry_transient(attempt: Callable[[], Awaitable[T]]) -> T:
     """Repeat an attempt for as long as its failures are passing ones."""
     while True:
         try:

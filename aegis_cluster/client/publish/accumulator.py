@@ -72,7 +72,7 @@ class Accumulator:
         partition = None if row[1] is None else self.partition_of(info, row[1])
         try:
             while (batch := self._add_row(info, partition, row, deadline)) is None:
-                deadline = await self.wait_for_room(deadline)
+                deadline = await self.wait_for_space(deadline)
         except (KeyRequired, MessageTooLarge):
             await self._cluster.refresh([info.name], deadline)  # it may have been altered
             if self._cluster.metadata.topic(info.name).settings == info.settings:
@@ -90,7 +90,7 @@ class Accumulator:
         of its batch and its index there. Raises `MessageTooLarge`, `KeyRequired`, `RequestTimeout`.
         """
         while (batch := self._add_row(info, partition, row, deadline)) is None:
-            deadline = await self.wait_for_room(deadline)
+            deadline = await self.wait_for_space(deadline)
         return batch.outcome, batch.count - 1
 
     async def add_by_key(
@@ -103,7 +103,7 @@ class Accumulator:
                 self._close_full(target)
             if (batch := self._add_row(info, partition, row, deadline)) is not None:
                 return batch.outcome, batch.count - 1
-            await self.wait_for_room(deadline)
+            await self.wait_for_space(deadline)
 
     def _add_row(
         self, info: TopicInfo, partition: int | None, row: Row, deadline: float
@@ -154,7 +154,7 @@ class Accumulator:
             if self.sender.backlog is not None:
                 self.posts.take_all()  # posted records must not be overtaken
             size = row_bytes(rows[start])
-            if not buffer.has_room(size):
+            if not buffer.has_space(size):
                 return None
             capacity = max(size, buffer.limit - buffer.used)
         while True:
@@ -219,7 +219,7 @@ class Accumulator:
         if sender.is_ended:  # this may happen while a caller waits
             raise sender.ended()
         batch = OpenBatch(self.buffer, self._options, target.info, target.partition)
-        sender.excuse_stall(batch.since)  # before the new deadline, which must not move
+        sender.allow_for_stall(batch.since)  # before the new deadline, which must not move
         target.open = batch
         sender.busy[target.log_id] = target
         self._cluster.renew_aside(batch.since)  # sending alone would never refresh the metadata
@@ -245,28 +245,28 @@ class Accumulator:
             self._has_full_batch = False
             await asyncio.sleep(0)
 
-    async def wait_for_room(self, deadline: float) -> float:
+    async def wait_for_space(self, deadline: float) -> float:
         """Wait until records have left the buffer. Returns the deadline, moved by the delays of
         quotas meanwhile. Raises `RequestTimeout`."""
         self.sender.wake()
         delays = self._cluster.delays
-        room = self.buffer.more_room()
+        space = self.buffer.space_freed()
         undelayed = deadline - delays.total_s
         try:
             while (wait_s := undelayed + delays.total_s - self._cluster.now()) > 0:
-                await asyncio.wait([room], timeout=None if wait_s == math.inf else wait_s)
-                if room.done():
+                await asyncio.wait([space], timeout=None if wait_s == math.inf else wait_s)
+                if space.done():
                     return undelayed + delays.total_s
         finally:
-            room.cancel()
-        troubles = [target.queue.trouble for target in self.sender.busy.values()]
-        why = next((f" {trouble}" for trouble in troubles if trouble), "")
+            space.cancel()
+        errors = [target.queue.problem for target in self.sender.busy.values()]
+        why = next((f" {error}" for error in errors if error), "")
         raise RequestTimeout(f"The producer's buffer stayed full until the deadline.{why}")
 
     async def emptied(self) -> None:
         """Wait until every record has an outcome, including those with `acks="none"`."""
         while self.buffer.used:
-            await self.wait_for_room(math.inf)
+            await self.wait_for_space(math.inf)
 
     def waiters(self) -> set[asyncio.Future[Any]]:
         """Futures that are done when every present record has an outcome, or is in a batch if it
@@ -312,7 +312,7 @@ class Accumulator:
         if self._cluster.failure is None and outwaits_quota:
             with contextlib.suppress(RequestTimeout):
                 while self.buffer.used:
-                    until = await self.wait_for_room(until)
+                    until = await self.wait_for_space(until)
         elif self._cluster.failure is None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(until):

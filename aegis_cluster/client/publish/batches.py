@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.client.message import now_ms
-from aegis_cluster.client.publish.outcome import NO_OFFSET, BatchOutcome, Stored
+from aegis_cluster.client.publish.outcome import NO_OFFSET, BatchLocation, BatchOutcome
 from aegis_cluster.client.publish.partition_queue import Outcome, PartitionQueue, PendingBatch
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
@@ -108,14 +108,14 @@ class OpenBatch:
     def close(self) -> PendingBatch:
         batch = PendingBatch(self._builder, self.deadline, self._done, self.count)
         if self._options.acks is Acks.NONE:
-            batch.sent = lambda: self._tell((NO_OFFSET, now_ms()))
+            batch.sent = lambda: self._notify((NO_OFFSET, now_ms()))
         return batch
 
     def _done(self, result: Outcome | AegisError) -> None:
         self._buffer.give_back(self._size)
-        self._tell(result)
+        self._notify(result)
 
-    def _tell(self, result: Outcome | AegisError) -> None:
+    def _notify(self, result: Outcome | AegisError) -> None:
         """Tell the callers the outcome. With `acks="none"` they get one when the batch is sent, and
         a later error only counts as a loss."""
         buffer = self._buffer
@@ -124,7 +124,7 @@ class OpenBatch:
         buffer.under_way.discard(outcome)
         if not isinstance(result, AegisError):
             if not outcome.is_known:
-                outcome.end(Stored(self._partition, result[0], count, result[1]), count)
+                outcome.end(BatchLocation(self._partition, result[0], count, result[1]), count)
         elif outcome.is_known:
             buffer.lost.add(count, result)
         else:

@@ -29,12 +29,12 @@ class Buffer:
         self.lost: Lost = Lost()
         self._waiters: list[asyncio.Future[None]] = []
 
-    def has_room(self, size: int) -> bool:
+    def has_space(self, size: int) -> bool:
         return self.used + size <= self.limit or not self.used
 
     def reserve(self, least: int, most: int) -> int:
         """Reserve room. Returns the number of bytes; 0 if `least` do not fit."""
-        reserved = max(least, min(most, self.limit - self.used)) if self.has_room(least) else 0
+        reserved = max(least, min(most, self.limit - self.used)) if self.has_space(least) else 0
         self.used += reserved
         return reserved
 
@@ -46,7 +46,7 @@ class Buffer:
             if not waiter.done():
                 waiter.set_result(None)
 
-    def more_room(self) -> asyncio.Future[None]:
+    def space_freed(self) -> asyncio.Future[None]:
         """A future that ends when room is given back."""
         waiter: asyncio.Future[None] = self.loop.create_future()
         self._waiters.append(waiter)

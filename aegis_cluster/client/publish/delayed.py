@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 _ID: Final = re.compile(r"([A-Za-z0-9._-]{1,249}):([0-9]{1,18}):([0-9]{1,18})")
 UNDATED: Final = -(2**63)
 """Stands for the present in `to_row`. A message without a timestamp gets one when it arrives."""
-GLANCE_S: Final = 1.0
+COUNT_TIMEOUT_S: Final = 1.0
 _MILLISECOND: Final = timedelta(milliseconds=1)
 
 
@@ -275,7 +275,7 @@ async def count(cluster: ClusterClient, deadline: float) -> tuple[list[WaitingCo
 async def count_of(cluster: ClusterClient, topic: str, deadline: float) -> int:
     """Return the number of messages that wait for a topic; 0 if that is not known at once."""
     with suppress(AegisError):
-        counts, _ = await count(cluster, min(deadline, cluster.now() + GLANCE_S))
+        counts, _ = await count(cluster, min(deadline, cluster.now() + COUNT_TIMEOUT_S))
         return sum(row.messages for row in counts if row.topic == topic)
     return 0
 

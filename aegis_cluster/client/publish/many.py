@@ -27,7 +27,7 @@ from aegis_cluster.wire.codec import codec
 if TYPE_CHECKING:
     from aegis_cluster.client.publish.accumulator import Accumulator
     from aegis_cluster.client.publish.columns import Columns
-    from aegis_cluster.client.publish.outcome import BatchOutcome, Stored
+    from aegis_cluster.client.publish.outcome import BatchLocation, BatchOutcome
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
 
@@ -48,7 +48,7 @@ class Routed(Message):
 
 
 @dataclass(slots=True)
-class _Run:
+class _RecordRun:
     """Consecutive records in one batch, from index `index` on.
 
     numbers: those of their inputs.
@@ -65,7 +65,7 @@ class Outcomes:
     refused: by number, the errors of inputs that are in no batch.
     """
 
-    batches: defaultdict[BatchOutcome, list[_Run]] = field(
+    batches: defaultdict[BatchOutcome, list[_RecordRun]] = field(
         default_factory=lambda: defaultdict(list)
     )
     refused: dict[int, AegisError] = field(default_factory=dict)
@@ -75,7 +75,7 @@ class Outcomes:
         if self.refused:
             raise self.refused[min(self.refused)]
 
-    async def stored(self) -> list[Stored]:
+    async def stored(self) -> list[BatchLocation]:
         """Wait for all batches, and return those that are stored. Others report the failures."""
         waiters = [batch.waiter(0) for batch in self.batches]
         ends = await asyncio.gather(*waiters, return_exceptions=True)
@@ -239,13 +239,13 @@ class Publication:
             try:
                 added = accumulator.put(self._info, partition, rows, done, self._deadline, False)
                 if added is None:
-                    await accumulator.wait_for_room(self._deadline)
+                    await accumulator.wait_for_space(self._deadline)
                     continue
             except AegisError as error:
                 self.outcomes.refused.update(dict.fromkeys(numbers[done:], error))
                 return
             batch, count = added
-            run = _Run(numbers[done : done + count], batch.count - count)
+            run = _RecordRun(numbers[done : done + count], batch.count - count)
             self.outcomes.batches[batch.outcome].append(run)
             done += count
             if done < len(rows):
@@ -319,7 +319,7 @@ def _partly(
     )
 
 
-def _receipts(stored: Stored, runs: list[_Run]) -> Iterator[BatchReceipt]:
+def _receipts(stored: BatchLocation, runs: list[_RecordRun]) -> Iterator[BatchReceipt]:
     """One receipt for each group of consecutive records, because records of other callers may be
     between them."""
     index = runs[0].index

@@ -20,7 +20,7 @@ NO_OFFSET: Final = -1
 """The offset of messages sent with `acks="none"`, which does not wait for it."""
 
 
-class Stored(Value):
+class BatchLocation(Value):
     """Where a batch is stored.
 
     time_ms: the time at which the leader stored it, since 1970.
@@ -76,26 +76,26 @@ class BatchOutcome:
         self._lost = lost
         self._counted_after = 0
         """`lost.taken` when the messages were counted as lost."""
-        self._outcome: Stored | BaseException | None = None
-        self._waiters: list[tuple[asyncio.Future[Stored], int]] = []
+        self._outcome: BatchLocation | BaseException | None = None
+        self._waiters: list[tuple[asyncio.Future[BatchLocation], int]] = []
 
     @property
     def is_known(self) -> bool:
         return self._outcome is not None
 
-    def waiter(self, count: int = 1) -> asyncio.Future[Stored]:
+    def waiter(self, count: int = 1) -> asyncio.Future[BatchLocation]:
         """A future for one caller, which has to await it at once.
 
         count: the number of messages that the caller waits for.
         """
-        waiter: asyncio.Future[Stored] = self._loop.create_future()
+        waiter: asyncio.Future[BatchLocation] = self._loop.create_future()
         if self._outcome is None:
             self._waiters.append((waiter, count))
         else:
-            self._tell(waiter, count, self._outcome)
+            self._notify(waiter, count, self._outcome)
         return waiter
 
-    def end(self, outcome: Stored | BaseException, count: int) -> None:
+    def end(self, outcome: BatchLocation | BaseException, count: int) -> None:
         """End the batch.
 
         outcome: an error if the messages may not be stored.
@@ -107,13 +107,16 @@ class BatchOutcome:
             self._lost.add(count, outcome)
         for waiter, its_count in self._waiters:
             if not waiter.done():
-                self._tell(waiter, its_count, outcome)
+                self._notify(waiter, its_count, outcome)
         self._waiters.clear()
 
-    def _tell(
-        self, waiter: asyncio.Future[Stored], count: int, outcome: Stored | BaseException
+    def _notify(
+        self,
+        waiter: asyncio.Future[BatchLocation],
+        count: int,
+        outcome: BatchLocation | BaseException,
     ) -> None:
-        if isinstance(outcome, Stored):
+        if isinstance(outcome, BatchLocation):
             waiter.set_result(outcome)
         else:
             if self._counted_after == self._lost.taken:  # or the count is that of other messages

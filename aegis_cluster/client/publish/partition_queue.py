@@ -89,7 +89,7 @@ class PartitionQueue:
     waiting: deque[PendingBatch] = field(default_factory=deque)
     in_flight: list[PendingBatch] = field(default_factory=list)
     retry_at: float = 0.0
-    trouble: AegisError | None = None
+    problem: AegisError | None = None
     """The failure since the last success that explains most, for batches whose deadline passes."""
     _holding: bool = False
     _id_since: int = 0
@@ -214,12 +214,12 @@ class PartitionQueue:
 
     # ---- answers
 
-    def note(self, trouble: AegisError) -> None:
+    def note(self, problem: AegisError) -> None:
         """Remember why an attempt has failed."""
-        self.trouble = better(self.trouble, trouble)
+        self.problem = better(self.problem, problem)
 
     def acknowledged(self, batch: PendingBatch, outcome: Outcome) -> None:
-        self.trouble = None
+        self.problem = None
         if self._returned(batch):
             batch.done(outcome)
 
@@ -299,7 +299,7 @@ class PartitionQueue:
 
     def _last(self, absent: str = "") -> str:
         """A sentence about the trouble, if there is one."""
-        last = "" if self.trouble is None else f" An earlier attempt: {self.trouble}"
+        last = "" if self.problem is None else f" An earlier attempt: {self.problem}"
         return last if absent in last else last + absent
 
     def _returned(self, batch: PendingBatch) -> bool:

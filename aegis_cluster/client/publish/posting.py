@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.publish.accumulator import Accumulator
     from aegis_cluster.client.publish.pending import Pending
-    from aegis_cluster.client.publish.posts import Queue
+    from aegis_cluster.client.publish.posts import PostQueue
     from aegis_cluster.wire.records import Row
     from aegis_cluster.wire.types import Key
 
@@ -58,7 +58,7 @@ def _checked_row(
 class Posting:
     """The call `post`, which any thread may use. `_queue_for` opens its queues."""
 
-    _queues: Mapping[str, Queue] = MappingProxyType({})
+    _queues: Mapping[str, PostQueue] = MappingProxyType({})
     """The open queues by topic."""
 
     def post(
@@ -121,11 +121,11 @@ class Posting:
             self._take_rest(queue)
         return pending
 
-    def _queue_for(self, topic: str, size: int, *, has_key: bool) -> Queue:
+    def _queue_for(self, topic: str, size: int, *, has_key: bool) -> PostQueue:
         """A queue that accepts a message of this size. Raises the errors of `post`."""
         raise NotImplementedError
 
-    def _take_rest(self, queue: Queue) -> None:
+    def _take_rest(self, queue: PostQueue) -> None:
         """Have the event loop take the messages that came after it had taken the others."""
         raise NotImplementedError
 
@@ -152,9 +152,9 @@ class LoopPosting(Posting):
                 if (await asyncio.wait(waiting, timeout=left))[1]:
                     break
         while accumulator.buffered_bytes > accumulator.buffer.limit // 2:
-            deadline = await accumulator.wait_for_room(deadline)
+            deadline = await accumulator.wait_for_space(deadline)
 
-    def _queue_for(self, topic: str, size: int, *, has_key: bool, pause: float = 0.0) -> Queue:
+    def _queue_for(self, topic: str, size: int, *, has_key: bool, pause: float = 0.0) -> PostQueue:
         """Return the queue for a posted message.
 
         pause: the seconds after which the event loop takes the messages.
@@ -188,7 +188,7 @@ class LoopPosting(Posting):
 
     async def _sent_by_thread(
         self, topic: str, send: Callable[[], Awaitable[Pending]]
-    ) -> tuple[Pending, Mapping[str, Queue]]:
+    ) -> tuple[Pending, Mapping[str, PostQueue]]:
         """Finish a `send` of another thread. Also returns the queues for that thread's next ones,
         which then need not wait for the loop."""
         pending = await send()
@@ -196,18 +196,18 @@ class LoopPosting(Posting):
         self._offer_queue(topic, SHARE_S)
         return pending, self._queues
 
-    def _take_rest(self, queue: Queue) -> None:
+    def _take_rest(self, queue: PostQueue) -> None:
         posts = queue.posts
         posts.loop.call_soon_threadsafe(posts.take_rest, queue)
 
-    async def _queue_in_time(self, topic: str, size: int, *, has_key: bool) -> Queue:
+    async def _queue_in_time(self, topic: str, size: int, *, has_key: bool) -> PostQueue:
         """A queue for another thread, which waits while the buffer is full."""
         deadline = self._deadline(None)
         while True:
             try:
                 return self._queue_for(topic, size, has_key=has_key, pause=SHARE_S)
             except BufferFull:
-                deadline = await self._accumulator_now().wait_for_room(deadline)
+                deadline = await self._accumulator_now().wait_for_space(deadline)
 
     def _before_message(self) -> None:
         """Start work that should run before the next message is packed."""

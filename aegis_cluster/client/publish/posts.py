@@ -34,7 +34,7 @@ TOGETHER_S: Final = 1.0
 deadline applies to all."""
 
 
-class Queue(codec.RowQueue):
+class PostQueue(codec.RowQueue):
     """Posted messages of one topic that are in no batch yet. The row of a message from `send` has
     its `QueuedPending` as a fifth item.
 
@@ -45,14 +45,14 @@ class Queue(codec.RowQueue):
     __slots__ = ("deadline", "is_taken", "posts", "reserved", "settings", "topic")
 
     def __init__(
-        self, posts: Posts, topic: str, info: TopicInfo | None, room: int, deadline: float
+        self, posts: Posts, topic: str, info: TopicInfo | None, space: int, deadline: float
     ) -> None:
         size_max = MESSAGE_BYTES_MAX if info is None else info.settings.max_message_bytes
         needs_keys = info is not None and info.settings.compacts
-        super().__init__(room, size_max + BUFFERED_RECORD_EXTRA_BYTES, needs_keys)
+        super().__init__(space, size_max + BUFFERED_RECORD_EXTRA_BYTES, needs_keys)
         self.posts = posts
         self.topic = topic
-        self.reserved = room
+        self.reserved = space
         self.settings = None if info is None else info.settings
         self.deadline = deadline
         self.is_taken = False
@@ -79,14 +79,14 @@ class Posts:
         sender: Sender,
         put: Callable[[TopicInfo, list[Any], float], None],
     ) -> None:
-        self.queues: dict[str, Queue] = {}
+        self.queues: dict[str, PostQueue] = {}
         """By topic, the queue that accepts messages."""
         self.batched: asyncio.Future[None] | None = None
         """Ends when all messages are in batches. None: they are."""
         self.loop = sender.loop
         self.has_pendings = False
         """Whether `send` has ever used a queue."""
-        self._aside: dict[str, list[Queue]] = {}
+        self._aside: dict[str, list[PostQueue]] = {}
         """By topic, queues whose partitions are not known yet, without unused room."""
         self._sender = sender
         self._buffer = sender.buffer
@@ -103,7 +103,7 @@ class Posts:
         """The size of the reserved part of the buffer without messages."""
         return sum(queue.left for queue in self._all())
 
-    def _all(self) -> Iterable[Queue]:
+    def _all(self) -> Iterable[PostQueue]:
         return chain(self.queues.values(), *self._aside.values())
 
     def _known_topic(self, name: str) -> TopicInfo | None:
@@ -117,7 +117,7 @@ class Posts:
 
     def queue_for(
         self, topic: str, size: int, *, has_key: bool, deadline: float, pause: float
-    ) -> Queue:
+    ) -> PostQueue:
         """The queue of a topic, with room for a message of this size.
 
         pause: the seconds until its messages are taken.
@@ -129,24 +129,24 @@ class Posts:
             check_message(info, size, has_key=has_key)
         else:
             check_size(topic, size, MESSAGE_BYTES_MAX)
-        self._sender.excuse_stall(self.loop.time())
+        self._sender.allow_for_stall(self.loop.time())
         queue = self.queues.get(topic)
         if queue is not None:
             if size <= queue.left:
                 return queue  # another thread has opened it meanwhile
             self._take(queue)
-        room = self._buffer.reserve(size, QUEUE_BYTES)
-        if not room:
+        space = self._buffer.reserve(size, QUEUE_BYTES)
+        if not space:
             self.take_all()  # other queues may have reserved more than they needed
-            room = self._buffer.reserve(size, QUEUE_BYTES)
-        if not room:
+            space = self._buffer.reserve(size, QUEUE_BYTES)
+        if not space:
             have = self._buffer.used - self.unused_bytes
             raise BufferFull(
                 f"The producer's buffer is full: {have} bytes are not stored yet."
                 " Wait for room with `await producer.drain()`, or set a larger buffer_size.",
                 have=have,
             )
-        queue = self.queues[topic] = Queue(self, topic, info, room, deadline)
+        queue = self.queues[topic] = PostQueue(self, topic, info, space, deadline)
         self._sender.wake_later(pause)
         if self.batched is None:
             self.batched = self.loop.create_future()
@@ -155,7 +155,7 @@ class Posts:
 
     def take_all(self) -> None:
         """Move all messages into batches, if their partitions are known."""
-        self._sender.excuse_stall(self.loop.time())
+        self._sender.allow_for_stall(self.loop.time())
         for queue in list(self.queues.values()):
             self._take(queue)
         for topic in list(self._aside):
@@ -166,7 +166,7 @@ class Posts:
                 self._sender.tasks.once(("posted", topic), partial(self._find, topic))
         self._settle()
 
-    def take_rest(self, queue: Queue) -> None:
+    def take_rest(self, queue: PostQueue) -> None:
         """Move messages into batches that another thread has added to a queue after it was
         taken. Raises `Misuse` if the producer was closed meanwhile."""
         is_late = self._sender.is_ended and bool(queue.items)
@@ -193,7 +193,7 @@ class Posts:
                 self.batched.set_result(None)
             self.batched = self._sender.backlog = None
 
-    def _lose(self, queue: Queue, error: AegisError) -> None:
+    def _lose(self, queue: PostQueue, error: AegisError) -> None:
         queue.is_taken = True
         self._free(queue)
         self._lose_rows(queue.pop_all(), error)
@@ -214,14 +214,14 @@ class Posts:
                 if len(row) > 4:
                     row[4].assign(batch, index)
 
-    def _free(self, queue: Queue) -> None:
+    def _free(self, queue: PostQueue) -> None:
         """Give back the reserved room."""
         reserved = queue.reserved
         queue.reserved = 0
         queue.left = 0
         self._buffer.give_back(reserved)
 
-    def _take(self, queue: Queue) -> None:
+    def _take(self, queue: PostQueue) -> None:
         """Move the messages of a queue into batches, or have their topic found first."""
         queue.is_taken = True
         topic = queue.topic
@@ -239,7 +239,7 @@ class Posts:
 
     # ---- topics that are not known yet
 
-    def _set_aside(self, queue: Queue) -> None:
+    def _set_aside(self, queue: PostQueue) -> None:
         """Keep the messages of a queue until their topic is found. The unused room is given back,
         because a program may fill only a small part of a queue in each turn of the event loop."""
         waiting = self._aside.setdefault(queue.topic, [])
@@ -267,7 +267,7 @@ class Posts:
                 info = await self._sender.find_topic(topic, deadline)
             except AegisError as error:
                 now = self.loop.time()
-                self._sender.excuse_stall(now)
+                self._sender.allow_for_stall(now)
                 for queue in self._aside.pop(topic, ()):
                     if deadline <= now < queue.deadline:  # later messages have more time
                         self._aside.setdefault(topic, []).append(queue)
@@ -280,13 +280,13 @@ class Posts:
         self._settle()
 
     def _batch_waiting(self, topic: str, info: TopicInfo) -> None:
-        self._sender.excuse_stall(self.loop.time())
+        self._sender.allow_for_stall(self.loop.time())
         for queue in self._aside.pop(topic, ()):
             self._batch(queue, info)
 
     # ---- into batches
 
-    def _batch(self, queue: Queue, info: TopicInfo) -> None:
+    def _batch(self, queue: PostQueue, info: TopicInfo) -> None:
         self._free(queue)
         items = queue.pop_all()
         if queue.settings != info.settings:  # `post` did not know the present limits of the topic

@@ -238,7 +238,7 @@ class Sender:
         else:
             self._alarm.ring_by(self.loop.time() + pause)
 
-    def excuse_stall(self, now: float) -> None:
+    def allow_for_stall(self, now: float) -> None:
         """Move all deadlines by the time for which the event loop has been blocked, or a quota has
         delayed answers. Call this before a deadline is added or looked at."""
         if (delayed_s := self.cluster.delays.total_s) != self._delayed_s:
@@ -282,7 +282,7 @@ class Sender:
     def _pump(self) -> float:
         """Send batches. Returns the seconds until the next call."""
         now = self.loop.time()
-        self.excuse_stall(now)  # before `expire` looks at deadlines
+        self.allow_for_stall(now)  # before `expire` looks at deadlines
         self._turned_at = now
         self._is_streaming = False
         if self.backlog is not None:
@@ -517,7 +517,7 @@ class Sender:
             for target in targets:
                 target.is_joined = True
         except AegisError as error:
-            self.excuse_stall(self.loop.time())
+            self.allow_for_stall(self.loop.time())
             is_late = isinstance(error, RequestTimeout | OutcomeUnknown | Unavailable)
             if not is_late or self.stalled_s == stalled_s:  # otherwise the next turn tries again
                 for target in targets:
@@ -532,7 +532,7 @@ class Sender:
             if now < target.queue.retry_at:
                 continue
             target.failures += 1
-            target.queue.retry_at = now + link.patience_s(CONNECT_S)
+            target.queue.retry_at = now + link.connect_wait_s(CONNECT_S)
             if target.failures > 1:
                 self.cluster.metadata.forget_leader(target.log_id)
                 self._locate(target)

@@ -54,7 +54,7 @@ def offsets_of(
     return offsets
 
 
-class Run:
+class MessageRun:
     """Takes the messages of a block without a call of the buffer, until that ends the run."""
 
     __slots__ = ("__weakref__", "messages")
@@ -90,7 +90,7 @@ class ReadBuffer:
         self.delivery.is_watched = not self.claims  # those are never delivered again
         self._taken: dict[Block, None] = {}
         """The blocks from which the items of `delivery` are."""
-        self._run: tuple[Run, Block, int] | None = None
+        self._run: tuple[MessageRun, Block, int] | None = None
         """The present run, its block, and where it has begun."""
         self._session = session
         self._filter = event_filter
@@ -275,7 +275,7 @@ class ReadBuffer:
         blocks = chain(self._blocks, self._held.get(partition, ()))
         return next((b for b in blocks if (b.partition, b.position) == (partition, offset)), None)
 
-    def begin_run(self, run: Run) -> bool:
+    def begin_run(self, run: MessageRun) -> bool:
         """Give a run the rest of the first block. False: the next message needs a whole step."""
         self.end_run()
         block = self._blocks[0] if self._blocks else None

@@ -38,7 +38,7 @@ _NUMBER: Final = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d{1,9})?")
 _DAY: Final = re.compile(r"\d{4}-\d\d-\d\d")
 
 
-class Comparison(NamedTuple):
+class FieldComparison(NamedTuple):
     """A comparison.
 
     typed: the text after the sign.
@@ -57,7 +57,7 @@ class Comparison(NamedTuple):
         return bool(values) and is_equal == (self.sign == "=")
 
 
-class Comparisons(list[Comparison]):
+class Comparisons(list[FieldComparison]):
     """All that a field or a header has to meet."""
 
 
@@ -79,7 +79,7 @@ def parse(texts: Iterable[str], *, needs_value: bool = True) -> dict[str, Compar
             typed = text[found.end() :]
             if sign == "=" and any(earlier.sign == sign for earlier in comparisons):
                 raise Misuse(f"{name!r:.80} is given twice; search for one value at a time.")
-            comparisons.append(Comparison(sign, typed, _unquoted(typed)))
+            comparisons.append(FieldComparison(sign, typed, _unquoted(typed)))
     return parsed
 
 

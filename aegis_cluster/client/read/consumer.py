@@ -32,7 +32,7 @@ from aegis_cluster.client.delivery import AsyncLoopIterator
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read import forgotten
 from aegis_cluster.client.read.bad_records import BadRecords, SendDeadLetter
-from aegis_cluster.client.read.buffer import ReadBuffer, Run
+from aegis_cluster.client.read.buffer import MessageRun, ReadBuffer
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.continuity import check
 from aegis_cluster.client.read.fetcher import Fetcher
@@ -98,7 +98,7 @@ class TopicConsumer:
         self.session = session
         self.topics = TopicWatch(session, topics, config, timeout)
         self.config = config
-        self._member: forgotten.Member | None = None
+        self._member: forgotten.WatchedMember | None = None
         self.timeout = timeout
         self.max_poll_records = config.max_poll_records or max_poll_records
         self.filter = event_filter
@@ -606,7 +606,7 @@ class TopicConsumer:
             logs = (info.partitions[-1].log_id for info in infos.values())
             await self._join(self.config.group_id, max(logs, default=-1) + 1, deadline)
             cluster_id = self.session.cluster.metadata.cluster_id
-            self._member = forgotten.Member(cluster_id, self.config.group_id, self._progress)
+            self._member = forgotten.WatchedMember(cluster_id, self.config.group_id, self._progress)
             if not self.is_closed:
                 self.topics.watch(None)
             return
@@ -619,7 +619,7 @@ class TopicConsumer:
         self.has_runs = self.filter is None
 
     def _progress(self) -> forgotten.Progress:
-        """See `forgotten.Member`."""
+        """See `forgotten.WatchedMember`."""
         if self.is_closed or self.buffer.is_waiting or not self.assignment:
             return None
         return self.buffer.waits, dict(self.buffer.positions())
@@ -707,7 +707,7 @@ class Steps(AsyncLoopIterator):
         super().__init__(consumer.delivery, frame)
         self._consumer = consumer
         self._source = source
-        self._run = Run()
+        self._run = MessageRun()
         self._may_run = False
 
     async def __anext__(self) -> ReceivedMessage:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.client.admin.survey import Bounds
+from aegis_cluster.client.admin.status_snapshot import Bounds
 from aegis_cluster.client.connection import coordinators as coordinator
 from aegis_cluster.client.fixed_arguments import fixed_items, fixes
 from aegis_cluster.client.message import Offset, offset_in

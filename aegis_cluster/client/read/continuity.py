@@ -77,15 +77,17 @@ async def check(
     Raises `TopicNotFound`, `RequestTimeout`.
     """
 
-    async def judged(number: int) -> tuple[Continuity, Point | None]:
+    async def classified(number: int) -> tuple[Continuity, Point | None]:
         if number >= len(info.partitions):
             return Continuity.DIVERGED, None
         point = checkpoint.points.get(number)
         log = await _history(cluster, info, number, point or Point(0), deadline)
-        return judge(point, log) if point else (Continuity.CONTINUES, _at(log.log_start, log))
+        return (
+            classify_point(point, log) if point else (Continuity.CONTINUES, _at(log.log_start, log))
+        )
 
     numbers = sorted({*checkpoint.points, *also})
-    results = dict(zip(numbers, await together(judged, numbers), strict=True))
+    results = dict(zip(numbers, await together(classified, numbers), strict=True))
     points = {number: point for number, (_, point) in results.items() if point}
     following = Checkpoint(points) if len(points) == len(results) else None
     for worst in (Continuity.DIVERGED, Continuity.HOLE):
@@ -103,7 +105,7 @@ async def has_lost_records(
     return status.continuity is not Continuity.CONTINUES
 
 
-def judge(point: Point, log: FoundHistory) -> tuple[Continuity, Point | None]:
+def classify_point(point: Point, log: FoundHistory) -> tuple[Continuity, Point | None]:
     """Compare a point with its partition. Also returns where to read on."""
     offset, seen = point
     if (
@@ -165,7 +167,7 @@ async def _history(
         except PeerViolation as error:
             raise Unavailable(f"A node's reply makes no sense. {error}") from error
         is_open = point.fingerprint & COMMITTED and point.offset > found.last_stable_offset
-        if is_open and judge(point, found)[0] is Continuity.CONTINUES:
+        if is_open and classify_point(point, found)[0] is Continuity.CONTINUES:
             raise Throttled(f"A transaction before offset {point.offset} has not ended yet.")
         return found
 

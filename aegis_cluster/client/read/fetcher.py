@@ -84,7 +84,7 @@ LASTING: Final = (OffsetOutOfRange, TopicNotFound, OutcomeUnknown)
 log = logging.getLogger(__name__)
 
 
-class Stored(NamedTuple):
+class FetchedBatch(NamedTuple):
     """A batch as it is stored, and the annotation of its frame."""
 
     batch: Bytes
@@ -92,7 +92,7 @@ class Stored(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class _Chunk:
+class _FetchedFrames:
     """Fetched frames of one partition.
 
     position: the offset after them.
@@ -108,7 +108,7 @@ class _Chunk:
 
 
 @dataclass(slots=True, eq=False)
-class _Cursor:
+class _FetchCursor:
     """The positions in one partition: the next offset to fetch, and the next one to deliver.
 
     skip_before_ms: skip the first records while they are older than this time; None: skip none.
@@ -124,7 +124,7 @@ class _Cursor:
     held: bool = False
     failures: int = 0
     log_start: int = 0
-    newest: _Chunk | None = None
+    newest: _FetchedFrames | None = None
     fingerprint: int | None = None
 
     @property
@@ -149,17 +149,17 @@ class Fetcher:
         self._cluster = cluster
         self._required = frozenset(required)
         self._committed = fingerprint.COMMITTED if isolation is Isolation.COMMITTED else 0
-        self._cursors: dict[TopicPartition, _Cursor] = {}
-        self._topics: dict[str, dict[int, _Cursor]] = {}
+        self._cursors: dict[TopicPartition, _FetchCursor] = {}
+        self._topics: dict[str, dict[int, _FetchCursor]] = {}
         """The same by topic and number."""
-        self._idle: dict[TopicPartition, _Cursor] = {}
+        self._idle: dict[TopicPartition, _FetchCursor] = {}
         """The partitions to ask for: they are neither held, nor paused, nor wanted in a session."""
-        self._paused: list[tuple[float, int, _Cursor]] = []
+        self._paused: list[tuple[float, int, _FetchCursor]] = []
         """A heap of those that wait after a failure, by the time of their next attempt."""
         self._deferred: set[TopicPartition] = set()
         self._pauses = itertools.count()
         self._log_starts: dict[TopicPartition, int] = {}
-        self._chunks: deque[_Chunk] = deque()
+        self._chunks: deque[_FetchedFrames] = deque()
         self.buffer_bytes_max = BUFFER_BYTES_MAX
         self.wait_s = WAIT_MS / 1000
         """How long a leader may wait for records before it answers a poll without any."""
@@ -175,7 +175,7 @@ class Fetcher:
         self._tasks = Tasks(self.broke_down)
         self._sessions = FetchSessions(self, cluster.link, self._tasks, isolation, ANSWER_S)
         self._news = asyncio.Event()
-        self._room = asyncio.Event()
+        self._space_freed = asyncio.Event()
         self._tasks.start(self._run())
 
     # ---- choosing partitions
@@ -186,7 +186,7 @@ class Fetcher:
         """Start to read partitions of a topic, each from its position on."""
         for number, offset in positions.items():
             partition = TopicPartition(info.name, number)
-            self._begin(_Cursor(partition, info, offset, offset, skip_before_ms))
+            self._begin(_FetchCursor(partition, info, offset, offset, skip_before_ms))
 
     def add_at(self, info: TopicInfo, checkpoint: Checkpoint) -> None:
         """The same from a checkpoint that was checked; see `guard`."""
@@ -230,7 +230,7 @@ class Fetcher:
         """Fetch no more of these partitions until the next call, but keep what is fetched."""
         if partitions != self._deferred:
             self._deferred = partitions
-            self._room.set()
+            self._space_freed.set()
 
     @property
     def has_batches(self) -> bool:
@@ -264,10 +264,10 @@ class Fetcher:
         """The number of partitions of a topic that are read."""
         return len(self._topics.get(topic, ()))
 
-    def _of(self, topic: str) -> Iterable[_Cursor]:
+    def _of(self, topic: str) -> Iterable[_FetchCursor]:
         return self._topics.get(topic, {}).values()
 
-    def _cursor(self, partition: TopicPartition) -> _Cursor:
+    def _cursor(self, partition: TopicPartition) -> _FetchCursor:
         try:
             return self._cursors[partition]
         except KeyError:
@@ -277,9 +277,9 @@ class Fetcher:
         old = self._cursors[partition]
         skip = old.skip_before_ms if offset == old.read_offset else None
         seen = old.fingerprint if offset == old.fetch_offset else old.fingerprint and 0
-        self._begin(_Cursor(partition, old.info, offset, offset, skip, held, fingerprint=seen))
+        self._begin(_FetchCursor(partition, old.info, offset, offset, skip, held, fingerprint=seen))
 
-    def _begin(self, cursor: _Cursor) -> None:
+    def _begin(self, cursor: _FetchCursor) -> None:
         """Use this cursor for its partition. Replies for an earlier one are ignored."""
         partition = cursor.partition
         if partition in self._cursors:
@@ -288,7 +288,7 @@ class Fetcher:
         self._topics.setdefault(partition.topic, {})[partition.partition] = cursor
         if not cursor.held:
             self._idle[partition] = cursor
-        self._room.set()
+        self._space_freed.set()
 
     def _drop(self, partition: TopicPartition) -> None:
         """Drop the fetch and the fetched records of a partition, and the failure if this partition
@@ -342,7 +342,7 @@ class Fetcher:
 
     async def next_stored(
         self, deadline: float | None
-    ) -> tuple[TopicPartition, list[Stored]] | None:
+    ) -> tuple[TopicPartition, list[FetchedBatch]] | None:
         """The same as `next_batches`, for a reader that decodes by itself. The first batch may
         begin before its position."""
         if (chunk := await self._next_chunk(deadline)) is None:
@@ -353,11 +353,13 @@ class Fetcher:
             if header.kind is FrameKind.DATA:
                 batch = frame_payload(frames, header, position)
                 if not is_hidden(batch_header(batch), chunk.aborted):
-                    batches.append(Stored(batch, bytes(frame_annotation(frames, header, position))))
+                    batches.append(
+                        FetchedBatch(batch, bytes(frame_annotation(frames, header, position)))
+                    )
         self._finish(chunk)
         return chunk.partition, batches
 
-    async def _next_chunk(self, deadline: float | None) -> _Chunk | None:
+    async def _next_chunk(self, deadline: float | None) -> _FetchedFrames | None:
         if self._closed:
             return None
         if not self._chunks and self._failure is None:
@@ -373,10 +375,10 @@ class Fetcher:
             return None
         if not isinstance(failure, LASTING):
             self._failure = None
-            self._room.set()
+            self._space_freed.set()
         raise failure
 
-    def _decode(self, chunk: _Chunk) -> list[RecordColumns]:
+    def _decode(self, chunk: _FetchedFrames) -> list[RecordColumns]:
         """Decode the next batches of the first chunk, from the cursor's offset on.
 
         Batches before a damaged one are returned first. After that, each call raises
@@ -404,7 +406,7 @@ class Fetcher:
         self._finish(chunk)
         return batches
 
-    def _finish(self, chunk: _Chunk) -> None:
+    def _finish(self, chunk: _FetchedFrames) -> None:
         cursor = self._cursors[chunk.partition]
         self._chunks.popleft()
         if cursor.newest is chunk:
@@ -412,7 +414,9 @@ class Fetcher:
         self._release(len(chunk.frames))
         cursor.read_offset = max(cursor.read_offset, chunk.position)
 
-    def _decode_some(self, chunk: _Chunk, cursor: _Cursor, batches: list[RecordColumns]) -> None:
+    def _decode_some(
+        self, chunk: _FetchedFrames, cursor: _FetchCursor, batches: list[RecordColumns]
+    ) -> None:
         """Decode the next frames of the chunk, up to about `DECODE_BYTES`, and add their
         batches."""
         budget = DECODE_BYTES
@@ -440,18 +444,18 @@ class Fetcher:
 
     def _release(self, size: int) -> None:
         self._buffered -= size
-        self._room.set()
+        self._space_freed.set()
 
     # ---- fetching
 
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            self._room.clear()
+            self._space_freed.clear()
             pause = self._fetch_idle(loop.time())
             try:
                 async with asyncio.timeout(pause):
-                    await self._room.wait()
+                    await self._space_freed.wait()
             except TimeoutError:
                 continue
 
@@ -470,7 +474,7 @@ class Fetcher:
             for partition in sorted(self._deferred)
             if partition in idle
         }
-        by_shard: dict[str, list[_Cursor]] = defaultdict(list)
+        by_shard: dict[str, list[_FetchCursor]] = defaultdict(list)
         for cursor in idle.values():
             address = self._cluster.metadata.address_of(cursor.info, cursor.partition.partition)
             if address is None:
@@ -500,11 +504,11 @@ class Fetcher:
 
     def _share(self) -> int:
         """The part of the free buffer that the next fetch may fill."""
-        room = (self.buffer_bytes_max - self._buffered - self._asked) // 2
-        return min(FETCH_BYTES_DEFAULT, max(room, 0))
+        free_bytes = (self.buffer_bytes_max - self._buffered - self._asked) // 2
+        return min(FETCH_BYTES_DEFAULT, max(free_bytes, 0))
 
     def answered(
-        self, cursor: _Cursor, outcome: FetchResult | AegisError, frames: Part | None
+        self, cursor: _FetchCursor, outcome: FetchResult | AegisError, frames: Part | None
     ) -> None:
         """See `sessions.Reader`, also for the next two."""
         if frames is not None:
@@ -522,7 +526,7 @@ class Fetcher:
             except AegisError as error:
                 self._failed(cursor, error)
 
-    def unanswered(self, cursors: Sequence[_Cursor], error: AegisError) -> None:
+    def unanswered(self, cursors: Sequence[_FetchCursor], error: AegisError) -> None:
         for cursor in cursors:
             self._idle[cursor.partition] = cursor
             self._failed(cursor, error)
@@ -530,9 +534,9 @@ class Fetcher:
             self._locate(topic)
 
     def polled(self) -> None:
-        self._room.set()
+        self._space_freed.set()
 
-    def _take_frames(self, cursor: _Cursor, frames: Part, result: FetchResult) -> None:
+    def _take_frames(self, cursor: _FetchCursor, frames: Part, result: FetchResult) -> None:
         known_to = result.aborted_to
         annotated = None
         for position, header in iter_frames(frames):
@@ -551,7 +555,7 @@ class Fetcher:
             self._cluster.note_stamp(cursor.info.name, events.stamp)
         self._keep(cursor, frames, result.aborted)
 
-    def _keep(self, cursor: _Cursor, frames: Part, aborted: Sequence[Sequence[int]]) -> None:
+    def _keep(self, cursor: _FetchCursor, frames: Part, aborted: Sequence[Sequence[int]]) -> None:
         """Small replies that wait are joined. Otherwise a reader that commits after each would
         fall behind for ever once a commit takes longer than the time between two writes."""
         chunk = cursor.newest
@@ -560,12 +564,12 @@ class Fetcher:
             chunk.position = cursor.fetch_offset
             chunk.aborted = [*chunk.aborted, *aborted]
         else:
-            cursor.newest = _Chunk(cursor.partition, frames, cursor.fetch_offset, aborted)
+            cursor.newest = _FetchedFrames(cursor.partition, frames, cursor.fetch_offset, aborted)
             self._chunks.append(cursor.newest)
         self._buffered += len(frames)
         self._news.set()
 
-    def _refused(self, cursor: _Cursor, error: AegisError) -> None:
+    def _refused(self, cursor: _FetchCursor, error: AegisError) -> None:
         if isinstance(error, NotLeader):
             self._cluster.metadata.note_leader(cursor.log_id, error.details.get("leader"))
             if cursor.log_id not in self._cluster.metadata.leaders:  # the leader is not known
@@ -589,7 +593,7 @@ class Fetcher:
         else:
             self._pause(cursor, error)
 
-    def _failed(self, cursor: _Cursor, error: AegisError) -> None:
+    def _failed(self, cursor: _FetchCursor, error: AegisError) -> None:
         """Handle the failure of a whole request. The leader may have died or changed."""
         if not is_transient(error):
             self._fail(error)
@@ -601,7 +605,7 @@ class Fetcher:
         self._cluster.metadata.forget_leader(cursor.log_id)
         self._pause(cursor, error)
 
-    def _pause(self, cursor: _Cursor, error: AegisError | None = None) -> None:
+    def _pause(self, cursor: _FetchCursor, error: AegisError | None = None) -> None:
         retry_at = asyncio.get_running_loop().time() + RETRY.pause_s(cursor.failures, error)
         self._idle.pop(cursor.partition, None)
         heapq.heappush(self._paused, (retry_at, next(self._pauses), cursor))
@@ -696,7 +700,7 @@ def _lacks_no_record(offset: int, error: AegisError) -> bool:
     return isinstance(end, int) and isinstance(start, int) and end <= offset < start
 
 
-def _from(batch: RecordColumns, cursor: _Cursor) -> RecordColumns:
+def _from(batch: RecordColumns, cursor: _FetchCursor) -> RecordColumns:
     """The records that the cursor has not delivered yet, without those that are too old."""
     if len(batch) and batch.first_offset < cursor.read_offset:
         batch = batch.after(bisect_left(batch.offsets, cursor.read_offset))

@@ -53,9 +53,9 @@ class TopicFollower(ABC):
             first = max(self._positions.get(partition, 0), end.log_start)
             if not (new := range(first, end.high_watermark if waits else end.last_stable_offset)):
                 continue
-            pieces = scan(cluster, info, {partition: new}, lambda: deadline, Fetcher.next_batches)
-            async with aclosing(pieces):
-                async for _, offsets, batches in pieces:
+            chunks = scan(cluster, info, {partition: new}, lambda: deadline, Fetcher.next_batches)
+            async with aclosing(chunks):
+                async for _, offsets, batches in chunks:
                     for record in (record for batch in batches for record in batch.records()):
                         if record.offset in offsets:
                             self.apply(partition, record)

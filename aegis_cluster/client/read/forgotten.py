@@ -14,14 +14,14 @@ from contextlib import suppress
 from typing import Any, Final
 
 Progress = tuple[int, Mapping[Any, int]] | None
-PATIENCE_S: Final = 5.0
+IDLE_WARNING_S: Final = 5.0
 
-_MEMBERS: Final[weakref.WeakKeyDictionary[Member, None]] = weakref.WeakKeyDictionary()
+_MEMBERS: Final[weakref.WeakKeyDictionary[WatchedMember, None]] = weakref.WeakKeyDictionary()
 
 log = logging.getLogger(__name__)
 
 
-class Member:
+class WatchedMember:
     """A subscriber in a group. Making one has the earlier ones watched for a moment.
 
     progress: returns how often the application has waited for messages, and its positions; None
@@ -46,9 +46,9 @@ class Member:
 
     def watch(self) -> None:
         if self in _MEMBERS and self._timer is None and (before := self._progress()) is not None:
-            self._timer = self.loop.call_later(PATIENCE_S, self._judge, before)
+            self._timer = self.loop.call_later(IDLE_WARNING_S, self._warn_if_idle, before)
 
-    def _judge(self, before: tuple[int, Mapping[Any, int]]) -> None:
+    def _warn_if_idle(self, before: tuple[int, Mapping[Any, int]]) -> None:
         self._timer = None
         now = self._progress()  # it may have fewer partitions by now
         if now is not None and now[0] == before[0] and now[1].items() <= before[1].items():
@@ -57,5 +57,5 @@ class Member:
                 " s, and keeps its partitions from the new one. Close it or its engine if it is no"
                 " longer used; a `with` block does that.",
                 self.key[-1],
-                PATIENCE_S,
+                IDLE_WARNING_S,
             )

@@ -109,7 +109,7 @@ class GroupSession:
         may_stay: Callable[[], bool] = lambda: True,
     ) -> None:
         self.config = config
-        self.trouble: AegisError | None = None
+        self.problem: AegisError | None = None
         """The best reason that a node has given since the last heartbeat with a reply."""
         self._warning = RepeatedWarning(log)
         self._background = background
@@ -203,7 +203,7 @@ class GroupSession:
                 reply: Assignment = beat.result()
             except AegisError as error:
                 return None if is_transient(error) else error
-            self.trouble = None
+            self.problem = None
             return reply
 
     async def _beat(self, session: str) -> Assignment:
@@ -228,7 +228,7 @@ class GroupSession:
 
     def _failed(self, error: AegisError) -> None:
         if is_answer(error) and not isinstance(error, NotLeader):
-            self.trouble = better(self.trouble, error)
+            self.problem = better(self.problem, error)
         if isinstance(error, Throttled):
             self._warning.warn("limit", f"A member of group {self.config.group} waits: {error}")
 

@@ -134,9 +134,9 @@ async def _read(
     Raises `RequestTimeout` if the deadline passes before the ends are reached.
     """
     wanted = {partition: range(*ends) for partition, ends in ranges.items()}
-    pieces = scan(cluster, info, wanted, lambda: deadline, Fetcher.next_batches)
-    async with aclosing(pieces):
-        async for partition, offsets, batches in pieces:
+    chunks = scan(cluster, info, wanted, lambda: deadline, Fetcher.next_batches)
+    async with aclosing(chunks):
+        async for partition, offsets, batches in chunks:
             for record in chain.from_iterable(batch.records() for batch in batches):
                 if record.offset in offsets and record.timestamp_ms >= not_before_ms:
                     yield partition, record

@@ -16,7 +16,7 @@ from aegis_cluster.wire.messages.groups import NO_POSITION
 from aegis_cluster.wire.messages.subscriptions import DescribeSubscription
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.survey import Bounds
+    from aegis_cluster.client.admin.status_snapshot import Bounds
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.read.group_description import GroupDescription
     from aegis_cluster.wire.messages.subscriptions import PartitionProgress

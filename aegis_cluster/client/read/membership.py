@@ -58,7 +58,7 @@ is checked again."""
 log = logging.getLogger(__name__)
 
 
-class Reading(Protocol):
+class MemberReader(Protocol):
     """What a membership uses of its subscriber; see `ReadBuffer`."""
 
     def begin(self, positions: Mapping[TopicPartition, int]) -> None:
@@ -87,7 +87,7 @@ class Membership:
         keeps_positions: bool,
         in_transactions: bool = False,
         timeout: float,
-        reading: Reading,
+        reading: MemberReader,
         on_assigned: Callback,
         on_revoked: Callback,
         on_failure: Callable[[AegisError], None] = lambda _: None,
@@ -117,7 +117,7 @@ class Membership:
         self.commits = MemberCommits(cluster, config, self.positions, timeout, self._lost)
         self.transactions = MemberTransactions(cluster, config.group, self.positions, self.commits)
         self._session = GroupSession(
-            background, config, self._hear, lambda: self.positions.unacknowledged, may_stay
+            background, config, self._on_news, lambda: self.positions.unacknowledged, may_stay
         )
         self._heard = asyncio.Event()
         self._joined = asyncio.Event()
@@ -126,7 +126,7 @@ class Membership:
         """Whether an exclusion has taken uncommitted messages since the program last asked for
         any. Its next commit finds nothing to send, and must not pass for theirs."""
         self._failure: AegisError | None = None
-        self._trouble: AegisError | None = None
+        self._problem: AegisError | None = None
         """Why the last assignment could not be followed."""
         self._closed = False
         self._revoked: set[TopicPartition] = set()
@@ -151,8 +151,8 @@ class Membership:
         if self._keeps_positions:
             self._tasks.start(self.commits.commit_now_and_then())
         if not await is_set_within(self._joined, deadline - self._cluster.now()):
-            trouble = self._session.trouble or self._trouble
-            why = f" {trouble}" if trouble else f" Nobody answered.{self._cluster.absent()}"
+            problem = self._session.problem or self._problem
+            why = f" {problem}" if problem else f" Nobody answered.{self._cluster.absent()}"
             raise RequestTimeout(f"Group {self._config.group} could not be joined in time.{why}")
         self.check()
 
@@ -215,7 +215,7 @@ class Membership:
 
     # ---- assignments by the coordinator
 
-    def _hear(self, news: News) -> None:
+    def _on_news(self, news: News) -> None:
         if isinstance(news, Assigned):
             self.commits.reassign(news)
         elif isinstance(news, MemberFenced):
@@ -245,7 +245,7 @@ class Membership:
                     await self._reconcile(self.commits.assignment)
                     self._joined.set()
             except AegisError as error:
-                self._trouble = error
+                self._problem = error
                 # The cluster does not answer: try again soon. If the transaction of a dead member
                 # has to end first, `join` returns nevertheless, because this program may be the one
                 # that ends it.
@@ -276,7 +276,7 @@ class Membership:
         try:
             await callback(sorted(partitions))
         except AegisError as error:
-            self._hear(_broken(error))
+            self._on_news(_broken(error))
             raise
         if self._closed:  # the callback has closed the subscriber
             raise asyncio.CancelledError
@@ -325,8 +325,8 @@ class Membership:
     async def _take(self, new: frozenset[TopicPartition], logs: Mapping[str, int]) -> None:
         deadline = self._cluster.now() + self._timeout
         group = self._config.group
-        patience = self._cluster.now() + PENDING_S if self._in_transactions else deadline
-        until = min(deadline, patience)
+        pending_deadline = self._cluster.now() + PENDING_S if self._in_transactions else deadline
+        until = min(deadline, pending_deadline)
         self._forget_deleted()
         await self._look_up(sorted(new), logs, deadline)
         stored = await positions_of(self._cluster, group, new, until, stable=True)

@@ -15,7 +15,7 @@ from msgspec import UNSET
 
 from aegis_cluster.basics.concurrency.backoff import Pauses, asked_s
 from aegis_cluster.basics.concurrency.tasks import together
-from aegis_cluster.client.admin.survey import Bounds
+from aegis_cluster.client.admin.status_snapshot import Bounds
 from aegis_cluster.client.connection.failures import better, is_transient
 from aegis_cluster.client.connection.leaders import why_no_leader
 from aegis_cluster.client.connection.metadata import no_topic

@@ -30,7 +30,7 @@ NEAR: Final = 256
 log = logging.getLogger(__name__)
 
 
-class Piece(NamedTuple, Generic[T]):
+class ScanChunk(NamedTuple, Generic[T]):
     """The batches with these offsets of a partition. They may have others at both ends."""
 
     partition: int
@@ -45,7 +45,7 @@ async def scan(
     deadline: Callable[[], float],
     take: Callable[[Fetcher, float], Awaitable[tuple[TopicPartition, list[T]] | None]],
     isolation: Isolation = Isolation.COMMITTED,
-) -> AsyncGenerator[Piece[T]]:
+) -> AsyncGenerator[ScanChunk[T]]:
     """The pieces of these ranges, in order within each partition.
 
     deadline: that of the next piece.
@@ -81,7 +81,7 @@ async def scan(
             if reached == rest.stop:
                 del left[partition]
                 fetcher.remove_partitions([partition])
-            yield Piece(partition.partition, range(rest.start, reached), batches)
+            yield ScanChunk(partition.partition, range(rest.start, reached), batches)
     finally:
         await fetcher.close()
 
@@ -99,8 +99,8 @@ async def records_at(
     for (number, _), near in groupby(sorted(positions), lambda at: (at[0], at[1] // NEAR)):
         offsets = {offset for _, offset in near}
         span = {number: range(min(offsets), max(offsets) + 1)}
-        async for piece in scan(cluster, info, span, deadline, take, Isolation.UNCOMMITTED):
-            records = (record for batch in piece.batches for record in batch.records())
+        async for chunk in scan(cluster, info, span, deadline, take, Isolation.UNCOMMITTED):
+            records = (record for batch in chunk.batches for record in batch.records())
             found |= {
                 (number, stored.offset): stored for stored in records if stored.offset in offsets
             }

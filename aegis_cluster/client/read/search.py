@@ -239,9 +239,9 @@ class Searcher:
         search = self._search
         total = sum(map(len, self.ranges.values()))
         info = await self._cluster.topic(search.topic, self._deadline())
-        pieces = scan(self._cluster, info, ranges, self._deadline, Fetcher.next_batches)
-        async with aclosing(pieces):
-            async for partition, offsets, batches in pieces:
+        chunks = scan(self._cluster, info, ranges, self._deadline, Fetcher.next_batches)
+        async with aclosing(chunks):
+            async for partition, offsets, batches in chunks:
                 for batch in batches:
                     for record, stored in self._candidates(partition, offsets, batch.records()):
                         if found := await self._match(record, stored):

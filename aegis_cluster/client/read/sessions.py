@@ -36,7 +36,7 @@ T_contra = TypeVar("T_contra", contravariant=True)
 _NEVER: Final = 2**63
 
 
-class Reader(Protocol[T_contra]):
+class SessionReader(Protocol[T_contra]):
     """Gets the answers, each with the cursor that was given to `want`."""
 
     def answered(
@@ -62,7 +62,7 @@ class FetchSessions(Generic[T]):
 
     def __init__(
         self,
-        reader: Reader[T],
+        reader: SessionReader[T],
         link_to: Callable[[str], Link],
         tasks: Tasks,
         isolation: Isolation,
@@ -84,7 +84,7 @@ class FetchSessions(Generic[T]):
         session = self._session_of.get(item.log_id)
         if session is None or session.endpoint != endpoint:
             self.forget(item.log_id)
-            session = self._session_of[item.log_id] = self._with_room(endpoint)
+            session = self._session_of[item.log_id] = self._with_capacity(endpoint)
             session.size += 1
         session.want(item, cursor)
 
@@ -108,7 +108,7 @@ class FetchSessions(Generic[T]):
         self._sessions.clear()
         self._session_of.clear()
 
-    def _with_room(self, endpoint: str) -> FetchSession[T]:
+    def _with_capacity(self, endpoint: str) -> FetchSession[T]:
         sessions = self._sessions.setdefault(endpoint, [])
         for session in sessions:
             if session.size < REQUEST_PARTS_MAX:
@@ -229,7 +229,7 @@ class FetchSession(Generic[T]):
         if self._hello is not link.hello:  # the node may be of an older release now
             raise NotReady("The session has ended with its connection.", session=self._number)
         step.number = self._number
-        reply = await link.request_patiently(
+        reply = await link.request_while_receiving(
             request.api, request, wait_s=request.wait_ms / 1_000, answer_s=self._owner.answer_s
         )
         return reply_to(request, reply), reply.parts

@@ -18,7 +18,7 @@ Item = TypeVar("Item")
 Item_co = TypeVar("Item_co", covariant=True)
 
 
-class Waiting(Protocol[Item_co]):
+class HeldRecords(Protocol[Item_co]):
     """The held records, in memory or in a task's state.
 
     next_due: their lowest stamp.
@@ -36,7 +36,7 @@ class Merge(Generic[Input, Item]):
     stamps: for each input, the lowest stamp that it may still deliver.
     """
 
-    def __init__(self, waiting: Waiting[Item], stamps: dict[Input, int]) -> None:
+    def __init__(self, waiting: HeldRecords[Item], stamps: dict[Input, int]) -> None:
         self._waiting = waiting
         self.stamps = stamps
 

@@ -109,7 +109,7 @@ class SubscriptionCalls:
         """See `ClusterClient.absent`."""
         return self.cluster.absent()
 
-    def tell(self, request: SubscriptionRequest[Any]) -> None:
+    def send_one_way(self, request: SubscriptionRequest[Any]) -> None:
         """Send a request that needs no reply, before this returns, if there is a connection."""
         link = self._link()
         if link is not None:

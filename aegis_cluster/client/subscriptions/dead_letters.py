@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.client.subscriptions import letter_headers
-from aegis_cluster.client.subscriptions.settling import RELEASE, Decision
+from aegis_cluster.client.subscriptions.settling import RELEASE, SettleDecision
 from aegis_cluster.client.subscriptions.settling_transaction import WRITE_S, transact
 from aegis_cluster.client.subscriptions.task_runs import TaskRun
 from aegis_cluster.errors import AegisError, Forbidden, TopicNotFound
@@ -68,7 +68,7 @@ async def write_dead_letters(
         session.notices.waits(f"Its dead letters cannot be written: {error}")
         return
     for lock in _lost(session, letters):
-        session.tell_lost([lock])
+        session.report_lost([lock])
     for original, _, _ in letters:
         if original.error == NO_RESULT:  # so no worker has logged it
             partition = session.partition_of(original.lock.log)
@@ -78,7 +78,7 @@ async def write_dead_letters(
 def _park(session: SubscriptionSession, original: Unwritten, why: str) -> None:
     """Park a message whose letter cannot be written, with its error after that reason."""
     reason = "; ".join(filter(None, (why, original.error)))[:SUBSCRIPTION_REASON_CHARS_MAX]
-    session.settle_soon(Decision("park", reason=reason), [original.lock])
+    session.settle_soon(SettleDecision("park", reason=reason), [original.lock])
 
 
 def _lost(session: SubscriptionSession, letters: Sequence[_Letter]) -> list[MessageLock]:

@@ -47,7 +47,7 @@ class MessageLock(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Portion:
+class ReceivedBatch:
     """Messages that were received together and wait for the program.
 
     since: the time of their delivery.
@@ -69,7 +69,7 @@ class Portion:
 
 
 @dataclass(slots=True, eq=False)
-class _Batch:
+class _DeliveredBatch:
     """Messages that the program got together, in order.
 
     passed: the index after the last one that it has settled.
@@ -81,7 +81,7 @@ class _Batch:
     passed: int = 0
 
 
-_NOWHERE: Final = _Batch((), 0.0), -1
+_NOWHERE: Final = _DeliveredBatch((), 0.0), -1
 """The batch and index of a message that is not in hand."""
 
 
@@ -97,12 +97,12 @@ class Holdings:
         self.ahead_s = MOMENT_S
         """As many messages are fetched ahead as the program settles in this time, or a moment."""
         self._at_most = at_most
-        self._portions: deque[Portion] = deque()
+        self._portions: deque[ReceivedBatch] = deque()
         self.waiting = 0
         """The number of messages that wait for the program."""
-        self._in_hand: dict[MessageLock, tuple[_Batch, int]] = {}
+        self._in_hand: dict[MessageLock, tuple[_DeliveredBatch, int]] = {}
         """The messages that the program has, with their batch and the index in it."""
-        self._moved: dict[_Batch, None] = {}
+        self._moved: dict[_DeliveredBatch, None] = {}
         """Batches that the program got or partly settled since locks were last extended."""
         self._settled: deque[tuple[float, int]] = deque()
         """The numbers of messages that were settled within the last moment, with their times."""
@@ -144,7 +144,7 @@ class Holdings:
 
     # ---- waiting messages
 
-    def add(self, portion: Portion) -> None:
+    def add(self, portion: ReceivedBatch) -> None:
         """Add received messages after all others."""
         if portion.locks:
             self._portions.append(portion)
@@ -187,7 +187,7 @@ class Holdings:
         locks: list[MessageLock] = []
         messages: list[Any] = []
         unseen: list[MessageLock] = []
-        parts: list[tuple[Portion, int]] = []
+        parts: list[tuple[ReceivedBatch, int]] = []
         if not self.is_stale(now):
             for portion in self._portions:
                 if len(messages) >= at_most or (messages and (portion.alone or parts[0][0].alone)):
@@ -224,7 +224,7 @@ class Holdings:
         back = [pair for pair in messages if self._in_hand.pop(pair[0], None) is not None]
         if back:
             locks, given = zip(*back, strict=True)
-            self._portions.appendleft(Portion(now, locks, given))
+            self._portions.appendleft(ReceivedBatch(now, locks, given))
             self.waiting += len(back)
 
     # ---- messages in hand
@@ -284,8 +284,8 @@ class Holdings:
         for lock in [lock for lock, (batch, _) in self._in_hand.items() if batch.ends <= now]:
             del self._in_hand[lock]
 
-    def _hold(self, locks: Sequence[MessageLock], now: float) -> _Batch:
+    def _hold(self, locks: Sequence[MessageLock], now: float) -> _DeliveredBatch:
         """Note that the program has these messages, with new locks."""
-        batch = _Batch(locks, now + self.lock_s)
+        batch = _DeliveredBatch(locks, now + self.lock_s)
         self._in_hand.update(zip(locks, zip(repeat(batch), count()), strict=False))
         return batch

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Protocol
 
 
-class Member(Protocol):
+class IsolatedWorker(Protocol):
     """The worker of one queue."""
 
     @property
@@ -25,8 +25,8 @@ class Isolation:
     """The running workers of one engine."""
 
     def __init__(self) -> None:
-        self.members: list[Member] = []
-        self.owner: Member | None = None
+        self.members: list[IsolatedWorker] = []
+        self.owner: IsolatedWorker | None = None
         """The only member that may begin a job now; None: all may."""
         self._turn = asyncio.Lock()
 
@@ -35,7 +35,7 @@ class Isolation:
         return self._turn.locked() or any(member.is_busy for member in self.members)
 
     @contextmanager
-    def joined(self, member: Member) -> Iterator[None]:
+    def joined(self, member: IsolatedWorker) -> Iterator[None]:
         self.members.append(member)
         if self.owner is not None:
             member.pause()
@@ -45,7 +45,7 @@ class Isolation:
             self.members.remove(member)
 
     @asynccontextmanager
-    async def alone(self, owner: Member) -> AsyncIterator[None]:
+    async def alone(self, owner: IsolatedWorker) -> AsyncIterator[None]:
         """Enter when no member has a job, and keep the others paused until the end."""
         async with self._turn:
             self.owner = owner

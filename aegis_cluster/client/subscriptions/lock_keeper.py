@@ -74,13 +74,13 @@ async def keep_locks(
         every_s = min(consumer.opened.rules.ack_timeout_ms / 1000 / TIMES_IN_A_LOCK, EVERY_S_MAX)
         await asyncio.sleep(min(LOOK_S, extended_at + every_s - loop.time()))
         now = loop.time()
-        era = consumer.era
+        epoch = consumer.epoch
         locks = sorted(locks_at(now))[:SUBSCRIPTION_IN_FLIGHT_MAX]
         if not locks:
             await wakeup.wait(lambda: locks_at(loop.time()))
             extended_at = loop.time()
             continue
-        if now < extended_at + every_s - 0.001 and era == known_in:
+        if now < extended_at + every_s - 0.001 and epoch == known_in:
             continue
         extended_at = now
         calls = SubscriptionCalls(background.cluster, *consumer.calls.key)
@@ -88,4 +88,4 @@ async def keep_locks(
         request = SettleMessages(*consumer.key, NUMBER_MAX, marks([(EXTEND, locks)]))
         with suppress(AegisError):  # the consumer tells the program of outages
             await calls.ask(request, now + every_s)
-            known_in = era
+            known_in = epoch

@@ -57,7 +57,13 @@ from aegis_cluster.client.subscriptions.purge import bound_tasks, purge
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters
 from aegis_cluster.client.subscriptions.runner import RunConfig, Runner
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
-from aegis_cluster.client.subscriptions.settling import ACK, EXTEND, Decision, Result, most_at_once
+from aegis_cluster.client.subscriptions.settling import (
+    ACK,
+    EXTEND,
+    Result,
+    SettleDecision,
+    most_at_once,
+)
 from aegis_cluster.client.subscriptions.task_runs import (
     cancelled_offsets,
     name_of_handler,
@@ -587,11 +593,11 @@ class PersistentSubscription(Generic[ModelT]):
         timeout: default: 2 seconds.
         """
         if self.runner is None:
-            trouble = self._ended or self.failure.reason
+            problem = self._ended or self.failure.reason
         else:
-            trouble = self.failure.reason or self.runner.trouble
-        if trouble or self._closed:
-            return Health(ok=False, reason=trouble or "The subscription is closed.")
+            problem = self.failure.reason or self.runner.problem
+        if problem or self._closed:
+            return Health(ok=False, reason=problem or "The subscription is closed.")
         return await health_of(lambda seconds: self.describe(timeout=seconds), timeout)
 
     # ---- settling
@@ -620,17 +626,19 @@ class PersistentSubscription(Generic[ModelT]):
             error = "Its consumer has rejected it."
         delay_ms = 0 if delay is None else delay_ms_of(delay)
         await self._settle_delayed(
-            Decision("nack", delay_ms, error, trace, not retry, class_of(reason)), messages, timeout
+            SettleDecision("nack", delay_ms, error, trace, not retry, class_of(reason)),
+            messages,
+            timeout,
         )
 
     @fixes(messages=fixed_items)
     async def postpone(self, messages: Several, delay: Seconds, *, timeout: Timeout = None) -> None:
         """See `LeasedMessage.postpone`."""
-        decision = Decision("release", delay_ms_of(delay), POSTPONED)
+        decision = SettleDecision("release", delay_ms_of(delay), POSTPONED)
         await self._settle_delayed(decision, messages, timeout)
 
     async def _settle_delayed(
-        self, decision: Decision, messages: Several, timeout: Timeout
+        self, decision: SettleDecision, messages: Several, timeout: Timeout
     ) -> None:
         consumer = self._consumer
         if decision.delay_ms and consumer and not consumer.opened.rules.keep_unfinished:
@@ -644,7 +652,7 @@ class PersistentSubscription(Generic[ModelT]):
     async def park(self, messages: Several, reason: str = "", *, timeout: Timeout = None) -> None:
         """See `LeasedMessage.park`. Raises `Throttled` when too many are parked."""
         self._report(reason)
-        await self._settle(Decision("park", reason=texts_of(reason)[0]), messages, timeout)
+        await self._settle(SettleDecision("park", reason=texts_of(reason)[0]), messages, timeout)
 
     @fixes(messages=fixed_items)
     async def extend(self, messages: Several, *, timeout: Timeout = None) -> None:
@@ -667,7 +675,7 @@ class PersistentSubscription(Generic[ModelT]):
         """See `LeasedMessage.is_cancelled`. It is for this package."""
         return self._consumer is not None and message.lock in self._consumer.cancelled
 
-    async def _settle(self, decision: Decision, messages: Several, timeout: Timeout) -> None:
+    async def _settle(self, decision: SettleDecision, messages: Several, timeout: Timeout) -> None:
         if isinstance(messages, LeasedMessage):
             locks = [messages.lock]
         else:
@@ -684,7 +692,7 @@ class PersistentSubscription(Generic[ModelT]):
 
     def _settled(
         self,
-        decision: Decision,
+        decision: SettleDecision,
         locks: Sequence[MessageLock],
         timeout: Timeout,
         results: Sequence[Result] = (),

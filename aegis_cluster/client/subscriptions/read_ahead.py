@@ -36,9 +36,9 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.records import RecordColumns
     from aegis_cluster.wire.task_header import TaskHeader
 
-PATIENCE_S: Final = 60.0
+COORDINATOR_TIMEOUT_S: Final = 60.0
 """Reading ahead starts over if the coordinator does not answer for this time."""
-ROOM_S: Final = 0.05
+REPORT_RETRY_S: Final = 0.05
 """Pause before a report is sent again. Coordinators up to release 0.2 do not wait for room."""
 FETCH_S: Final = 1.0
 IDLE_FETCHES: Final = Backoff(FETCH_S, 20.0, jitter=0)
@@ -94,7 +94,7 @@ class AheadReader:
         self._owes_look = False
         """Whether the last call of `_look_back` came too early."""
 
-    def tell(self, partitions: tuple[int, ...], *, restart: bool) -> None:
+    def assign(self, partitions: tuple[int, ...], *, restart: bool) -> None:
         """Read these partitions.
 
         restart: the coordinator has forgotten all reports.
@@ -141,7 +141,7 @@ class AheadReader:
             info = self._calls.cluster.metadata.topic(self._calls.topic)
         for partition in missing:
             if partition >= len(info.partitions):  # it is new, and not in the metadata yet
-                self._again_at[partition] = self._loop.time() + ROOM_S
+                self._again_at[partition] = self._loop.time() + REPORT_RETRY_S
                 continue
             self._logs[partition] = info.partitions[partition].log_id
             next_offset, _ = await self._report(partition, 0, 0, [], b"")
@@ -205,9 +205,9 @@ class AheadReader:
             self._give_up({number})
             self._again_at[number] = self._loop.time() + LOST_AGAIN_MS / 1000
             return
-        behind, room = await self._report(number, first, log_start, [], b"", lost=True)
-        if not room:
-            await asyncio.sleep(ROOM_S)
+        behind, has_capacity = await self._report(number, first, log_start, [], b"", lost=True)
+        if not has_capacity:
+            await asyncio.sleep(REPORT_RETRY_S)
         self._reported[number] = behind
         self._fetcher.seek(partition, behind)
 
@@ -257,13 +257,13 @@ class AheadReader:
             packed = pack_keys(keys[start : start + len(part)]) if self._keyed else None
             digests = pack_digests(keys[start : start + len(part)]) if self._needs_digests else b""
             of_part = list(zip(part, tasks[start : start + len(part)], strict=False))
-            behind, room = await self._report(
+            behind, has_capacity = await self._report(
                 partition, first, stop, _runs(part), packed, tasks=of_part, digests=digests
             )
-            if behind != stop and (room or behind != first):
+            if behind != stop and (has_capacity or behind != first):
                 return behind  # another consumer has reported, or the coordinator now needs keys
             if behind != stop:
-                await asyncio.sleep(ROOM_S)
+                await asyncio.sleep(REPORT_RETRY_S)
                 await self._look_back()
                 if not self._has_tasks:
                     with suppress(AegisError):  # plain messages must not depend on another log
@@ -314,7 +314,7 @@ class AheadReader:
         return reply.next_offset, reply.room
 
     def _deadline(self) -> float:
-        return self._loop.time() + PATIENCE_S
+        return self._loop.time() + COORDINATOR_TIMEOUT_S
 
 
 def _runs(offsets: Sequence[int]) -> list[tuple[int, int]]:

@@ -37,7 +37,7 @@ RECORD_BYTES: Final = 100
 """Estimated overhead of a record in memory."""
 
 
-class Kept:
+class CachedBatch:
     """A batch in the cache. It is decoded on first use, because most batches that arrive together
     with a requested message are never needed.
 
@@ -80,10 +80,10 @@ class RecordReader:
         self._cluster = cluster
         self._topic = topic
         self.fetch_bytes = FETCH_BYTES
-        self._kept: defaultdict[LogId, dict[int, Kept]] = defaultdict(dict)
+        self._kept: defaultdict[LogId, dict[int, CachedBatch]] = defaultdict(dict)
         """Cached batches by log and offset, for a fast search: there may be a hundred thousand with
         one message each."""
-        self._order: deque[tuple[LogId, Kept, float]] = deque()
+        self._order: deque[tuple[LogId, CachedBatch, float]] = deque()
         self._size = 0
         self._starts: dict[LogId, int] = {}
 
@@ -116,9 +116,9 @@ class RecordReader:
 
     def remember(self, log: LogId, batches: Iterable[RecordColumns]) -> None:
         """Add batches to the cache. The oldest ones are removed if it is full."""
-        self._keep(log, map(Kept, batches))
+        self._keep(log, map(CachedBatch, batches))
 
-    def _keep(self, log: LogId, batches: Iterable[Kept]) -> None:
+    def _keep(self, log: LogId, batches: Iterable[CachedBatch]) -> None:
         now = self._cluster.now()
         for kept in batches:
             self._kept[log].update(dict.fromkeys(kept.offsets, kept))
@@ -156,7 +156,9 @@ class RecordReader:
             offset = behind
         return records
 
-    async def _fetch(self, log: LogId, offset: int, deadline: float) -> tuple[list[Kept], int]:
+    async def _fetch(
+        self, log: LogId, offset: int, deadline: float
+    ) -> tuple[list[CachedBatch], int]:
         """Fetch batches from an offset on. Returns them with the offset after the fetched range.
 
         A missing record counts as removed only if the leader has later records, or if its log
@@ -176,7 +178,9 @@ class RecordReader:
                 raise cluster.topic_gone(topic)
             raise RequestTimeout(f"A new partition of {topic} is not known here yet.")
 
-        async def ask(leader: ShardAddress, now: LogId, until: float) -> tuple[list[Kept], int]:
+        async def ask(
+            leader: ShardAddress, now: LogId, until: float
+        ) -> tuple[list[CachedBatch], int]:
             item = FetchItem(log, RecordOffset(offset), self.fetch_bytes)
             if now != log:
                 raise cluster.topic_gone(topic)
@@ -212,9 +216,9 @@ def number_of(info: TopicInfo, log: LogId) -> int | None:
     )
 
 
-def _decoded(frames: bytes) -> tuple[list[Kept], int]:
+def _decoded(frames: bytes) -> tuple[list[CachedBatch], int]:
     """The batches with records in these frames, and the offset after the frames."""
-    batches: list[Kept] = []
+    batches: list[CachedBatch] = []
     behind = 0
     for position, header in iter_frames(frames):
         if header.kind is not FrameKind.DATA:
@@ -223,7 +227,7 @@ def _decoded(frames: bytes) -> tuple[list[Kept], int]:
         stored = batch_header(payload)
         behind = stored.base_offset + stored.last_offset_delta + 1
         if stored.count == stored.last_offset_delta + 1:
-            batches.append(Kept(None, bytes(payload), header.time_ms))
+            batches.append(CachedBatch(None, bytes(payload), header.time_ms))
         elif batch := decode_columns(payload):  # compaction has left gaps
-            batches.append(Kept(batch, appended_ms=header.time_ms))
+            batches.append(CachedBatch(batch, appended_ms=header.time_ms))
     return batches, behind

@@ -98,7 +98,7 @@ class Replayed:
         return remarks
 
 
-class _Stored(NamedTuple):
+class _StoredLetter(NamedTuple):
     """A letter in its log.
 
     first: see `WrittenLetter`.
@@ -133,10 +133,10 @@ class _Stored(NamedTuple):
         return None
 
 
-class _Page(NamedTuple):
+class _LetterPage(NamedTuple):
     log: LogId
     start: int
-    letters: list[_Stored]
+    letters: list[_StoredLetter]
 
 
 class _Span(NamedTuple):
@@ -206,7 +206,7 @@ class DeadLetters:
                 for stored in reversed(await self._fresh(page)):
                     yield stored.letter
 
-    async def _pages_backwards(self, span: _Span) -> AsyncGenerator[_Page]:
+    async def _pages_backwards(self, span: _Span) -> AsyncGenerator[_LetterPage]:
         for end in range(span.end, span.first, -BACKWARDS_STEP):
             step = span._replace(first=max(span.first, end - BACKWARDS_STEP), end=end)
             for page in reversed([page async for page in self._pages_in(step)]):
@@ -293,7 +293,9 @@ class DeadLetters:
                     return fresh[0].record.offset
         return span.end
 
-    async def _chosen(self, where: Callable[[DeadLetter], object] | None) -> AsyncGenerator[_Page]:
+    async def _chosen(
+        self, where: Callable[[DeadLetter], object] | None
+    ) -> AsyncGenerator[_LetterPage]:
         async with aclosing(self._pages()) as pages:
             async for page in pages:
                 chosen = [
@@ -306,7 +308,7 @@ class DeadLetters:
 
     # ---- reading
 
-    async def _pages(self) -> AsyncGenerator[_Page]:
+    async def _pages(self) -> AsyncGenerator[_LetterPage]:
         for span in await self._spans():
             async with aclosing(self._pages_in(span)) as pages:
                 async for page in pages:
@@ -334,13 +336,13 @@ class DeadLetters:
             if number < len(info.partitions)
         ]
 
-    async def _pages_in(self, span: _Span) -> AsyncGenerator[_Page]:
-        page = _Page(span.info.partitions[span.number].log_id, span.start, [])
+    async def _pages_in(self, span: _Span) -> AsyncGenerator[_LetterPage]:
+        page = _LetterPage(span.info.partitions[span.number].log_id, span.start, [])
         size = 0
         first = span.first
         async with aclosing(self._read(span.info, span.number, first, span.end)) as letters:
             async for letter, record in letters:
-                page.letters.append(_Stored(letter, record, first))
+                page.letters.append(_StoredLetter(letter, record, first))
                 first = record.offset + 1
                 size = size + len(record.value or b"")
                 if len(page.letters) == SUBSCRIPTION_DEAD_LETTERS_MAX or size > PAGE_BYTES:
@@ -395,14 +397,14 @@ class DeadLetters:
             from_record(*partition, readable),
         )
 
-    async def _fresh(self, page: _Page) -> list[_Stored]:
+    async def _fresh(self, page: _LetterPage) -> list[_StoredLetter]:
         if not versions.may_write(versions.DEAD_LETTER_STATES, self._cluster.metadata.release):
             return page.letters
         offsets = await self._ask(page, [stored.written() for stored in page.letters], 0)
         fresh = [stored for stored in page.letters if stored.record.offset in offsets]
         return [stored for stored in fresh if not await self._came_again(stored)]
 
-    async def _came_again(self, stored: _Stored) -> bool:
+    async def _came_again(self, stored: _StoredLetter) -> bool:
         """Whether a reset, or a new subscription, has delivered the message since, or will."""
         letter = stored.letter
         periods = self._periods
@@ -419,7 +421,7 @@ class DeadLetters:
         return any(first <= letter.offset < end and str(at) == log for at, first, end in runs)
 
     async def _ask(
-        self, page: _Page, letters: Sequence[WrittenLetter], number: int, *identity: int
+        self, page: _LetterPage, letters: Sequence[WrittenLetter], number: int, *identity: int
     ) -> set[int]:
         request = ReplayLetters(
             *self._calls.key, self._session, number, page.log, page.start, tuple(letters), *identity
@@ -428,7 +430,7 @@ class DeadLetters:
 
     # ---- sending back
 
-    async def _dismiss(self, page: _Page, *, ends_tasks: bool = True) -> int:
+    async def _dismiss(self, page: _LetterPage, *, ends_tasks: bool = True) -> int:
         await self._require_states()
         letters = tuple(
             stored.written(stored.task_position if ends_tasks else None) for stored in page.letters
@@ -441,7 +443,7 @@ class DeadLetters:
         if not await self._cluster.may_write(versions.DEAD_LETTER_STATES, self._deadline_of()):
             raise versions.not_finalized("Replays of dead letters", self._cluster.metadata.release)
 
-    async def _replay(self, page: _Page, replayed: Replayed) -> None:
+    async def _replay(self, page: _LetterPage, replayed: Replayed) -> None:
         await self._require_states()
         info = await self._cluster.topic(self._calls.topic, self._deadline_of())
         ends = await list_offsets(self._cluster, info.name, self._deadline_of())
@@ -462,7 +464,7 @@ class DeadLetters:
             replayed.published += published
 
     async def _original(
-        self, info: TopicInfo, ends: Mapping[int, FoundOffsets], stored: _Stored
+        self, info: TopicInfo, ends: Mapping[int, FoundOffsets], stored: _StoredLetter
     ) -> tuple[Start, int] | None:
         """Where the message of a letter is, and its options as a task. A new topic of the same
         name may have another message there."""
@@ -477,7 +479,7 @@ class DeadLetters:
         header = header_in(records[0].headers)
         return Start(log, offset), 0 if header is None else header.options
 
-    async def _publish(self, info: TopicInfo, page: _Page) -> int:
+    async def _publish(self, info: TopicInfo, page: _LetterPage) -> int:
         """Publish letters again as the messages that they were. Returns their number."""
         rows = {
             stored.record.offset: _as_message(stored, info, self._calls) for stored in page.letters
@@ -508,7 +510,9 @@ def meant_for(calls: SubscriptionCalls, records: list[Record]) -> list[Record]:
     return meant
 
 
-def _as_message(stored: _Stored, info: TopicInfo, calls: SubscriptionCalls) -> tuple[int, Row]:
+def _as_message(
+    stored: _StoredLetter, info: TopicInfo, calls: SubscriptionCalls
+) -> tuple[int, Row]:
     _, time_ms, key, value, headers = stored.record
     original_headers = [
         header for header in headers if not header[0].startswith(letter_headers.PREFIX)

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.holdings import MessageLock
     from aegis_cluster.client.subscriptions.session import SubscriptionSession
-    from aegis_cluster.client.subscriptions.settling import Decision
+    from aegis_cluster.client.subscriptions.settling import SettleDecision
     from aegis_cluster.wire.messages.subscriptions import Opened
     from aegis_cluster.wire.task_header import TaskHeader
 
@@ -142,7 +142,7 @@ def log_failure(
         log.warning("%s", text, exc_info=error)
 
 
-class Watcher(Protocol):
+class JobWatcher(Protocol):
     """Reports a worker's jobs to the parent process, which can replace this one."""
 
     def started(self, runner: Runner, subscription: Any) -> None:
@@ -170,7 +170,7 @@ class Watcher(Protocol):
         """Return all running programs that this process has started."""
 
 
-WATCHER: Final[ContextVar[Watcher | None]] = ContextVar("watcher", default=None)
+WATCHER: Final[ContextVar[JobWatcher | None]] = ContextVar("watcher", default=None)
 
 
 class Runner:
@@ -216,7 +216,7 @@ class Runner:
         self._results_bytes = 0
         self._changed = asyncio.Event()
         """Set when a handler has ended, or a job is settled."""
-        self._keeper = Wakeup()
+        self._lock_wakeup = Wakeup()
         self._stopping = asyncio.Event()
         self._is_aborted = False
         self._failure: BaseException | None = None
@@ -236,7 +236,9 @@ class Runner:
         if self._watcher is not None:
             self._watcher.started(self, subscription)
         background = self._engine.background
-        keeping = background.spawn(keep_locks(background, consumer, self._locks_at, self._keeper))
+        keeping = background.spawn(
+            keep_locks(background, consumer, self._locks_at, self._lock_wakeup)
+        )
         watch(keeping, self.break_down)
         try:
             with self._isolation.joined(self):
@@ -297,7 +299,7 @@ class Runner:
     def _let_go(self) -> None:
         self._acknowledge()
         for job in list(self._running):
-            self._tell_end(job)
+            self._report_end(job)
             self._give_back(job)
         self._running.clear()
         self._held.clear()
@@ -316,7 +318,7 @@ class Runner:
                 raise LockLost("The job has failed at its time_limit, so it cannot be settled.")
 
     @property
-    def trouble(self) -> str:
+    def problem(self) -> str:
         """What keeps the worker from being healthy; "" if nothing does."""
         if self._stuck:
             return self._stuck_in_words()
@@ -400,7 +402,7 @@ class Runner:
             job = self._held[message.lock] = Job(message, threads)
             self._running[job] = None
             job.task = self._handlers.start_awaited(self._work(job, is_suspect))
-        self._keeper.notify()
+        self._lock_wakeup.notify()
 
     async def _until_changed(self) -> None:
         self._changed.clear()
@@ -446,7 +448,7 @@ class Runner:
                 raise  # not from the handler: this coroutine is being closed
             error = raised
         if error is not None or job.is_late:
-            await self._outwait(job, error)
+            await self._wait_for_leftovers(job, error)
         if job in self._running:
             self._end(job, error)
         elif not self._is_aborted and self._stuck.pop(job, False):
@@ -455,7 +457,7 @@ class Runner:
             self._end(job, error)
         del job.task  # its context refers to the job, and a cycle would need the collector
 
-    async def _outwait(self, job: Job, error: BaseException | None) -> None:
+    async def _wait_for_leftovers(self, job: Job, error: BaseException | None) -> None:
         """Wait for the work that a failed handler has left behind."""
         if not (job.is_late or self._is_aborted) and self.opened.rules.ordered:
             with suppress(asyncio.CancelledError):  # by its time limit, or by `abort`
@@ -500,7 +502,7 @@ class Runner:
     def _leave_out(self, job: Job) -> None:
         """End a task that was cancelled, or has expired, before its handler has begun."""
         del self._running[job], job.task
-        self._tell_end(job)
+        self._report_end(job)
         locks = [job.message.lock]
         self._settle(EXPIRE, locks).add_done_callback(lambda _: self._forget(locks))
         self._changed.set()
@@ -528,7 +530,7 @@ class Runner:
         """Settle a job by the outcome of its handler."""
         del self._running[job]
         self._changed.set()
-        self._tell_end(job)
+        self._report_end(job)
         job.due = math.inf
         if job.is_cancelled:
             log.info("The task %s was cancelled, and its handler has ended.", job)
@@ -567,14 +569,14 @@ class Runner:
         self._results_bytes += len(result)
         self._acknowledge_soon(job)
 
-    def _tell_end(self, job: Job) -> None:
+    def _report_end(self, job: Job) -> None:
         if self._watcher is not None:
             self._watcher.ended(job)
 
     # ---- settling
 
     def _settle(
-        self, decision: Decision, locks: list[MessageLock], results: Sequence[Result] = ()
+        self, decision: SettleDecision, locks: list[MessageLock], results: Sequence[Result] = ()
     ) -> asyncio.Future[None]:
         deadline = self._loop.time() + self._engine.request_timeout
         return self._consumer.settling.settle(decision, locks, deadline, results=results)

@@ -26,7 +26,12 @@ from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection.in_flight import stop_counting
 from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.message import now_ms
-from aegis_cluster.client.subscriptions.holdings import MOMENT_S, Holdings, MessageLock, Portion
+from aegis_cluster.client.subscriptions.holdings import (
+    MOMENT_S,
+    Holdings,
+    MessageLock,
+    ReceivedBatch,
+)
 from aegis_cluster.client.subscriptions.letter_release import release_letters
 from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS, Notices
 from aegis_cluster.client.subscriptions.overdue import renew_names
@@ -37,12 +42,12 @@ from aegis_cluster.client.subscriptions.settling import (
     EXPIRE,
     EXTEND,
     FINAL,
-    PATIENCE_S,
     RELEASE,
     REPLACED,
+    SETTLE_TIMEOUT_S,
     SKIP,
     STOPPING,
-    Decision,
+    SettleDecision,
     Settling,
     marks,
     settle_as_nobody,
@@ -63,7 +68,7 @@ from aegis_cluster.wire.task_header import key_digest
 if TYPE_CHECKING:
     from aegis_cluster.client.read.typed import Typed
     from aegis_cluster.client.subscriptions.calls import ConsumerKey, SubscriptionCalls
-    from aegis_cluster.client.subscriptions.settling import Wanted
+    from aegis_cluster.client.subscriptions.settling import PendingSettlement
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.subscriptions import Opened, Polled, Run
     from aegis_cluster.wire.records import Record
@@ -177,7 +182,7 @@ class SubscriptionSession:
         """Whether to give back the waiting messages, because the program does not ask for them."""
         self._unreadable: dict[LogId, tuple[float, int]] = {}
         """Partitions that could not be read: the time of the next attempt, and how many failed."""
-        self._era = ""
+        self._epoch = ""
         """Changes with the coordinator and with the rules of the subscription."""
         self._digest = 0
         """Stands for the partitions that this consumer reads ahead; see `Polled`."""
@@ -185,7 +190,7 @@ class SubscriptionSession:
         self._closed = False
         self._delayed_at = 0.0
         """When the locks of unread messages were last extended."""
-        self._room = asyncio.Event()
+        self._space_freed = asyncio.Event()
         """Set when the consumer may be able to take more messages."""
         self._has_messages = asyncio.Event()
         """Set when there may be locks to look after."""
@@ -237,7 +242,7 @@ class SubscriptionSession:
             if is_late or self._is_all or is_enough or self._closed:
                 messages = self._held.take(count, now, self._announce)
                 if messages or is_late or self._closed:
-                    self._room.set()
+                    self._space_freed.set()
                     return messages
             if self._failure is not None:
                 raise self._failure
@@ -248,13 +253,13 @@ class SubscriptionSession:
         if self._held.waiting:
             # Wait only for a moment: the messages that are here must not wait for a slow
             # coordinator, because they are given back soon.
-            patience = self._loop.time() + self._held.moment_s
-            deadline = patience if deadline is None else min(patience, deadline)
+            moment_end = self._loop.time() + self._held.moment_s
+            deadline = moment_end if deadline is None else min(moment_end, deadline)
             if self._answered < self._polls:
                 self._poll_again()  # so that the coordinator answers at once, even without messages
         self._news.clear()
         self._asked += count
-        self._room.set()
+        self._space_freed.set()
         try:
             async with asyncio.timeout_at(deadline):
                 await self._news.wait()
@@ -273,7 +278,7 @@ class SubscriptionSession:
         """
         if self._heard_over is None or self.calls.connection is not self._heard_over:
             return False
-        self.calls.tell(SettleMessages(*self.key, NUMBER_MAX, marks([(EXTEND, locks)])))
+        self.calls.send_one_way(SettleMessages(*self.key, NUMBER_MAX, marks([(EXTEND, locks)])))
         return True
 
     def _coming(self) -> list[MessageLock]:
@@ -290,8 +295,8 @@ class SubscriptionSession:
         return bool(self._runs or self._held.waiting)
 
     @property
-    def era(self) -> str:
-        return self._era
+    def epoch(self) -> str:
+        return self._epoch
 
     @property
     def moment_s(self) -> float:
@@ -305,7 +310,7 @@ class SubscriptionSession:
 
     def resume(self) -> None:
         self._is_paused = False
-        self._room.set()
+        self._space_freed.set()
 
     def give_back(self, locks: Sequence[MessageLock]) -> None:
         """Release messages that the program has got, without counting their try."""
@@ -333,27 +338,27 @@ class SubscriptionSession:
         in_hand = set(self._held.in_hand)
         locks = [lock for lock in locks if lock in in_hand]
         self._held.settled(locks, self._loop.time())
-        self.settle_soon(Decision("nack"), locks)
+        self.settle_soon(SettleDecision("nack"), locks)
 
-    def settle_soon(self, decision: Decision, locks: Sequence[MessageLock]) -> None:
+    def settle_soon(self, decision: SettleDecision, locks: Sequence[MessageLock]) -> None:
         """Settle messages that the program does not settle itself."""
         if locks:
-            self.settling.settle(decision, locks, self._loop.time() + PATIENCE_S, own=True)
+            self.settling.settle(decision, locks, self._loop.time() + SETTLE_TIMEOUT_S, own=True)
 
     def lose(self, locks: Sequence[MessageLock]) -> None:
         """Handle messages of one log that retention has removed. Without `skip_lost` they stay
         unsettled, so that the error also reaches a program that is restarted now."""
         if not locks:
             return
-        self.tell_lost(locks)
+        self.report_lost(locks)
         if self.notices.skips_lost:
             self._held.settled(locks, self._loop.time())  # so that more are fetched at once
             self.settle_soon(SKIP, locks)
         else:
             self._held.lost(locks)
-            self.settle_soon(Decision("release", LOST_AGAIN_MS), locks)
+            self.settle_soon(SettleDecision("release", LOST_AGAIN_MS), locks)
 
-    def tell_lost(self, locks: Sequence[MessageLock]) -> None:
+    def report_lost(self, locks: Sequence[MessageLock]) -> None:
         """Tell the program of neighbouring messages that retention has removed."""
         log = locks[0].log
         first = locks[0].offset
@@ -376,13 +381,13 @@ class SubscriptionSession:
         self._news.set()
         try:
             if not isinstance(self._failure, FINAL):
-                await self._say_goodbye(self._answered_at + FAILOVER_S if awaits_failover else 0)
+                await self._leave_queue(self._answered_at + FAILOVER_S if awaits_failover else 0)
         finally:  # also if the caller is cancelled: this consumer must not get more messages
             self._tasks.cancel()
             self.settling.end(LockLost("The subscription is closed."))
         await self._tasks.wait()
 
-    async def _say_goodbye(self, deadline: float) -> None:
+    async def _leave_queue(self, deadline: float) -> None:
         """Give back all messages and leave. Only messages that the program has got count as
         delivered."""
         deadline = max(deadline, self._loop.time() + LEAVE_S)
@@ -391,7 +396,7 @@ class SubscriptionSession:
         self._is_left = False
         for decision, left in (
             (RELEASE, self._unseen()),
-            (Decision("nack"), self._held.in_hand),
+            (SettleDecision("nack"), self._held.in_hand),
         ):
             if left:
                 self.settling.settle(decision, left, deadline, own=True)
@@ -415,7 +420,7 @@ class SubscriptionSession:
                 await self.until_given_back()  # those that cannot be written are parked
                 self._polls = self._polls + 1
                 self._writing = None
-                self._hear(await self._ask(0, deadline))
+                self._on_polled(await self._ask(0, deadline))
                 if self._writing is None:
                     return
 
@@ -425,7 +430,7 @@ class SubscriptionSession:
         await _end(self._polling)
         if self._answered < self._polls:
             with contextlib.suppress(AegisError):
-                self._hear(await self._ask(0, deadline))
+                self._on_polled(await self._ask(0, deadline))
 
     def _unseen(self) -> list[MessageLock]:
         """Remove and return the messages that this consumer has got and its program has not."""
@@ -451,14 +456,14 @@ class SubscriptionSession:
             if self._runs and now < self.calls.cluster.delays.until:  # a quota delays their reading
                 self._delayed_at = now
                 self.settle_soon(EXTEND, [lock for run, _ in self._runs for lock in _locks(run)])
-            self._room.set()
+            self._space_freed.set()
             if self._asked and self._held.is_stuck(now):
                 self.notices.full(len(self._held.in_hand))
             if self._held.is_stale(now):
                 self._is_left = True
                 self._poll_again()
 
-    def _settled(self, wanted: Wanted, refused: set[tuple[int, int]]) -> None:
+    def _settled(self, wanted: PendingSettlement, refused: set[tuple[int, int]]) -> None:
         now = self._loop.time()
         self.owes_letters |= wanted.decision.kind == "nack"
         if wanted.own:
@@ -471,7 +476,7 @@ class SubscriptionSession:
                     self._held.extended(lock, now)
         else:
             self._held.settled(wanted.locks, now)
-        self._room.set()
+        self._space_freed.set()
 
     # ---- polling
 
@@ -480,7 +485,7 @@ class SubscriptionSession:
         while True:
             if self._answered < self._polls:
                 want = 0 if self._is_left else self._wanted()
-                self._hear(await self._ask(want, self._loop.time() + SILENCE_S))
+                self._on_polled(await self._ask(want, self._loop.time() + SILENCE_S))
             if self._is_left:
                 self._is_left = False
                 self.settle_soon(RELEASE, self._unseen())
@@ -510,8 +515,8 @@ class SubscriptionSession:
             async with asyncio.timeout(BEAT_S):
                 while not self._wanted():
                     self._is_all = False  # new messages may come, and no poll looks for them
-                    self._room.clear()
-                    await self._room.wait()
+                    self._space_freed.clear()
+                    await self._space_freed.wait()
 
     async def _ask(self, want: int, deadline: float) -> Polled:
         """Send the poll with the present number. The coordinator gives each number one reply, which
@@ -523,7 +528,7 @@ class SubscriptionSession:
             self._polls,
             want,
             () if self._digest else self._ahead_reader.partitions,
-            self._era,
+            self._epoch,
             min(want, self._asked),
             bool(self._asked and self._held.waiting),
             self._digest,
@@ -536,14 +541,14 @@ class SubscriptionSession:
             deadline = self._loop.time() + SILENCE_S
         return await self.calls.ask(poll, deadline, ask_s=POLL_S)
 
-    def _hear(self, reply: Polled) -> None:
+    def _on_polled(self, reply: Polled) -> None:
         """Handle the reply to the present poll."""
         self._heard_over = self.calls.connection
         self._answered = self._polls
         self._answered_at = self._loop.time()
-        is_new = reply.era != self._era
+        is_new = reply.era != self._epoch
         if is_new:
-            self._era = reply.era
+            self._epoch = reply.era
             self.opened.rules = reply.rules
             if reply.rules.keep_unfinished and reply.rules.dead_letter:
                 self._tasks.once("letters", self._release_letters)
@@ -561,7 +566,7 @@ class SubscriptionSession:
         is_same = reply.digest != 0 and reply.digest == self._digest
         self._digest = reply.digest
         reading = self._ahead_reader.partitions if is_same else reply.reading
-        self._ahead_reader.tell(reading, restart=is_new)
+        self._ahead_reader.assign(reading, restart=is_new)
         self.notices.limited(reply.limits)
         # After a blocked event loop, the reply may be old. The locks count from its sending then.
         now = self._loop.time()
@@ -677,7 +682,9 @@ class SubscriptionSession:
             locks, messages = self._with_tasks(run, records, locks, messages)
         announced = 0 if run.unseen else len(locks)
         since = max(since, self._delayed_at)
-        self._held.add(Portion(since, locks, messages, run.alone, announced, suspect=run.suspect))
+        self._held.add(
+            ReceivedBatch(since, locks, messages, run.alone, announced, suspect=run.suspect)
+        )
         if len(records) != run.end - run.first:
             there = {record.offset for record in records}
             start = self.reader.start_of(run.log)
@@ -711,13 +718,13 @@ class SubscriptionSession:
                 self.notices.undecodable(partition, lock.offset, error)
                 self.on_undecodable(f"{self.calls.topic}/{partition}@{lock.offset}", error)
                 reason = f"CorruptRecord: {error}"[:SUBSCRIPTION_REASON_CHARS_MAX]
-                self.settle_soon(Decision("nack", reason=reason, is_final=True), [lock])
+                self.settle_soon(SettleDecision("nack", reason=reason, is_final=True), [lock])
         return good, messages
 
     def _put_off(self, run: Run) -> None:
         """Give messages back for a later delivery, so that a partition without a leader does not
         delay the others."""
-        self.settle_soon(Decision("release", PUT_OFF_MS), _locks(run))
+        self.settle_soon(SettleDecision("release", PUT_OFF_MS), _locks(run))
 
     def partition_of(self, log: LogId) -> int:
         """The partition of a log; -1 if the topic no longer has it."""
@@ -726,7 +733,7 @@ class SubscriptionSession:
         return -1 if partition is None else partition
 
     async def _read_dead_letters(self, letters: Sequence[Unwritten]) -> None:
-        deadline = self._loop.time() + PATIENCE_S
+        deadline = self._loop.time() + SETTLE_TIMEOUT_S
         dead_letters = []
         for letter in letters:
             lock = letter.lock

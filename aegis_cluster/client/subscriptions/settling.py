@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     Refused = set[tuple[int, int]]
     """Logs and offsets."""
 
-PATIENCE_S: Final = 60.0
+SETTLE_TIMEOUT_S: Final = 60.0
 """A request without a reply is given up after this time."""
 
 LINES_BYTES: Final = REQUEST_CONTROL_BYTES_MAX // 2
@@ -66,7 +66,7 @@ Result = tuple[LogId, int, bytes]
 log = logging.getLogger(__name__)
 
 
-class Decision(NamedTuple):
+class SettleDecision(NamedTuple):
     """What to do with messages.
 
     kind: `"ack"`, `"nack"`, `"park"`, `"extend"`, or `"release"` for messages that the program has
@@ -89,27 +89,27 @@ class Decision(NamedTuple):
     digest: bytes = b""
 
 
-ACK: Final = Decision("ack")
-EXTEND: Final = Decision("extend")
-RELEASE: Final = Decision("release")
-SKIP: Final = Decision("ack", reason=LOST)
-REPLACED: Final = Decision("ack", reason=GONE)
-EXPIRE: Final = Decision("ack", reason=TOO_LATE)
-STOPPING: Final = Decision("extend", reason=HEARD)
+ACK: Final = SettleDecision("ack")
+EXTEND: Final = SettleDecision("extend")
+RELEASE: Final = SettleDecision("release")
+SKIP: Final = SettleDecision("ack", reason=LOST)
+REPLACED: Final = SettleDecision("ack", reason=GONE)
+EXPIRE: Final = SettleDecision("ack", reason=TOO_LATE)
+STOPPING: Final = SettleDecision("extend", reason=HEARD)
 
 FINAL: Final = (SubscriptionNotFound, TopicNotFound, Forbidden)
 """The errors that end a consumer."""
 
 
 @dataclass(slots=True, eq=False)
-class Wanted:
+class PendingSettlement:
     """Messages to settle in the same way.
 
     future: ends when they are settled.
     own: whether the consumer does this itself, and not its program.
     """
 
-    decision: Decision
+    decision: SettleDecision
     locks: Sequence[MessageLock]
     deadline: float
     future: asyncio.Future[None]
@@ -131,7 +131,7 @@ class Settling:
         calls: SubscriptionCalls,
         key: ConsumerKey,
         *,
-        on_settled: Callable[[Wanted, Refused], None],
+        on_settled: Callable[[PendingSettlement, Refused], None],
         coming: Callable[[], Sequence[MessageLock]],
     ) -> None:
         self._calls = calls
@@ -139,8 +139,8 @@ class Settling:
         self._on_settled = on_settled
         self._coming = coming
         self._loop = asyncio.get_running_loop()
-        self._gathered: deque[Wanted] = deque()
-        self._under_way: list[Wanted] = []
+        self._gathered: deque[PendingSettlement] = deque()
+        self._under_way: list[PendingSettlement] = []
         """The contents of the request in flight."""
         self._number = 0
         self._news = asyncio.Event()
@@ -152,7 +152,7 @@ class Settling:
 
     def settle(
         self,
-        decision: Decision,
+        decision: SettleDecision,
         locks: Sequence[MessageLock],
         deadline: float,
         *,
@@ -166,7 +166,7 @@ class Settling:
         if self._failure is not None:
             future.set_exception(self._failure)
             return future
-        self._gathered.append(Wanted(decision, locks, deadline, future, own, results))
+        self._gathered.append(PendingSettlement(decision, locks, deadline, future, own, results))
         self._alarm.ring_by(deadline)
         self._news.set()
         return future
@@ -178,7 +178,7 @@ class Settling:
         return future
 
     @property
-    def pending(self) -> list[Wanted]:
+    def pending(self) -> list[PendingSettlement]:
         """The messages without a result yet."""
         return [
             wanted for wanted in (*self._under_way, *self._gathered) if not wanted.future.done()
@@ -236,7 +236,9 @@ class Settling:
         results = [result for wanted in self._under_way for result in wanted.results]
         parts = in_pieces(msgspec.msgpack.encode(results)) if results else []
         try:
-            reply = await self._calls.ask(request, self._loop.time() + PATIENCE_S, parts=parts)
+            reply = await self._calls.ask(
+                request, self._loop.time() + SETTLE_TIMEOUT_S, parts=parts
+            )
         except AegisError as error:
             for wanted in self._taken():
                 self._on_settled(wanted, set())
@@ -252,15 +254,15 @@ class Settling:
             if not wanted.future.done():
                 self._answer(wanted, refused, crowded)
 
-    def _taken(self) -> list[Wanted]:
+    def _taken(self) -> list[PendingSettlement]:
         """Return the contents of the last request, and clear them."""
         taken = self._under_way
         self._under_way = []
         return taken
 
-    def _next(self) -> list[Wanted]:
+    def _next(self) -> list[PendingSettlement]:
         """Take as many messages as fit into one request."""
-        taken: list[Wanted] = []
+        taken: list[PendingSettlement] = []
         offsets: set[tuple[int, int]] = set()
         full = 0.0
         while self._gathered:
@@ -277,10 +279,12 @@ class Settling:
             taken.append(self._gathered.popleft())
         goes_on = any(wanted.decision != EXTEND and not wanted.own for wanted in taken)
         if goes_on and full < 1 and (coming := self._coming()):
-            taken.append(Wanted(EXTEND, coming, taken[0].deadline, self._future(), own=True))
+            taken.append(
+                PendingSettlement(EXTEND, coming, taken[0].deadline, self._future(), own=True)
+            )
         return taken
 
-    def _answer(self, wanted: Wanted, refused: Refused, crowded: Refused) -> None:
+    def _answer(self, wanted: PendingSettlement, refused: Refused, crowded: Refused) -> None:
         lost = [lock for lock in wanted.locks if lock[:2] in refused] if refused else []
         if not lost:
             wanted.future.set_result(None)
@@ -302,7 +306,7 @@ class Settling:
 async def settle_as_nobody(
     calls: SubscriptionCalls,
     token: str,
-    decision: Decision,
+    decision: SettleDecision,
     locks: Sequence[MessageLock],
     timeout_s: float,
 ) -> None:
@@ -315,19 +319,19 @@ async def settle_as_nobody(
         await calls.ask(SettleMessages(*calls.key, token, uuid.uuid4().hex, 1, decided), deadline)
 
 
-def most_at_once(decision: Decision) -> int:
+def most_at_once(decision: SettleDecision) -> int:
     """The number of messages that one request may settle if each needs a line of its own."""
     chars = len(decision.reason) + len(decision.trace) + len(decision.error_class)
     size = LINE_BYTES + 4 * chars + len(decision.digest)
     return min(SUBSCRIPTION_IN_FLIGHT_MAX, LINES_BYTES // size)
 
 
-def marks(decided: Iterable[tuple[Decision, Iterable[MessageLock]]]) -> tuple[Mark, ...]:
+def marks(decided: Iterable[tuple[SettleDecision, Iterable[MessageLock]]]) -> tuple[Mark, ...]:
     """Encode decisions for a request, with one mark for consecutive messages with the same
     decision."""
     encoded: list[Mark] = []
     last = Mark("", LogId(0), 0, -1, 0, 0, "")
-    before: Decision | None = None
+    before: SettleDecision | None = None
     for decision, locks in decided:
         is_alike = decision == before
         kind, *rest = decision
@@ -347,7 +351,7 @@ def _messages_in(ranges: Iterable[Range]) -> Refused:
     return {(run.log, offset) for run in ranges for offset in range(run.first, run.end)}
 
 
-def _lock_lost(topic: str, lost: Sequence[MessageLock], wanted: Wanted) -> LockLost:
+def _lock_lost(topic: str, lost: Sequence[MessageLock], wanted: PendingSettlement) -> LockLost:
     first = lost[0]
     which = f"Offset {first.offset} of {topic}"
     if len(lost) > 1:

@@ -22,7 +22,7 @@ LATE_S: Final = 0.1
 """A call outlasts its deadline by this, because the error of its own request says more."""
 
 
-class _Call(NamedTuple, Generic[Item, Result]):
+class _BatchedCall(NamedTuple, Generic[Item, Result]):
     item: Item
     size: int
     deadline: float
@@ -45,12 +45,12 @@ class Batcher(Generic[Item, Result]):
         self._send = send
         self._late = late
         self._tasks = tasks
-        self._calls: deque[_Call[Item, Result]] = deque()
-        self._under_way: list[_Call[Item, Result]] = []
+        self._calls: deque[_BatchedCall[Item, Result]] = deque()
+        self._under_way: list[_BatchedCall[Item, Result]] = []
 
     async def call(self, item: Item, size: int, deadline: float) -> Result:
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        self._calls.append(_Call(item, size, deadline, future))
+        self._calls.append(_BatchedCall(item, size, deadline, future))
         self._tasks.once(self, self._run)
         try:
             async with asyncio.timeout_at(deadline + LATE_S):
@@ -76,8 +76,8 @@ class Batcher(Generic[Item, Result]):
                     call.future.set_result(result)
         self._under_way = []
 
-    def _next(self) -> list[_Call[Item, Result]]:
-        calls: list[_Call[Item, Result]] = []
+    def _next(self) -> list[_BatchedCall[Item, Result]]:
+        calls: list[_BatchedCall[Item, Result]] = []
         left = BATCH_BYTES
         while self._calls and len(calls) < TASKS_AT_ONCE_MAX:
             if calls and self._calls[0].size > left:
@@ -88,7 +88,7 @@ class Batcher(Generic[Item, Result]):
         return calls
 
 
-def _fail(calls: Sequence[_Call[Item, Result]], error: AegisError) -> None:
+def _fail(calls: Sequence[_BatchedCall[Item, Result]], error: AegisError) -> None:
     for call in calls:
         if not call.future.done():
             call.future.set_exception(error)

@@ -14,7 +14,7 @@ from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.connection.retries import RETRY
 from aegis_cluster.client.tasks.batcher import Batcher
-from aegis_cluster.client.tasks.watcher import Watcher
+from aegis_cluster.client.tasks.watcher import TaskWatcher
 from aegis_cluster.errors import (
     Misuse,
     OutcomeUnknown,
@@ -87,8 +87,8 @@ class TaskCalls:
         self._uses = Batcher(self._use, RequestTimeout, self._tasks)
 
     @cached_property
-    def watcher(self) -> Watcher:
-        return Watcher(self._watch, self._tasks)
+    def watcher(self) -> TaskWatcher:
+        return TaskWatcher(self._watch, self._tasks)
 
     async def ask(
         self, kind: type[TaskRequest[R]], *fields: Any, deadline: float, **options: Any

@@ -43,7 +43,7 @@ class DelayedTask(NamedTuple):
         return self.message.due_ms, self.message.offset
 
 
-class Page(NamedTuple):
+class DelayedTaskPage(NamedTuple):
     """The tasks among some delayed messages.
 
     last: the order of the last message; None if there was none.
@@ -64,14 +64,18 @@ def task_in(message: Waiting, now_ms: int = 0) -> DelayedTask | None:
     return DelayedTask(message, header, schedule.key, is_due)
 
 
-async def page(calls: TaskCalls, after: Order | None, count: int, deadline: float) -> Page:
+async def page(
+    calls: TaskCalls, after: Order | None, count: int, deadline: float
+) -> DelayedTaskPage:
     reply = await ask_coordinator(calls.cluster, ListLater(calls.topic, count, after), deadline)
     tasks = [task for message in reply.messages if (task := task_in(message, reply.now_ms))]
     last = (reply.messages[-1].due_ms, reply.messages[-1].offset) if reply.messages else None
-    return Page(tasks, last, reply.now_ms)
+    return DelayedTaskPage(tasks, last, reply.now_ms)
 
 
-async def pages(calls: TaskCalls, after: Order | None, deadline: float) -> AsyncGenerator[Page]:
+async def pages(
+    calls: TaskCalls, after: Order | None, deadline: float
+) -> AsyncGenerator[DelayedTaskPage]:
     """Yield all tasks behind an order, in pages that grow."""
     count = FIRST_PAGE
     while (found := await page(calls, after, count, deadline)).last is not None:

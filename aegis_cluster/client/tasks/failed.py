@@ -18,11 +18,11 @@ from aegis_cluster.wire.task_header import key_digest
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.replay import DeadLetter
     from aegis_cluster.client.tasks.calls import TaskCalls
-    from aegis_cluster.client.tasks.status import Sighting
+    from aegis_cluster.client.tasks.status import TaskLookup
 
 
 async def resolve(
-    calls: TaskCalls, task_id: str, sighting: Sighting, deadline: float, *, dismisses: bool
+    calls: TaskCalls, task_id: str, sighting: TaskLookup, deadline: float, *, dismisses: bool
 ) -> bool:
     """See `Task.retry` and `Task.dismiss`."""
     view = sighting.view

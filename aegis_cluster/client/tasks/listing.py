@@ -50,7 +50,7 @@ UPCOMING, IN_TOPIC, PAST = range(3)
 FIRST: Final = (0, -1)
 
 
-class Cursor(NamedTuple):
+class ListCursor(NamedTuple):
     """A place in the list.
 
     order: that of a delayed message; None at the start of its section.
@@ -61,14 +61,14 @@ class Cursor(NamedTuple):
     in_topic: TopicCursor | None = None
 
 
-class Candidate(NamedTuple):
+class PossibleMatch(NamedTuple):
     """A task that may have the wanted state.
 
     record: its message in the topic.
     """
 
     id: str
-    cursor: Cursor
+    cursor: ListCursor
     record: Record | None = None
 
 
@@ -99,7 +99,9 @@ class Listing:
 
     async def page(self, before: str | None, limit: int) -> list[TaskStatus]:
         cursors = self._calls.cursors
-        cursor = Cursor() if before is None else cursors.get(before) or await self._locate(before)
+        cursor = (
+            ListCursor() if before is None else cursors.get(before) or await self._locate(before)
+        )
         found: dict[str, TaskStatus] = {}
         async with aclosing(self._candidates(cursor)) as batches:
             async for batch in batches:
@@ -125,7 +127,7 @@ class Listing:
                 del cursors[next(iter(cursors))]
         return list(found.values())
 
-    async def _status(self, candidate: Candidate) -> TaskStatus:
+    async def _status(self, candidate: PossibleMatch) -> TaskStatus:
         task = parse_id(candidate.id)
         if task is None:
             return TaskStatus(candidate.id, "unknown")
@@ -138,14 +140,14 @@ class Listing:
 
     # ---- where a page begins
 
-    async def _locate(self, task_id: str) -> Cursor:
+    async def _locate(self, task_id: str) -> ListCursor:
         """Return the place of a task. Raises `TaskNotFound`."""
         calls = self._calls
         task = parse_id(task_id)
         if task is None or task.topic != calls.topic:
             raise refusal("before", task_id, f"the ID of a task of {calls.topic}")
         if (position := position_in(task.key)) is not None:
-            return Cursor(IN_TOPIC, in_topic=TopicCursor(position, task.time_near(now_ms())))
+            return ListCursor(IN_TOPIC, in_topic=TopicCursor(position, task.time_near(now_ms())))
         while True:
             records = TaskRecords.decode((await calls.view(task.key, self._deadline)).rows)
             if (cursor := await self._place_of_name(records)) is not None:
@@ -153,7 +155,7 @@ class Listing:
             if records.submission is not None:
                 message = await delayed.find(calls, records.submission, self._deadline)
                 if message is not None:
-                    return Cursor(UPCOMING, message.order)
+                    return ListCursor(UPCOMING, message.order)
             if records == TaskRecords.decode((await calls.view(task.key, self._deadline)).rows):
                 raise TaskNotFound(
                     f"The list cannot go on behind {task_id!r:.300}, because that task is not"
@@ -161,7 +163,7 @@ class Listing:
                     id=task_id,
                 )
 
-    async def _place_of_name(self, records: TaskRecords) -> Cursor | None:
+    async def _place_of_name(self, records: TaskRecords) -> ListCursor | None:
         """Return None if the task's delayed message is not known to have left."""
         departure = records.departure
         placement = records.placement
@@ -169,22 +171,22 @@ class Listing:
             is_past = self._state not in (DELAYED, State.WAITING) and departure.order[0] <= (
                 await delayed.now_ms(self._calls, self._deadline)
             )
-            return Cursor(PAST if is_past else UPCOMING, departure.order)
+            return ListCursor(PAST if is_past else UPCOMING, departure.order)
         if self._state == DELAYED and departure is not None:
-            return Cursor(UPCOMING, departure.order)
+            return ListCursor(UPCOMING, departure.order)
         if self._state == DELAYED and placement is not None:
-            return Cursor()  # all delayed tasks are due later
+            return ListCursor()  # all delayed tasks are due later
         if placement is not None and (position := position_in(placement.target)) is not None:
-            return Cursor(
+            return ListCursor(
                 IN_TOPIC, in_topic=TopicCursor(position, (departure or placement).time_ms)
             )
         if departure is not None and departure.arrival is not None:
-            return Cursor(IN_TOPIC, in_topic=TopicCursor(departure.arrival, departure.time_ms))
+            return ListCursor(IN_TOPIC, in_topic=TopicCursor(departure.arrival, departure.time_ms))
         return None
 
     # ---- the sections
 
-    async def _candidates(self, cursor: Cursor) -> AsyncGenerator[Sequence[Candidate]]:
+    async def _candidates(self, cursor: ListCursor) -> AsyncGenerator[Sequence[PossibleMatch]]:
         has_removed = self._state in (None, State.CANCELLED, State.EXPIRED)
         sections = []
         if cursor.section == UPCOMING and (has_removed or self._state in (DELAYED, State.WAITING)):
@@ -201,11 +203,11 @@ class Listing:
 
     async def _upcoming(
         self, after: Order | None, *, has_removed: bool
-    ) -> AsyncGenerator[Sequence[Candidate]]:
+    ) -> AsyncGenerator[Sequence[PossibleMatch]]:
         topic = self._calls.topic
         lived_ms = await delayed.now_ms(self._calls, self._deadline)
         while True:
-            page = delayed.Page([], None, lived_ms)
+            page = delayed.DelayedTaskPage([], None, lived_ms)
             if self._state != State.CANCELLED:
                 page = await delayed.page(self._calls, after, PAGE, self._deadline)
             removed: list[tuple[Order, str]] = []
@@ -216,7 +218,7 @@ class Listing:
             ends += [removed[-1][0]] if len(removed) == PAGE else []
             end = min(ends, default=None)
             yield [
-                Candidate(id_named(topic, name), Cursor(UPCOMING, order))
+                PossibleMatch(id_named(topic, name), ListCursor(UPCOMING, order))
                 for order, name in sorted((named | dict(removed)).items())
                 if end is None or order <= end
             ]
@@ -230,12 +232,15 @@ class Listing:
         is_late = expires_ms is not None and expires_ms <= self._now_ms()
         return is_late or self._state != State.EXPIRED
 
-    async def _past(self, after: Order | None) -> AsyncGenerator[Sequence[Candidate]]:
+    async def _past(self, after: Order | None) -> AsyncGenerator[Sequence[PossibleMatch]]:
         while True:
             removed, lived_ms = await self._removed(after or FIRST)
             past = [(order, name) for order, name in removed if order[0] <= lived_ms]
             topic = self._calls.topic
-            yield [Candidate(id_named(topic, name), Cursor(PAST, order)) for order, name in past]
+            yield [
+                PossibleMatch(id_named(topic, name), ListCursor(PAST, order))
+                for order, name in past
+            ]
             if len(past) < PAGE:
                 return
             after = past[-1][0]
@@ -248,14 +253,16 @@ class Listing:
             return [((due, at), name_in(key)) for due, at, key in reply.tasks], reply.now_ms
         return [], 0
 
-    async def _in_topic(self, behind: TopicCursor | None) -> AsyncGenerator[Sequence[Candidate]]:
+    async def _in_topic(
+        self, behind: TopicCursor | None
+    ) -> AsyncGenerator[Sequence[PossibleMatch]]:
         scan = TopicScan(self._calls, self._state, self._now_ms(), self._deadline)
         async with aclosing(scan.newest_first(behind, PAGE)) as batches:
             async for batch in batches:
                 yield [
-                    Candidate(
+                    PossibleMatch(
                         id_of(self._calls.topic, cursor.position[0], record),
-                        Cursor(IN_TOPIC, in_topic=cursor),
+                        ListCursor(IN_TOPIC, in_topic=cursor),
                         record,
                     )
                     for cursor, record in batch

@@ -13,7 +13,7 @@ from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.basics.options import given
-from aegis_cluster.client.connection.retries import outlast
+from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.message import now_ms, to_row
 from aegis_cluster.client.publish.delayed import UNDATED, When
 from aegis_cluster.client.tasks.enqueueing import Naming, send_named
@@ -199,7 +199,9 @@ class ExpectedTask(Task):
         pauses = Pauses(ARRIVAL)
         try:
             async with asyncio.timeout_at(deadline):
-                while (await outlast(self.status)).state == "unknown" and not self._is_aborted():
+                while (
+                    await retry_transient(self.status)
+                ).state == "unknown" and not self._is_aborted():
                     await pauses.wait()
         except TimeoutError:
             if (await self.status()).state == "unknown":

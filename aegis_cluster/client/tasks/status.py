@@ -103,7 +103,7 @@ class TaskStatus:
         return self.state in FINAL_STATES
 
 
-class Sighting(NamedTuple):
+class TaskLookup(NamedTuple):
     """What is known of a task.
 
     view: that of its position, once it has one.
@@ -136,7 +136,7 @@ def place_of(view: TaskView) -> str:
 
 async def sight(
     calls: TaskCalls, task: TaskId, deadline: float, record: Record | None = None
-) -> Sighting:
+) -> TaskLookup:
     """Find out all about a task.
 
     record: its message, if the caller has read that.
@@ -157,14 +157,14 @@ async def sight(
         view = await calls.view(place_of(view), deadline)
     position = position_in(view.key)
     if position is None or record is not None or (named and view.state != State.WAITING):
-        return Sighting(view, record or named, submission)
+        return TaskLookup(view, record or named, submission)
     is_stored, record = await _read(calls, position, deadline, is_sure=view.state != State.WAITING)
     is_other = record and not (task.matches(record.timestamp_ms) and header_in(record.headers))
     if is_other or not is_stored:
-        return Sighting(TaskView(view.key, State.UNKNOWN))
+        return TaskLookup(TaskView(view.key, State.UNKNOWN))
     if record is None and view.state == State.WAITING:
         view.state = State.EXPIRED
-    return Sighting(view, record or named, submission)
+    return TaskLookup(view, record or named, submission)
 
 
 async def _read(
@@ -189,8 +189,8 @@ async def _read(
 
 
 async def with_expiry(
-    session: Session, calls: TaskCalls, sighting: Sighting, deadline: float
-) -> Sighting:
+    session: Session, calls: TaskCalls, sighting: TaskLookup, deadline: float
+) -> TaskLookup:
     """Let a task expire that waits beyond its time. Otherwise only its worker would notice."""
     expires_ms = sighting.header.terms.expires_ms
     view = sighting.view
@@ -207,7 +207,7 @@ async def with_expiry(
     return sighting
 
 
-def status_of(task_id: str, sighting: Sighting, time_ms: int) -> TaskStatus:
+def status_of(task_id: str, sighting: TaskLookup, time_ms: int) -> TaskStatus:
     """Return the status of a task, from what the cluster has told of it.
 
     time_ms: the present time of day.

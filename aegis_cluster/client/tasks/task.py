@@ -14,7 +14,7 @@ from aegis_cluster.client.tasks.calls import calls_for_reading
 from aegis_cluster.client.tasks.ids import parse_id
 from aegis_cluster.client.tasks.results import decode_value
 from aegis_cluster.client.tasks.status import (
-    Sighting,
+    TaskLookup,
     TaskStatus,
     place_of,
     sight,
@@ -156,8 +156,8 @@ class Task:
             raise self._error_of(sighting.view)
         return await failed.resolve(calls, self.id, sighting, deadline, dismisses=dismisses)
 
-    async def _sight(self, deadline: float) -> tuple[TaskCalls | None, Sighting]:
-        unknown = Sighting(TaskView("", State.UNKNOWN))
+    async def _sight(self, deadline: float) -> tuple[TaskCalls | None, TaskLookup]:
+        unknown = TaskLookup(TaskView("", State.UNKNOWN))
         task = parse_id(self.id)
         for _ in range(2):  # the topic may have been created again
             calls = task and await calls_for_reading(self._session, task.topic, deadline)

@@ -30,7 +30,7 @@ IDLE_S: Final = 5.0
 AGAIN: Final = Backoff(0.01, 1.0)
 
 
-class Watcher:
+class TaskWatcher:
     """Waits for news of many tasks with one request.
 
     ask: sends `WatchTasks`, with the watcher's name, the number, and the changes.

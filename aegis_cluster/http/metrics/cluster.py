@@ -17,7 +17,7 @@ from aegis_cluster.http.metrics.text import Metric
 from aegis_cluster.monitoring.groups import NOT_ASKED
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.survey import Survey
+    from aegis_cluster.client.admin.status_snapshot import StatusSnapshot
     from aegis_cluster.client.publish.delayed import WaitingCount
     from aegis_cluster.monitoring.groups import Groups
 
@@ -32,7 +32,7 @@ class ClusterFigures:
     seconds: the time that it took to collect the figures.
     """
 
-    survey: Survey
+    survey: StatusSnapshot
     groups: Groups
     seconds: float
     later: tuple[list[WaitingCount], int, float] | None = None
@@ -89,7 +89,7 @@ def _later_metrics(counts: list[WaitingCount], dropped: int, now_s: float) -> It
         yield gone
 
 
-def _topic_metrics(survey: Survey) -> Iterator[Metric]:
+def _topic_metrics(survey: StatusSnapshot) -> Iterator[Metric]:
     partitions = Metric("kafka_topic_partitions", "Number of partitions.")
     prefix = "kafka_topic_partition_"
     end = Metric(f"{prefix}current_offset", "Offset after the last message.")

@@ -11,7 +11,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.client.admin.status import take_survey
+from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.client.publish import delayed
 from aegis_cluster.errors import AegisError, Unavailable
 from aegis_cluster.http.metrics.cluster import ClusterFigures
@@ -40,7 +40,7 @@ class Collector:
         except Unavailable:
             if not cluster.metadata.is_complete:
                 raise
-        survey = await take_survey(cluster, cluster.deadline_in(SHARDS_S))
+        survey = await take_status_snapshot(cluster, cluster.deadline_in(SHARDS_S))
         groups = await self.groups.groups_at(survey)
         waiting = None
         if LATER_TOPIC in cluster.metadata.topics:

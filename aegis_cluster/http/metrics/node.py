@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.client.admin.status import disk_of, fact_of
+from aegis_cluster.client.admin.status import disk_of, machine_field
 from aegis_cluster.http.metrics.text import Metric
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ def node_metrics(
         low.add(int(disk["is_low"]))
     yield low
     died = Metric("aegis_node_recent_deaths", "Its processes that died in the last day, up to 20.")
-    if (deaths := fact_of(shards, "deaths")) is not None:
+    if (deaths := machine_field(shards, "deaths")) is not None:
         for_memory = sum(death["for_memory"] for death in deaths)
         died.add(for_memory, reason="memory")
         died.add(len(deaths) - for_memory, reason="other")

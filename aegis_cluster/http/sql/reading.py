@@ -22,8 +22,8 @@ from aegis_cluster.schemas.model import InvalidSchema
 from aegis_cluster.security.acl.model import Kind, Need, Operation
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.read.fetcher import Stored
-    from aegis_cluster.client.read.scan import Piece
+    from aegis_cluster.client.read.fetcher import FetchedBatch
+    from aegis_cluster.client.read.scan import ScanChunk
     from aegis_cluster.http.data.calls import Call
     from aegis_cluster.schemas.jobs import Source
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -40,7 +40,7 @@ class Reading:
         self._cluster = call.engine.cluster
         self._deadline = partial(call.engine.deadline, None)
         self._topics: dict[str, TopicInfo] = {}
-        self._scans: dict[int, AsyncGenerator[Piece[Stored]]] = {}
+        self._scans: dict[int, AsyncGenerator[ScanChunk[FetchedBatch]]] = {}
         self._payloads: UsersPayloads | None = None
 
     async def answer(self, asked: protocol.Ask) -> Any:

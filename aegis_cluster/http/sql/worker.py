@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 from msgspec import UNSET, Raw, json, msgpack
 
-from aegis_cluster.client.read.fetcher import Stored
-from aegis_cluster.client.read.scan import Piece
+from aegis_cluster.client.read.fetcher import FetchedBatch
+from aegis_cluster.client.read.scan import ScanChunk
 from aegis_cluster.errors import AegisError, QueryFailed, TopicNotFound
 from aegis_cluster.host import system
 from aegis_cluster.http.data.shapes import Column, Query, QueryResult
@@ -95,7 +95,7 @@ class Gateway:
 
     def pieces(
         self, info: TopicInfo, ranges: Ranges, *, is_counted: bool = True
-    ) -> Iterator[Piece[Stored]]:
+    ) -> Iterator[ScanChunk[FetchedBatch]]:
         scan = next(self._scans)
         left = {number: (rest.start, rest.stop) for number, rest in ranges.items() if rest}
         while left:
@@ -103,8 +103,8 @@ class Gateway:
             start, stop = left.pop(piece.partition)
             if piece.end < stop:
                 left[piece.partition] = piece.end, stop
-            batches = list(itertools.starmap(Stored, piece.batches))
-            yield Piece(piece.partition, range(start, piece.end), batches)
+            batches = list(itertools.starmap(FetchedBatch, piece.batches))
+            yield ScanChunk(piece.partition, range(start, piece.end), batches)
 
 
 class _File(io.BytesIO):

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import asdict
 
 from aegis_cluster.basics.topic_roles import PROCESSOR
-from aegis_cluster.client.admin.survey import Bounds
+from aegis_cluster.client.admin.status_snapshot import Bounds
 from aegis_cluster.client.connection.coordinators import commit_positions
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.consumer_group import resolved

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.client.admin.status import status_json, take_survey
+from aegis_cluster.client.admin.status import status_json, take_status_snapshot
 from aegis_cluster.errors import Misuse
 from aegis_cluster.http.responses import in_path
 from aegis_cluster.http.ui.consumers import visible, visible_with
@@ -61,4 +61,4 @@ async def explain(watch: Watch, call: Call) -> dict[str, Any]:
 async def _status(cluster: ClusterClient) -> dict[str, Any]:
     """Return the part of the cluster's status that `gather` needs."""
     await cluster.catch_up(None, cluster.deadline_in(gather.ANSWER_S))
-    return status_json(cluster, await take_survey(cluster, cluster.deadline_in(SHARD_S)))
+    return status_json(cluster, await take_status_snapshot(cluster, cluster.deadline_in(SHARD_S)))

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster.basics.topic_roles import is_internal_topic
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.survey import Survey
+    from aegis_cluster.client.admin.status_snapshot import StatusSnapshot
     from aegis_cluster.monitoring.groups import Groups
 
     Lags = Mapping[tuple[str, str], int | None]
@@ -81,7 +81,7 @@ class History:
         cost_ms = 5 * len(self._ends) + 50 * (len(self._last.groups) + len(self._last.queues or ()))
         return min(max(PAUSE_MS_MIN, cost_ms), PAUSE_MS_MAX)
 
-    def note(self, survey: Survey, now_ms: int) -> None:
+    def note(self, survey: StatusSnapshot, now_ms: int) -> None:
         passed_ms = now_ms - self._last.time_ms
         if 0 <= passed_ms < STEP_MS:
             return

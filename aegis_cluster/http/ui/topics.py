@@ -24,7 +24,7 @@ from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire.view_topics import view_in
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.survey import PartitionStatus, Survey
+    from aegis_cluster.client.admin.status_snapshot import PartitionStatus, StatusSnapshot
     from aegis_cluster.http.data.calls import Call
     from aegis_cluster.http.ui.watch import Watch
 
@@ -53,7 +53,7 @@ async def listed(watch: Watch, call: Call) -> shapes.Topics:
     return shapes.Topics(len(rows), page(call, rows))
 
 
-def _row(watch: Watch, survey: Survey, name: str) -> shapes.TopicRow:
+def _row(watch: Watch, survey: StatusSnapshot, name: str) -> shapes.TopicRow:
     settings = survey.infos[name].settings
     partitions = survey.topics[name]
     led = [row.report for row in partitions if row.report]
@@ -75,7 +75,7 @@ def _row(watch: Watch, survey: Survey, name: str) -> shapes.TopicRow:
     )
 
 
-def _partition(survey: Survey, number: int, row: PartitionStatus) -> shapes.PartitionRow:
+def _partition(survey: StatusSnapshot, number: int, row: PartitionStatus) -> shapes.PartitionRow:
     told = partition_json(survey, number, row)
     told |= {"start": told["log_start"], "end": told["high_watermark"]}
     return msgspec.convert(told, shapes.PartitionRow)

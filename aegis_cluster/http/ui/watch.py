@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.basics.concurrency.tasks import Tasks, together
-from aegis_cluster.client.admin.status import take_survey
+from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.engine import StreamingEngine
@@ -28,7 +28,7 @@ from aegis_cluster.monitoring.groups import GROUPS_AT_ONCE, GroupCollector, Grou
 from aegis_cluster.wire.messages.subscriptions import DescribeSubscription
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.survey import Survey
+    from aegis_cluster.client.admin.status_snapshot import StatusSnapshot
     from aegis_cluster.client.session import Session
     from aegis_cluster.wire.descriptions import NodeInfo
 
@@ -69,8 +69,8 @@ class Watch:
         self._silent: set[str] = set()
         self._state: object = None
         self._hurry_until = 0.0
-        self._survey: Survey | None = None
-        self._surveyed: Survey
+        self._survey: StatusSnapshot | None = None
+        self._surveyed: StatusSnapshot
         """The survey that belongs to `_groups`."""
         self._groups = Groups({}, "The groups have not answered yet.")
 
@@ -83,14 +83,14 @@ class Watch:
 
     # ---- nodes
 
-    async def _ping_nodes(self) -> Survey:
+    async def _ping_nodes(self) -> StatusSnapshot:
         cluster = self.engine.cluster
         if not cluster.metadata.is_complete:
             await cluster.catch_up(None, self.engine.deadline(None))
         control = cluster.metadata.routes.control
         nodes = cluster.metadata.nodes.values()
         await together(self._dial, [control(node, n) for node in nodes for n in range(node.shards)])
-        pulse = await take_survey(
+        pulse = await take_status_snapshot(
             cluster, cluster.deadline_in(ANSWER_S), (), lambda _, at: not cluster.link(at).is_ready
         )
         shards = (
@@ -121,13 +121,13 @@ class Watch:
 
     # ---- partitions
 
-    async def survey(self) -> Survey:
+    async def survey(self) -> StatusSnapshot:
         """All topics. Raises `Unavailable` if no node has ever answered."""
         await self.pulse.get()
         is_hurried = self.engine.cluster.now() < self._hurry_until
         return await (self._hurried if is_hurried else self._calm).get()
 
-    async def survey_soon(self) -> Survey:
+    async def survey_soon(self) -> StatusSnapshot:
         """A survey, or the one before if that takes long."""
         if self._survey is None:
             return await self.survey()
@@ -136,18 +136,20 @@ class Watch:
                 return await self.survey()
         return self._survey
 
-    async def survey_of(self, topics: Sequence[str]) -> Survey:
+    async def survey_of(self, topics: Sequence[str]) -> StatusSnapshot:
         """Some topics, at this moment."""
         await self.pulse.get()
         cluster = self.engine.cluster
         with suppress(AegisError):
             await cluster.catch_up(topics, cluster.deadline_in(GLANCE_S))
         await cluster.look_up(topics, self.engine.deadline(None))
-        return await take_survey(cluster, cluster.deadline_in(SURVEY_S), topics, self._is_down)
+        return await take_status_snapshot(
+            cluster, cluster.deadline_in(SURVEY_S), topics, self._is_down
+        )
 
-    async def _survey_all(self) -> Survey:
+    async def _survey_all(self) -> StatusSnapshot:
         cluster = self.engine.cluster
-        self._survey = await take_survey(
+        self._survey = await take_status_snapshot(
             cluster, cluster.deadline_in(SURVEY_S), None, self._is_down
         )
         self.history.note(self._survey, now_ms())

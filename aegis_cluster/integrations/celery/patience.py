@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from celery import current_task
 
-from aegis_cluster.client.connection.retries import outlast
+from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.errors import OutcomeUnknown
 
 if TYPE_CHECKING:
@@ -42,6 +42,6 @@ def run(portal: Portal, attempt: Callable[[], Awaitable[T]], *, is_patient: bool
 async def _patiently(attempt: Callable[[], Awaitable[T]]) -> T:
     try:
         async with asyncio.timeout(WORKER_PATIENCE_S):
-            return await outlast(attempt)
+            return await retry_transient(attempt)
     except TimeoutError:
         raise OutcomeUnknown(f"The cluster has not answered for {WORKER_PATIENCE_S:g} s.") from None

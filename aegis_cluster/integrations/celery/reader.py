@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, Literal
 from aegis_cluster.basics.concurrency.tasks import Tasks, together
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.failures import is_transient
-from aegis_cluster.client.connection.retries import outlast
+from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.subscriptions.lock_keeper import EVERY_S_MAX, TIMES_IN_A_LOCK
 from aegis_cluster.client.subscriptions.persistent import give_back, session_of
 from aegis_cluster.client.subscriptions.session import FAILOVER_S
@@ -156,11 +156,11 @@ class Reader:
         self._ready.extend(message for message in messages if id(message) in self._held)
 
     async def _open(self, message: LeasedMessage) -> None:
-        envelope = await outlast(partial(self._queue.open_message, message))
+        envelope = await retry_transient(partial(self._queue.open_message, message))
         if envelope is not None:
             self._opened[id(message)] = envelope
         else:
-            await self._reporting(outlast(partial(self.subscription.ack, [message])))
+            await self._reporting(retry_transient(partial(self.subscription.ack, [message])))
             del self._held[id(message)]
 
     def _begin_to_find_out(self) -> None:
@@ -207,7 +207,9 @@ class Reader:
                 if self._ready or (room := self._room()) <= 0:
                     await self._nudged.wait()
                 else:
-                    await self.keep(await outlast(partial(self.subscription.poll, room, None)))
+                    await self.keep(
+                        await retry_transient(partial(self.subscription.poll, room, None))
+                    )
                     self._wake()
         except AegisError as error:
             self.failure = error
@@ -252,7 +254,7 @@ class Reader:
             (again if requeue else done).append(message)
         for settle, messages in (self._acknowledge, done), (self.subscription.nack, again):
             if messages:
-                self._settling.start(self._reporting(outlast(partial(settle, messages))))
+                self._settling.start(self._reporting(retry_transient(partial(settle, messages))))
 
     async def _acknowledge(self, messages: list[LeasedMessage]) -> None:
         await self.subscription.ack(messages)

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from aegis_cluster.basics.concurrency.tasks import together
-from aegis_cluster.client.connection.retries import outlast
+from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.integrations.topics import provide_topic
 from aegis_cluster.limits import TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.task_header import NAME_CHARS_MAX
@@ -62,13 +62,16 @@ class Results:
         self, keys: Collection[str], tell: Callable[[str, bytes], None], *, each_change: bool
     ) -> None:
         """Tell the final value of each key, or until cancelled each new one."""
-        values = await outlast(self.values)
+        values = await retry_transient(self.values)
 
         async def watch_one(key: str) -> None:
             name = name_of(key)
             value = None
             while each_change:
-                tell(key, value := await outlast(partial(values.wait_for_change, name, value)))
-            tell(key, await outlast(partial(values.wait, name)))
+                tell(
+                    key,
+                    value := await retry_transient(partial(values.wait_for_change, name, value)),
+                )
+            tell(key, await retry_transient(partial(values.wait, name)))
 
         await together(watch_one, keys, len(keys))

@@ -123,7 +123,9 @@ class Search:
         sub = SubRequest(route.endpoint, {0: route})
         fetch = Fetch(0, [FetchItem(route.log, RecordOffset(offset), most)], Isolation.UNCOMMITTED)
         link = await self._leaders.link(sub.endpoint, self._peer)
-        reply = await link.request_patiently(fetch.api, fetch, answer_s=SHARD_ANSWER_S, wait_s=0)
+        reply = await link.request_while_receiving(
+            fetch.api, fetch, answer_s=SHARD_ANSWER_S, wait_s=0
+        )
         result: FetchResult = _raised(results_of(FetchResult, reply, sub)[0])
         return batches_in(take_part(reply.parts, 0, "frames"), result)
 

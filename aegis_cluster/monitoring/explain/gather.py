@@ -60,7 +60,7 @@ from aegis_cluster.monitoring.explain.transactions import explain_transaction
 from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.admin.survey import Bounds
+    from aegis_cluster.client.admin.status_snapshot import Bounds
     from aegis_cluster.client.read.consumer_group import GroupDescription
     from aegis_cluster.engine import StreamingEngine
 

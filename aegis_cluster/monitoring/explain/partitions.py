@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from aegis_cluster.basics.topic_roles import is_internal_topic
-from aegis_cluster.client.admin.survey import Bounds
+from aegis_cluster.client.admin.status_snapshot import Bounds
 from aegis_cluster.limits import OPEN_TRANSACTIONS_PER_PARTITION_MAX, STREAMS_PER_PARTITION_MAX
 from aegis_cluster.monitoring.explain.findings import Finding, blocking, counted, listed
 

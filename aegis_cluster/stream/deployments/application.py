@@ -19,7 +19,7 @@ import msgspec
 
 from aegis_cluster.basics.topic_roles import PROCESSOR, guessed_role
 from aegis_cluster.client.connection import coordinators
-from aegis_cluster.client.connection.retries import outlast
+from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.continuity import Continuity, check
 from aegis_cluster.client.topics import TopicConfig
@@ -104,9 +104,9 @@ class Application:
         checked = None
         while True:
             await asyncio.sleep(WATCH_S)
-            stored = await outlast(lambda: stored_offsets(self.engine, partition))
+            stored = await retry_transient(lambda: stored_offsets(self.engine, partition))
             if stored != checked:
-                await outlast(lambda: self.require(deployment))
+                await retry_transient(lambda: self.require(deployment))
                 checked = stored
 
     def unfinished(self, deployment: Deployment) -> str:

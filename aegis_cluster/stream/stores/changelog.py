@@ -33,7 +33,7 @@ from aegis_cluster.wire import fingerprint
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.client.publish.outcome import Stored
+    from aegis_cluster.client.publish.outcome import BatchLocation
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.stream.stores.sqlite_store import SqliteStore
@@ -139,7 +139,7 @@ async def _mismatch(
     return (await check(cluster, info, checkpoint, deadline)).reason
 
 
-def written_to(store: SqliteStore, batches: Sequence[Stored]) -> Point:
+def written_to(store: SqliteStore, batches: Sequence[BatchLocation]) -> Point:
     """Return the checkpoint of a file once these batches of its changelog are committed. Raises
     `StateDamaged` if the changelog has gone back under its running task."""
     if min(batch.base_offset for batch in batches) < store.checkpoint:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.client.admin.readiness import not_ready
-from aegis_cluster.client.admin.status import SHARD_S, take_survey
+from aegis_cluster.client.admin.status import SHARD_S, take_status_snapshot
 from aegis_cluster.errors import AegisError, NotReady, Unavailable
 from aegis_cluster.monitoring.explain.findings import listed
 from aegis_cluster.testing.local_chaos.workload import (
@@ -211,7 +211,7 @@ class ChaosRun:
                 await cluster.refresh(None, cluster.deadline(SHARD_S))
             except AegisError as error:
                 return [str(error)]
-        status = await take_survey(
+        status = await take_status_snapshot(
             cluster, cluster.deadline(SHARD_S), is_down=lambda node, _: node.name in down
         )
         users = {

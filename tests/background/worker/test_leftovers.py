@@ -83,10 +83,10 @@ def test_the_next_job_of_a_key_waits_for_the_threads_of_a_late_one(way, tmp_path
                 await until(begun.is_set)
                 await jobs.describe()
                 reach_the_limit(jobs)
-                await until(lambda: written or jobs.runner.trouble)
+                await until(lambda: written or jobs.runner.problem)
                 assert ((await jobs.describe()).held, written) == (1, [])
             await until_done(jobs)
-            assert not jobs.runner.trouble
+            assert not jobs.runner.problem
         return [parked.reason[:17] for parked in await jobs.parked()]
 
     assert embedded(tmp_path, work, ordered=True, max_deliveries=1) == ["TimeLimitExceeded"]

@@ -85,7 +85,7 @@ def test_a_worker_gives_its_options_to_the_queue_and_to_the_run(world):
 def test_locks_are_extended_four_times_in_their_life_and_soon_at_a_new_coordinator(
     ack_timeout_s, idle_s, failures, times, monkeypatch
 ):
-    consumer = Mock(era="first", key=(), **{"calls.key": ()})
+    consumer = Mock(epoch="first", key=(), **{"calls.key": ()})
     consumer.opened.rules.ack_timeout_ms, asked = 1_000 * ack_timeout_s, []
 
     async def main():
@@ -100,7 +100,7 @@ def test_locks_are_extended_four_times_in_their_life_and_soon_at_a_new_coordinat
                 raise Unavailable("No leader.")
 
         monkeypatch.setattr(lock_keeper, "SubscriptionCalls", lambda _: Mock(ask=ask))
-        loop.call_later(9.7, setattr, consumer, "era", "second")
+        loop.call_later(9.7, setattr, consumer, "epoch", "second")
         wakeup = lock_keeper.Wakeup()
         loop.call_later(idle_s, wakeup.notify)
         keeping = lock_keeper.keep_locks(

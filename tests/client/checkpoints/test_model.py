@@ -10,7 +10,7 @@ import pytest
 from aegis_cluster import Checkpoint, Continuity, Misuse
 from aegis_cluster.broker.replica.timeline import Timeline, checked_values
 from aegis_cluster.client.read.checkpoint import Point
-from aegis_cluster.client.read.continuity import judge
+from aegis_cluster.client.read.continuity import classify_point
 from aegis_cluster.wire import fingerprint
 from aegis_cluster.wire.frame import FrameHeader, FrameKind
 from aegis_cluster.wire.messages.records import FoundHistory
@@ -51,12 +51,14 @@ def compare(*, clock_stands):
         right = Continuity.HOLE if len(read) < start else Continuity.CONTINUES
         if now[: len(read)] != read:
             right = Continuity.DIVERGED
-        got, following = judge(point, answer(rng, now, start, len(read), has_frames=clock_stands))
+        got, following = classify_point(
+            point, answer(rng, now, start, len(read), has_frames=clock_stands)
+        )
         assert got == right, seed
         verdicts[got] += 1
         if following is not None:
             again = answer(rng, now, start, following.offset, has_frames=clock_stands)
-            assert judge(following, again)[0] == Continuity.CONTINUES, seed
+            assert classify_point(following, again)[0] == Continuity.CONTINUES, seed
             assert not any(frame in read for frame in now[following.offset :]), seed
             skipped = now[start : following.offset]
             assert all(frame.time_ms <= read[-1].time_ms for frame in skipped), seed
@@ -78,7 +80,7 @@ def test_a_check_without_times_or_without_chains_is_found(monkeypatch, name, res
 
 def test_a_node_of_an_earlier_release_tells_what_offsets_can():
     log, seen = FoundHistory(0, 3, 9, 9), fingerprint.of_time(5)
-    verdicts = [judge(Point(offset, seen), log)[0] for offset in (2, 3, 9, 10)]
+    verdicts = [classify_point(Point(offset, seen), log)[0] for offset in (2, 3, 9, 10)]
     assert verdicts == ["hole", "continues", "continues", "diverged"]
 
 

@@ -100,7 +100,7 @@ class PartitionStatus(NamedTuple):
         return len({*self.in_sync, *self.unreached}) < len(self.replicas)
 
 
-class Survey:
+class StatusSnapshot:
     """A cluster at one moment.
 
     nodes: the status of each shard; None for one that does not answer.
@@ -126,7 +126,7 @@ class Survey:
         )
         self.identity: Mapping[str, Any] = self._newest[0].identity if answers else {}
         """What the shard with the newest metadata says about itself and the cluster."""
-        self._troubles = {(n, t["group"], t.get("about")) for n, s in answers for t in s.damaged}
+        self._damages = {(n, t["group"], t.get("about")) for n, s in answers for t in s.damaged}
         self._reports: dict[LogId, dict[NodeId, ReplicaReport]] = {}
         for node, shard in answers:
             for report in shard.replicas:
@@ -171,8 +171,8 @@ class Survey:
     @property
     def unknown(self) -> str | None:
         """Why a survey of all topics may lack partitions."""
-        told = [shard.hidden for shard in self._newest]
-        if self.identity.get("rules") != "enforce" or None not in told or [] in told:
+        reported = [shard.hidden for shard in self._newest]
+        if self.identity.get("rules") != "enforce" or None not in reported or [] in reported:
             return None
         return "nodes of release 0.3 do not report on topics that this user may not describe"
 
@@ -244,8 +244,8 @@ class Survey:
         is_linked = led.leader in self.reached_by.get(node, ())
         if not is_linked and (not shards or shards[led.group % len(shards)] is None):
             reason = "silent"
-        elif (node, METADATA_LOG, "disk") in self._troubles:
+        elif (node, METADATA_LOG, "disk") in self._damages:
             reason = "disk_full"
-        elif (node, led.group, None) in self._troubles:
+        elif (node, led.group, None) in self._damages:
             reason = "damaged"
         return OutOfSync(node, reason if reason in REASONS else "behind", frames)

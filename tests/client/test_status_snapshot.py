@@ -8,12 +8,12 @@ from aegis_cluster import GroupDescription, Offset, StreamingEngine, TopicPartit
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.cli.consumers.lags import group_lags
 from aegis_cluster.client.admin.status import cluster_status
-from aegis_cluster.client.admin.survey import Bounds, keeping_up
+from aegis_cluster.client.admin.status_snapshot import Bounds, keeping_up
 from aegis_cluster.client.read.lag import group_lag
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.monitoring.explain import gather
 from aegis_cluster.testing import simulated
-from tests.client.reports import LOG, replica, shard, survey_of
+from tests.client.reports import LOG, replica, shard, snapshot_of
 
 FOLLOWER = shard(replica())
 
@@ -30,8 +30,8 @@ def test_a_write_under_way_puts_no_replica_out_of_sync():
 
 def test_only_replicas_that_answer_count_whatever_an_idle_leader_believes():
     leader = shard(replica("leader", in_sync=[1, 2, 3]))
-    assert survey_of(leader, FOLLOWER, None).partition(LOG, [1, 2, 3]).in_sync == [1, 2]
-    alone = survey_of(leader, None, None).partition(LOG, [1, 2, 3])
+    assert snapshot_of(leader, FOLLOWER, None).partition(LOG, [1, 2, 3]).in_sync == [1, 2]
+    alone = snapshot_of(leader, None, None).partition(LOG, [1, 2, 3])
     assert (alone.leader, alone.in_sync, alone.bounds) == (None, (), None)
 
 
@@ -48,15 +48,15 @@ def test_only_replicas_that_answer_count_whatever_an_idle_leader_believes():
 )
 def test_why_a_replica_is_out_of_sync(third, lagging, reason):
     leader = shard(replica("leader", in_sync=[1, 2], lagging=lagging))
-    (behind,) = survey_of(leader, FOLLOWER, third).partition(LOG, [1, 2, 3]).out_of_sync
+    (behind,) = snapshot_of(leader, FOLLOWER, third).partition(LOG, [1, 2, 3]).out_of_sync
     assert (behind.node, behind.reason) == (3, reason)
 
 
 def test_hidden_partitions_are_unknown_beside_a_node_that_leaves_them_out():
     old, new = shard(rules="enforce"), partial(shard, rules="enforce")
-    assert survey_of(new(hidden=[(LOG, [2])]), old).unknown
-    assert not survey_of(new(hidden=[]), old).unknown
-    assert [row.leader for row in survey_of(new(hidden=[(LOG, [2])]), None).hidden] == [None]
+    assert snapshot_of(new(hidden=[(LOG, [2])]), old).unknown
+    assert not snapshot_of(new(hidden=[]), old).unknown
+    assert [row.leader for row in snapshot_of(new(hidden=[(LOG, [2])]), None).hidden] == [None]
 
 
 @pytest.mark.parametrize(
