@@ -47,10 +47,10 @@ class Stuck(Exception):
 class GrowingSimulation(Simulation):
     """steps: those of `STEPS` that are taken."""
 
-    def __init__(self, seed: int, steps: tuple[str, ...] = STEPS, founders: int = 3) -> None:
+    def __init__(self, seed: int, steps: tuple[str, ...] = STEPS, initial_members: int = 3) -> None:
         self._choices = rng = random.Random(f"growth {seed}")
         plan = Plan(
-            nodes=founders,
+            nodes=initial_members,
             shards=rng.choice((1, 1, 2)),
             partitions=2,
             producers=1,
@@ -263,6 +263,6 @@ class GrowingSimulation(Simulation):
         self._until("restarted nodes do not find each other", self._are_linked)
 
 
-def run_seed(seed: int, steps: tuple[str, ...] = STEPS, founders: int = 3) -> Report:
+def run_seed(seed: int, steps: tuple[str, ...] = STEPS, initial_members: int = 3) -> Report:
     """Run one seed to its end."""
-    return GrowingSimulation(seed, steps, founders).run()
+    return GrowingSimulation(seed, steps, initial_members).run()

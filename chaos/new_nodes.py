@@ -23,7 +23,7 @@ def next_node(like: SimulatedNode, seed: int, join: NodeAddress, **rest: Any) ->
     number = like.number + 1
     node = SimulatedNode(
         number=number,
-        founders=(),
+        initial_members=(),
         scheduler=like.scheduler,
         network=like.network,
         rng=random.Random(f"node {number} of {seed}"),

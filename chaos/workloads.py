@@ -29,7 +29,7 @@ from chaos.age import run as old_age
 from chaos.age.plan import can_lower_limits
 from chaos.application import run as application
 from chaos.backups import simulation as backups
-from chaos.founding import run as founding
+from chaos.bootstrap import run as bootstrap
 from chaos.gateways import simulation as gateways
 from chaos.recovery import run as recovery
 from chaos.restore import run as restore
@@ -68,7 +68,7 @@ def _of_tests(name: str) -> Run:
 
 
 def _old_age(seed: int) -> Report:
-    return old_age.run_seed(seed, tell=partial(print, flush=True))
+    return old_age.run_seed(seed, notify=partial(print, flush=True))
 
 
 def _without_history() -> str:
@@ -103,7 +103,7 @@ WORKLOADS: Final[dict[str, Row]] = {
     "restore": Row(20, reporting(restore.run_seed)),
     "recovery": Row(10, reporting(recovery.run_seed)),
     "growth": Row(5, growth.run_seed),
-    "founding": Row(15, founding.run_seed),
+    "founding": Row(15, bootstrap.run_seed),
     "moves": Row(10, lambda seed: moves.Moving(seed).run()),
     "quotas": Row(5, reporting(lambda seed: quotas.Run(seed).play())),
     "partial_failures": Row(15, reporting(lambda seed: partial_failures.Run(seed).play())),

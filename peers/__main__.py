@@ -27,7 +27,7 @@ NAMES: Final = (*ROWS, *scaling.NAMES, "scenarios")
 GROUPS: Final = {"main": [*MAIN], "peers": [*ROWS], "growth": scaling.NAMES, "plain_jobs": ["jobs"]}
 
 
-def tell(text: str) -> None:
+def notify(text: str) -> None:
     click.echo(f"{time.strftime('%H:%M:%S')} {text}", err=True)
 
 
@@ -102,11 +102,11 @@ def main(
     durability = durability or (FSYNC if rows or ratios else "both")
     rows = rows or (("peers", "growth") if ratios else ("peers",))
     names = [name for name in NAMES if any(name in GROUPS.get(one, [one]) for one in rows)]
-    once = cache(tell)
+    once = cache(notify)
     sides = {name: available(ROWS[name], only or SIDES, once) for name in names if name in ROWS}
     if install:
         return
-    how = How(directory, seconds, repeats, tell, quick)
+    how = How(directory, seconds, repeats, notify, quick)
     results: dict[str, dict[str, Any]] = {}
     failures = []
 
@@ -117,7 +117,7 @@ def main(
         is_whole = name not in sides or result["turns"].keys() == sides[name].keys()
         if writes_page and durability == FSYNC and is_whole:
             page.write(page.kept() | {name: result})
-        tell("\n" + page.report({durability: {name: result}}))
+        notify("\n" + page.report({durability: {name: result}}))
 
     for one in DURABILITIES if durability == "both" else (durability,):
         comparison = Comparison(how._replace(synced=one == FSYNC))

@@ -38,7 +38,9 @@ class Costs(NamedTuple):
     delivery_us: float
 
 
-async def figures(directory: Path, tell: Callable[[str], None], scale: float = 1.0) -> list[Figure]:
+async def figures(
+    directory: Path, notify: Callable[[str], None], scale: float = 1.0
+) -> list[Figure]:
     """Return the ratios of `Costs`.
 
     scale: of all numbers of tasks and keys.
@@ -50,7 +52,7 @@ async def figures(directory: Path, tell: Callable[[str], None], scale: float = 1
         async with nodes_in(place) as stage, asyncio.timeout(LIMIT_S):
             await _fill(stage, count, round(KEYS * scale))
             costs.append(await _work(stage, round(DELIVERIES * scale)))
-        tell(f"{count:,} tasks wait: {costs[-1]}")
+        notify(f"{count:,} tasks wait: {costs[-1]}")
     titles = "memory of all nodes", "memory of the worker", "CPU time of a delivery"
     return [
         Figure(

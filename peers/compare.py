@@ -44,12 +44,14 @@ class How(NamedTuple):
     directory: Path
     seconds: float
     rounds: int | None
-    tell: Callable[[str], None]
+    notify: Callable[[str], None]
     is_quick: bool = False
     synced: bool = True
 
 
-def available(row: Row, only: Collection[str], tell: Callable[[str], None]) -> dict[str, list[str]]:
+def available(
+    row: Row, only: Collection[str], notify: Callable[[str], None]
+) -> dict[str, list[str]]:
     """Install what these sides of a row need; return their versions. Tells what is left out."""
     versions = {}
     for name in (name for name in row.sides if name in only):
@@ -59,9 +61,9 @@ def available(row: Row, only: Collection[str], tell: Callable[[str], None]) -> d
             program_of(side.build)
             versions[name] = [named(one)() for one in needs]
         except ModuleNotFoundError as error:
-            tell(f"{name} is left out: Python's module {error.name} is not installed.")
+            notify(f"{name} is left out: Python's module {error.name} is not installed.")
         except ConfigError as error:
-            tell(f"{name} is left out: {error}.")
+            notify(f"{name} is left out: {error}.")
     return versions
 
 
@@ -135,7 +137,7 @@ class Comparison:
             except AegisError as error:
                 del hosts[host]
                 self.failures.append(f"{name}: {host} failed: {error}")
-                self._how.tell(self.failures[-1])
+                self._how.notify(self.failures[-1])
 
         for host in [*hosts]:
             with or_drop(host):
@@ -186,5 +188,5 @@ class Comparison:
             spent = player.cpu_us() - before
             figures |= {f"{kind}_cpu_us": us / records for kind, us in sorted(spent.items())}
         shown = ", ".join(f"{name} {value:,.1f}" for name, value in figures.items())
-        self._how.tell(f"{what}: {side}: {shown}")
+        self._how.notify(f"{what}: {side}: {shown}")
         return figures

@@ -42,7 +42,7 @@ class Figure(NamedTuple):
 
 
 async def figures(
-    directory: Path, rounds: int, tell: Callable[[str], None], scale: float = 1.0
+    directory: Path, rounds: int, notify: Callable[[str], None], scale: float = 1.0
 ) -> list[Figure]:
     """scale: of all numbers of messages. Raises `WrongCount`."""
     few, many, ordinary, due = (round(count * scale) for count in (FEW, MANY, ORDINARY, DUE))
@@ -55,7 +55,7 @@ async def figures(
             await _send(stage, count, lambda number: DAY_S + number * 7_919 % DAY_S)
             await _check_waiting(stage, count)
             memory.append(OurNodes(stage).memory_mb())
-            tell(f"{count:,} messages wait, and the nodes have {memory[-1]:.0f} MB")
+            notify(f"{count:,} messages wait, and the nodes have {memory[-1]:.0f} MB")
         of_ordinary, of_due = [], []
         for _ in range(rounds):
             of_ordinary.append([await _rate(stage, ordinary) for stage in stages.values()])

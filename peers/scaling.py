@@ -40,16 +40,16 @@ async def measure(name: str, place: Path, how: How) -> dict[str, Any]:
     seconds, rounds = 2 * how.seconds, how.rounds or 3
     if name == "scenarios":
         plan, limits = Plan(seconds, 1, SCENARIOS, (FSYNC,)), machine.measure(place, 1.0)
-        report = await run(plan, limits, place, probe=cluster_status, tell=how.tell)
+        report = await run(plan, limits, place, probe=cluster_status, notify=how.notify)
         async with nodes_in(place) as stage:
             frozen_s = sorted(await pause_leader(stage, 3))[1]
         return {"report": report.to_json(), "frozen_s": frozen_s}
     if name == "later":
-        figures = await later.figures(place, rounds, how.tell)
+        figures = await later.figures(place, rounds, how.notify)
     elif name == "backlog":
-        figures = await backlog.figures(place, how.tell)
+        figures = await backlog.figures(place, how.notify)
     elif name == "task_lists":
-        figures = await task_lists.figures(place, how.tell)
+        figures = await task_lists.figures(place, how.notify)
     elif name == "sql_memory":
         figures = await asking.memory(place)
     elif name == "shards":
@@ -60,6 +60,6 @@ async def measure(name: str, place: Path, how: How) -> dict[str, Any]:
         plan = Plan(seconds, 1, (name,), (FSYNC,))
         figures = [
             Figure(f"{f.title}, {f.unit}", f.median, f.must, less_is_better(f.unit), f.extra)
-            for f in (await run(plan, [], place, probe=cluster_status, tell=how.tell)).figures
+            for f in (await run(plan, [], place, probe=cluster_status, notify=how.notify)).figures
         ]
     return {"figures": [figure._asdict() for figure in figures]}

@@ -58,7 +58,7 @@ CLIENTS = (
     "client.subscriptions.letter_headers", "client.subscriptions.settling_transaction",
     "client.subscriptions.replay", "client.tasks",
     "client.publish.transaction", "client.publish.producer", "client.subscriptions",
-    "client", "kafka", "schemas", "query", "node.founding", "backup",
+    "client", "kafka", "schemas", "query", "node.bootstrap", "backup",
     "engine.embedded", "engine.shared_directory", "engine.calls", "engine.channel",
     "engine", "databases", "background.worker", "event",
     "background", "background.scheduling",
@@ -75,7 +75,7 @@ ENTRY_POINTS = {"", "__main__"}
 # given.
 MAY_IMPORT_NODES = {
     "backup": "reads and writes logs and states as the nodes store them",
-    "node.founding": "is a client of its peers, and prepares a node's directory",
+    "node.bootstrap": "is a client of its peers, and prepares a node's directory",
     "engine.embedded": "runs a node in the caller's process",
     "engine.shared_directory": "runs a node in one of its processes",
     "testing": "simulates whole clusters",
@@ -101,8 +101,8 @@ CORES = (
     "cluster/disk_marks.py",
     "client/admin/readiness.py",
     "http/keeping_up.py",
-    "node/founding/candidate.py",
-    "node/founding/answers.py",
+    "node/bootstrap/empty_node.py",
+    "node/bootstrap/answers.py",
     "cluster/internal_logs.py",
     "broker/*/commands.py",
     "broker/*/decisions.py",

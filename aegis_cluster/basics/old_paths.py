@@ -104,6 +104,10 @@ PACKAGES = {
     " cli.explain.transactions explain=__init__ explain.findings explain.gather explain.groups"
     " explain.partitions explain.subscriptions explain.topics explain.transactions",
     "network": "tcp_info host_name zeromq read_ahead=flood_guard basics.pacing",
+    "node": "node.machine_facts=diagnostics",
+    "node.bootstrap": "node.founding=__init__ node.founding.answers node.founding.asking"
+    " node.founding.candidate=empty_node node.founding.initializing"
+    " node.founding.probes node.founding.seeking node.founding.waiting",
     "node.directory": "node.adding node.address_file node.copies node.formatting node.identity"
     " node.removal node.run_file",
     "node.local_cluster": "node.local=control node.local_keys node.here=discovery"

@@ -80,12 +80,12 @@ async def run(
     directory: Path,
     *,
     probe: Probe,
-    tell: Callable[[str], None],
+    notify: Callable[[str], None],
 ) -> Report:
     """Measure what the plan says, with all files in `directory`.
 
     machine_limits: measured just before.
-    tell: is called with a sentence about each step.
+    notify: is called with a sentence about each step.
 
     Raises `WrongCount` if records are missing.
     """
@@ -96,7 +96,7 @@ async def run(
         together = [scenario for scenario in scenarios if not scenario.apart]
         apart = [[scenario] for scenario in scenarios if scenario.apart]
         for number, group in enumerate(filter(None, (together, *apart))):
-            tell(f"starting three nodes, durability = {durability}")
+            notify(f"starting three nodes, durability = {durability}")
             folder = directory / f"{durability}-{number}"
             folder.mkdir()
             kafka = group[0].kafka
@@ -114,23 +114,23 @@ async def run(
                     stack.enter_context(chdir(folder))
                 stage = await stack.enter_async_context(nodes)
                 for scenario in group:
-                    samples = await _repeat(stage, scenario, plan, tell)
+                    samples = await _repeat(stage, scenario, plan, notify)
                     report.figures += figures_of(scenario, durability, samples, limits)
     return report
 
 
 async def _repeat(
-    stage: Stage, scenario: Scenario, plan: Plan, tell: Callable[[str], None]
+    stage: Stage, scenario: Scenario, plan: Plan, notify: Callable[[str], None]
 ) -> list[Sample]:
     if scenario.prepare is not None:
-        tell(f"{scenario.name}: preparing")
+        notify(f"{scenario.name}: preparing")
         await scenario.prepare(stage)
     samples = []
     for number in range(1, (1 if scenario.apart else plan.repeats) + 1):
         gc.collect()
         sample = await scenario.run(stage, plan.seconds)
         samples.append(sample)
-        tell(f"{scenario.name} ({stage.durability}), run {number}: {describe(sample)}")
+        notify(f"{scenario.name} ({stage.durability}), run {number}: {describe(sample)}")
     return samples
 
 

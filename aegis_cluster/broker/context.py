@@ -81,7 +81,7 @@ class ShardContext:
     rack: str = ""
     group_retention_ms: int | None = None
     machine: Callable[[], dict[str, Any]] = dict
-    """Measures what `node.machine_facts` describes."""
+    """Measures what `node.diagnostics` describes."""
     join: tuple[NodeAddress, ...] = ()
     book: AddressBook | None = None
     gateway_keys: tuple[str, ...] = ()

@@ -101,7 +101,7 @@ def bench(
     with tempfile.TemporaryDirectory(prefix="aegis-bench-", dir=directory.absolute()) as scratch:
         note("measuring the machine")
         limits = measure(Path(scratch), min(seconds / 5, 2.0))
-        work = run(plan, limits, Path(scratch), probe=cluster_status, tell=note)
+        work = run(plan, limits, Path(scratch), probe=cluster_status, notify=note)
         report = run_until_sigterm(work)
     output.mkdir(parents=True, exist_ok=True)
     lines = table(report)

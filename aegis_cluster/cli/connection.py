@@ -28,7 +28,11 @@ from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.host import system
 from aegis_cluster.monitoring.explain.findings import listed
 from aegis_cluster.node.directory.identity import IDENTITY_NAME
-from aegis_cluster.node.local_cluster.discovery import Here, cluster_here, embedded_engines
+from aegis_cluster.node.local_cluster.discovery import (
+    LocalAddresses,
+    cluster_here,
+    embedded_engines,
+)
 from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes
 from aegis_cluster.node_config import peers_in
 from aegis_cluster.security.secret import configured_links
@@ -215,12 +219,12 @@ def has_nodes_here() -> bool:
     return any(Path(NODES_DIRECTORY).glob("*.toml"))
 
 
-def cluster_meant(bootstrap: str | None) -> Here:
+def cluster_meant(bootstrap: str | None) -> LocalAddresses:
     """The cluster at this address; without one, the cluster of this directory and no other."""
     if bootstrap:
-        return Here(bootstrap, "")
+        return LocalAddresses(bootstrap, "")
     if (peers := peers_in(os.environ)) and not has_nodes_here():
-        return Here(",".join(control_endpoint(*peer) for peer in peers), "")
+        return LocalAddresses(",".join(control_endpoint(*peer) for peer in peers), "")
     try:
         return cluster_here(Path.cwd())
     except ConfigError as error:

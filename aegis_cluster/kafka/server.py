@@ -96,23 +96,23 @@ class Server:
             largest = max(self.clients, key=lambda client: client.held)
             largest.drop("It holds the most memory, and all connections together hold too much.")
 
-    def tell(self, peer: Peer, why: str) -> None:
+    def log_closed(self, peer: Peer, why: str) -> None:
         """Log why a connection was closed, unless that would flood the log."""
         now = self.gateway.cluster.now()
         if now >= self._quiet_until:
             self._quiet_until = now + _QUIET_S
-            self._tell_of_others()
+            self._log_skipped()
             _log.warning("The connection from %s is closed. %s", peer.host, why)
         else:
             self._untold += 1
 
-    def _tell_of_others(self) -> None:
+    def _log_skipped(self) -> None:
         if self._untold:
             _log.warning("More connections were closed since the last such line: %s.", self._untold)
             self._untold = 0
 
     def close(self) -> None:
-        self._tell_of_others()
+        self._log_skipped()
         for client in list(self.clients):
             client.drop()
 
@@ -176,7 +176,7 @@ class Client(asyncio.Protocol):
     def drop(self, why: str = "") -> None:
         """Close the connection at once, and begin no more of its requests."""
         if why:
-            self._server.tell(self._peer, why)
+            self._server.log_closed(self._peer, why)
         self._is_dropped = True
         self._forget()
         self._transport.abort()

@@ -60,7 +60,9 @@ class Found(NamedTuple):
     unknown: str | None = None
 
     def seen_by(self, permits: Permits) -> Found:
-        return Found([seen for it in self.facts if (seen := it.seen_by(permits))], self.unknown)
+        return Found(
+            [seen for consumer in self.facts if (seen := consumer.seen_by(permits))], self.unknown
+        )
 
 
 class Census:
@@ -117,19 +119,21 @@ class Census:
             self._connectors(survey, rows),
             together(
                 readers.of_offsets,
-                [row for it, row in rows.items() if it.kind in ("projection", "mirror")],
+                [row for subject, row in rows.items() if subject.kind in ("projection", "mirror")],
                 GROUPS_AT_ONCE,
             ),
         )
         found = {
             facts.subject: _with_outputs(facts, survey, rows) for part in parts for facts in part
         }
-        found |= {it: self._unanswered(it) for it in unlisted}
+        found |= {subject: self._unanswered(subject) for subject in unlisted}
         if not self._is_whole:
-            found |= {it: self._unanswered(it) for it in self._last if it not in found}
+            found |= {
+                subject: self._unanswered(subject) for subject in self._last if subject not in found
+            }
         self._last = found
-        order = sorted(found, key=lambda it: (KINDS.index(it.kind), name_of(it)))
-        return Found([found[it] for it in order], None if self._is_whole else INCOMPLETE)
+        order = sorted(found, key=lambda subject: (KINDS.index(subject.kind), name_of(subject)))
+        return Found([found[subject] for subject in order], None if self._is_whole else INCOMPLETE)
 
     def _unanswered(self, subject: Subject) -> Facts:
         before = self._last.get(subject) or Facts(subject)
@@ -171,9 +175,13 @@ class Census:
         self, readers: Readers, rows: Rows, groups: Groups, unlisted: Iterable[Subject]
     ) -> list[Facts]:
         """A group is shown as what reads by it. The queues of a share group stand for it."""
-        subjects = [it for it in rows if it.kind in IN_GROUP and it.kind != "group"]
-        taken = {it.name for it in (*subjects, *unlisted) if it.kind in IN_GROUP}
-        plain = (n for n, it in groups.by_name.items() if it.type != "share" and n not in taken)
+        subjects = [
+            subject for subject in rows if subject.kind in IN_GROUP and subject.kind != "group"
+        ]
+        taken = {subject.name for subject in (*subjects, *unlisted) if subject.kind in IN_GROUP}
+        plain = (
+            n for n, group in groups.by_name.items() if group.type != "share" and n not in taken
+        )
         subjects += [Subject("group", "", name) for name in plain]
 
         async def measure(subject: Subject) -> Facts:
@@ -230,19 +238,23 @@ class Census:
             zip(stores, await together(partial(self._stored, survey), stores), strict=True)
         )
         subjects = {
-            Subject("schedule", topic, name): it
+            Subject("schedule", topic, name): schedule
             for topic, schedules in stored.items()
-            for name, it in (schedules or {}).items()
-            if it.state and topic in survey.infos
+            for name, schedule in (schedules or {}).items()
+            if schedule.state and topic in survey.infos
         }
         others = [
-            it
-            for it, row in rows.items()
-            if it.kind == "schedule" and it not in subjects
-            if _is_news(row) or (it.topic in survey.infos and stored.get(it.topic, {}) is None)
+            subject
+            for subject, row in rows.items()
+            if subject.kind == "schedule" and subject not in subjects
+            if _is_news(row)
+            or (subject.topic in survey.infos and stored.get(subject.topic, {}) is None)
         ]
         measure = partial(writers.of_schedule, now_ms=self._groups.ages.time_ms())
-        return [measure(it, rows.get(it), subjects.get(it)) for it in (*subjects, *others)]
+        return [
+            measure(subject, rows.get(subject), subjects.get(subject))
+            for subject in (*subjects, *others)
+        ]
 
     async def _stored(self, survey: StatusSnapshot, topic: str) -> dict[str, Stored] | None:
         """A gateway loads the engine only if there are schedules."""
@@ -275,9 +287,9 @@ class Census:
                 if row is None or told.silent_ms + _NEWER_MS < row.silent_ms:
                     found[feed] = told
         found |= {
-            it.topic: row
-            for it, row in rows.items()
-            if it.kind == "connector" and it.topic not in found and _is_news(row)
+            subject.topic: row
+            for subject, row in rows.items()
+            if subject.kind == "connector" and subject.topic not in found and _is_news(row)
         }
         return [writers.of_connector(row) for row in found.values() if row]
 

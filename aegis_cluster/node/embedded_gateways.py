@@ -67,7 +67,7 @@ class EmbeddedGateways:
             create_topics=self._settings.create_topics,
             partitions=self._settings.partitions,
         )
-        process = GatewayProcess(gateway, arguments, tell=_log_line)
+        process = GatewayProcess(gateway, arguments, notify=_log_line)
         self._processes.append(process)
         process.start(log.error)
         return process.reached_at

@@ -59,8 +59,10 @@ def gateways_of(config: NodeConfig) -> list[Gateway]:
     """Return the gateways that a node's file asks for."""
     gateways = []
     if config.kafka is not None:
-        told = config.listeners_reached_at
-        others = tuple((name, address, told[name]) for name, address, _ in config.kafka_listeners)
+        advertised = config.listeners_reached_at
+        others = tuple(
+            (name, address, advertised[name]) for name, address, _ in config.kafka_listeners
+        )
         reached_at = config.kafka_reached_at
         users = config.kafka_users
         gateways.append(Gateway("kafka", KAFKA_MODULE, config.kafka, reached_at, users, others))
@@ -138,13 +140,13 @@ class GatewayProcess(SideProcess):
     """Runs one gateway from `start` to `end`."""
 
     def __init__(
-        self, gateway: Gateway, arguments: GatewayArguments, *, tell: Callable[[str], None]
+        self, gateway: Gateway, arguments: GatewayArguments, *, notify: Callable[[str], None]
     ) -> None:
         """Open its ports. Raises `ConfigError` if that is impossible.
 
-        tell: writes a line to the log. The gateway's own thread calls it.
+        notify: writes a line to the log. The gateway's own thread calls it.
         """
-        super().__init__(gateway.name, tell)
+        super().__init__(gateway.name, notify)
         with ExitStack() as opened:
             first = opened.enter_context(_listen(gateway.name, gateway.listens_at))
             others = tuple(
@@ -159,7 +161,7 @@ class GatewayProcess(SideProcess):
             port=first.getsockname()[1]
         )
         """The address for clients."""
-        node_links = replace(
+        with_keys = replace(
             arguments,
             listener=first.fileno(),
             advertised=self.reached_at,
@@ -167,7 +169,7 @@ class GatewayProcess(SideProcess):
             users=gateway.users,
             only_metrics=gateway.only_metrics,
         )
-        self._command = children.python_command(gateway.module, node_links.written())
+        self._command = children.python_command(gateway.module, with_keys.written())
 
     def _spawn(self) -> children.Process:
         return children.start_server(self._command, self._descriptors)

@@ -39,8 +39,8 @@ from aegis_cluster.node.directory.copies import file_of, settle
 from aegis_cluster.node.directory.identity import (
     OF_VOLUME,
     SHARED_NAME,
-    Founder,
     Identity,
+    InitialMember,
     load_identity,
     lock_directory,
     make_directory,
@@ -202,9 +202,11 @@ class InProcessNode:
             write_identity(disk, directory, identity)
         elif gives_files:  # those that an earlier release has left
             owners.give_all(directory, but=OF_VOLUME)
-        if not identity.is_only_founder or has_other_nodes(self._directory):
+        if not identity.is_only_initial_member or has_other_nodes(self._directory):
             raise _belongs_to_others(self._directory, identity.node)
-        address = NodeAddress(identity.founders[0].host, identity.founders[0].base_port)
+        address = NodeAddress(
+            identity.initial_members[0].host, identity.initial_members[0].base_port
+        )
         config = NodeConfig(NODE_NAME, address.base_port, self._directory, (address,), address.host)
         settle(config, None, log.info)
         return replace(config, durability=self._durability), load_identity(disk, config)
@@ -277,8 +279,8 @@ def absolute(directory: Path) -> Path:
 
 def new_identity() -> Identity:
     """The identity of a new cluster of one node, finalized at the newest release."""
-    founder = Founder(ONLY_NODE, uuid.uuid4().hex, *FIRST_ADDRESS)
-    return Identity(uuid.uuid4().hex, *founder.member, (founder,), versions.NEWEST)
+    initial_member = InitialMember(ONLY_NODE, uuid.uuid4().hex, *FIRST_ADDRESS)
+    return Identity(uuid.uuid4().hex, *initial_member.member, (initial_member,), versions.NEWEST)
 
 
 def _belongs_to_others(directory: Path, node: NodeId) -> ConfigError:

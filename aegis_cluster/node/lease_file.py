@@ -48,7 +48,7 @@ class LeaseFile:
         except ValueError as error:
             raise ConfigError(f"{error}") from None
         now_ms = int(steady_s() * 1_000)
-        result = self._table.apply(action, *lease, now_ms=now_ms, reign=int(time.time()))
+        result = self._table.apply(action, *lease, now_ms=now_ms, epoch=int(time.time()))
         if result.kind == REFUSED:
             raise NotReady("This directory has too many leases; release some.")
         if result.kind != HELD:

@@ -39,7 +39,7 @@ _LINE_BYTES_SHOWN: Final = 400
 """The assumed average length of a line when the last lines are read."""
 
 
-class _Writer:
+class _LineWriter:
     """Passes lines to a function in its own thread.
 
     gap: makes the line about dropped lines.
@@ -105,11 +105,11 @@ class NodeLog:
         self._file_bytes_max = file_bytes_max
         self._takes_stderr = takes_stderr
         self._file: BinaryIO | None = None
-        self._writers = [_Writer(self._append, self._gap)]
+        self._writers = [_LineWriter(self._append, self._gap)]
         # `aegis cluster up` gives a node a file without a name as standard error.
         if also is not None and os.fstat(also.fileno()).st_nlink:
             # With a thread of its own, since a write to a pipe that nobody reads never ends.
-            self._writers.append(_Writer(partial(_copy, also), self._gap))
+            self._writers.append(_LineWriter(partial(_copy, also), self._gap))
 
     def write(self, source: str, text: str, level: str = "INFO") -> None:
         """Add one event. This never waits.
@@ -150,7 +150,7 @@ class NodeLog:
 
     def _append(self, line: bytes) -> None:
         try:
-            self._file = self._room_for(self._file, line)
+            self._file = self._file_for(self._file, line)
             self._file.write(line)
         except OSError:
             self._close_file()
@@ -163,7 +163,7 @@ class NodeLog:
             with contextlib.suppress(OSError):
                 file.close()
 
-    def _room_for(self, file: BinaryIO | None, line: bytes) -> BinaryIO:
+    def _file_for(self, file: BinaryIO | None, line: bytes) -> BinaryIO:
         if file is None:
             file = self._open()
         if file.tell() + len(line) <= self._file_bytes_max:

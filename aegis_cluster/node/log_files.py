@@ -209,5 +209,5 @@ def _identity(node_dir: Path, problems: list[str]) -> dict[str, Any] | None:
         "cluster_id": identity.cluster_id,
         "node": identity.node,
         "incarnation": identity.incarnation,
-        "founders": [founder.node for founder in identity.founders],
+        "founders": [initial_member.node for initial_member in identity.initial_members],
     }

@@ -160,9 +160,9 @@ def run_node(
         for warning in warnings_of(config):
             say(f"WARNING {warning}")
         _fit_memory(config, say)
-        told = arguments_of(config, identity.cluster_id, board.descriptor)
+        arguments = arguments_of(config, identity.cluster_id, board.descriptor)
         gateways = [
-            GatewayProcess(gateway, told, tell=partial(log.relay, gateway.name))
+            GatewayProcess(gateway, arguments, notify=partial(log.relay, gateway.name))
             for gateway in gateways_of(config)
         ]
         command = view_command(config_file, identity, boot_id, board)
@@ -174,7 +174,7 @@ def run_node(
             ),
             log=log,
             board=board,
-            view=ViewProcess(command, [board.descriptor], tell=partial(log.relay, "view")),
+            view=ViewProcess(command, [board.descriptor], notify=partial(log.relay, "view")),
             gateways=gateways,
             holds_files=lock.holds,
             look=announce,

@@ -40,16 +40,16 @@ from aegis_cluster.limits import TAIL_CACHE_BYTES
 from aegis_cluster.network.plain_link import is_plain
 from aegis_cluster.network.shard_board import ShardBoard
 from aegis_cluster.node.compaction_child import ChildCompactor
+from aegis_cluster.node.diagnostics import node_diagnostics
 from aegis_cluster.node.directory.address_file import read_book, write_book
 from aegis_cluster.node.directory.identity import identified, load_identity, note_release
 from aegis_cluster.node.directory.removal import note_removed
-from aegis_cluster.node.machine_facts import facts_of
 from aegis_cluster.node.node_security import gateway_keys, listening_host, node_keys
 from aegis_cluster.node.supervision import (
     EXIT_CONFIG,
     EXIT_LEFT,
     EXIT_NO_DESCRIPTORS,
-    EXIT_NO_ROOM,
+    EXIT_NO_SPACE,
     EXIT_REMOVED,
     EXIT_STORAGE,
     EXIT_WENT_BACK,
@@ -107,7 +107,7 @@ def open_shard(
         shard=shard,
         shards=config.shards,
         boot_id=boot_id,
-        founders=tuple(founder.member for founder in identity.founders),
+        founders=tuple(initial_member.member for initial_member in identity.initial_members),
         peers=config.numbered_peers,
         join=config.others,
         book=read_book(config.data),
@@ -120,7 +120,7 @@ def open_shard(
         listeners=listeners_of(config),
         rack=config.rack or "",
         group_retention_ms=config.group_retention_ms,
-        machine=partial(facts_of, config, is_embedded=embedded),
+        machine=partial(node_diagnostics, config, is_embedded=embedded),
         gateway_keys=gateway_keys(config),
         has_secret=config.has_secret,
         has_gone_back=identity.has_gone_back,
@@ -163,8 +163,11 @@ def listeners_of(config: NodeConfig) -> tuple[descriptions.Listener, ...]:
     """Return the addresses that Kafka clients are told for this node."""
     if config.kafka_reached_at is None:
         return ()
-    told = {descriptions.FIRST_LISTENER: config.kafka_reached_at, **config.listeners_reached_at}
-    return tuple(descriptions.Listener(name, *address) for name, address in told.items())
+    advertised = {
+        descriptions.FIRST_LISTENER: config.kafka_reached_at,
+        **config.listeners_reached_at,
+    }
+    return tuple(descriptions.Listener(name, *address) for name, address in advertised.items())
 
 
 def _lead_what_is_alone(loop: ShardLoop) -> None:
@@ -276,7 +279,7 @@ def _storage_code(error: StorageFailed) -> int:
     number = error.details.get("errno")
     if number in NO_DESCRIPTOR:
         return EXIT_NO_DESCRIPTORS
-    return EXIT_NO_ROOM if number in NO_ROOM else EXIT_STORAGE
+    return EXIT_NO_SPACE if number in NO_ROOM else EXIT_STORAGE
 
 
 if __name__ == "__main__":

@@ -25,18 +25,18 @@ STOP_S: Final = 1.0
 class SideProcess(ABC):
     """Runs one program from `start` to `end`.
 
-    tell: writes a line to the log.
+    notify: writes a line to the log.
     """
 
-    def __init__(self, name: str, tell: Callable[[str], None]) -> None:
+    def __init__(self, name: str, notify: Callable[[str], None]) -> None:
         self._name = name
-        self._tell = tell
+        self._notify = notify
         self.failure: str | None = None
         """How it has last ended by itself, with its last words."""
         self.on_death: Callable[[str, int], None] = lambda _name, _code: None
         """Is called with its name and exit code whenever it ends by itself."""
         self._last_line = ""
-        self._give_up: Callable[[str], None] = tell
+        self._give_up: Callable[[str], None] = notify
         self._lock = threading.Lock()
         """Held while the process is started or ended, and for nothing else."""
         self._process: children.Process | None = None
@@ -88,7 +88,7 @@ class SideProcess(ABC):
                 self._give_up(why)
                 return
             delay_s = restarts.pause_s(lived_s)
-            self._tell(f"{why} after {lived_s:.1f} s; it starts again in {delay_s:.1f} s")
+            self._notify(f"{why} after {lived_s:.1f} s; it starts again in {delay_s:.1f} s")
             self._is_ending.wait(delay_s)
 
     def _run_once(self) -> int:
@@ -105,7 +105,7 @@ class SideProcess(ABC):
 
     def _hear(self, line: str) -> None:
         self._last_line = line.strip().rpartition("\n")[2].strip() or self._last_line
-        self._tell(line)
+        self._notify(line)
 
 
 def end_all(processes: Sequence[SideProcess]) -> None:

@@ -34,7 +34,7 @@ EXIT_CONFIG: Final = 3
 EXIT_STORAGE: Final = 4
 """The disk refused a write or a sync. The next start recovers the files."""
 
-EXIT_NO_ROOM: Final = 5
+EXIT_NO_SPACE: Final = 5
 EXIT_NO_DESCRIPTORS: Final = 6
 
 EXIT_LEFT: Final = 7
@@ -282,7 +282,7 @@ def exit_reason(code: int) -> str:
     known = {
         EXIT_CONFIG: "ended because its settings are wrong or a port is taken; see the lines above",
         EXIT_STORAGE: "ended because its disk failed",
-        EXIT_NO_ROOM: "ended because its disk has no room even for its own files",
+        EXIT_NO_SPACE: "ended because its disk has no room even for its own files",
         EXIT_NO_DESCRIPTORS: "ended because it may open no more files",
         EXIT_WENT_BACK: "ended because its directory is an old copy; the node became a new member",
     }

@@ -54,7 +54,7 @@ PROBE_S: Final = 2.0
 _PAUSE_S: Final = 0.2
 
 
-class Who(NamedTuple):
+class HostedNode(NamedTuple):
     """The node.
 
     boot_id, since_ms: of its supervisor.
@@ -74,7 +74,7 @@ class ViewHost:
     """
 
     def __init__(
-        self, who: Who, line: PacketLine, board: ShardBoard, *, log: Callable[[str], None]
+        self, who: HostedNode, line: PacketLine, board: ShardBoard, *, log: Callable[[str], None]
     ) -> None:
         self._config = config = who.config
         self._node = who.node
@@ -153,8 +153,11 @@ class ViewHost:
         first = self._config.numbered_peers[:METADATA_VOTERS]
         identity = read_identity(ReadOnlyDisk(), str(self._config.data))
         if identity is not None and identity.is_unnumbered:
-            founders = identity.founders[:METADATA_VOTERS]
-            first = tuple(NodeAddress(founder.host, founder.base_port) for founder in founders)
+            initial_members = identity.initial_members[:METADATA_VOTERS]
+            first = tuple(
+                NodeAddress(initial_member.host, initial_member.base_port)
+                for initial_member in initial_members
+            )
         voters = {number: view_endpoint(*peer) for number, peer in enumerate(first, start=1)}
         listen = view_endpoint(listening_host(self._config), self._config.base_port)
         keys = node_keys(self._config)
@@ -272,7 +275,7 @@ def main() -> None:
     _leave_out_cryptography()
     config = identified(replace(own_node_config(given.config), id=given.node))
     host = ViewHost(
-        Who(config, given.node, given.cluster_id, given.boot_id, given.since_ms),
+        HostedNode(config, given.node, given.cluster_id, given.boot_id, given.since_ms),
         PacketLine(socket.socket(fileno=given.line)),
         ShardBoard(given.board_fd),
         log=partial(logging.getLogger(__name__).info, "%s"),

@@ -39,9 +39,9 @@ class ViewProcess(SideProcess):
     """
 
     def __init__(
-        self, command: Sequence[str], inherits: Sequence[int], *, tell: Callable[[str], None]
+        self, command: Sequence[str], inherits: Sequence[int], *, notify: Callable[[str], None]
     ) -> None:
-        super().__init__("the cluster view", tell)
+        super().__init__("the cluster view", notify)
         self._command = command
         self._inherits = inherits
         self._numbers = itertools.count(_VIEW + 1)

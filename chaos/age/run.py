@@ -53,7 +53,7 @@ class AgeReport(Report):
 
 
 def run_seed(
-    seed: int, plan: Plan | None = None, *, tell: Callable[[str], object] = lambda _: None
+    seed: int, plan: Plan | None = None, *, notify: Callable[[str], object] = lambda _: None
 ) -> AgeReport:
     """Run one seed to its end. Errors of the cluster are reported, not raised. tell: gets a line
     about the progress, once in a simulated month."""
@@ -66,7 +66,7 @@ def run_seed(
     ):
         life = Life(world)
         try:
-            _Months(life, plan, Path(directory), report.censuses).run(tell)
+            _Months(life, plan, Path(directory), report.censuses).run(notify)
         except Stuck as error:
             life.find("the run cannot go on", error)
         except (Runaway, MemoryError) as error:
@@ -96,7 +96,7 @@ class _Months:
         self._host = life.connect("host")
         """Its engine is used by one visitor of each kind in every burst."""
 
-    def run(self, tell: Callable[[str], object]) -> None:
+    def run(self, notify: Callable[[str], object]) -> None:
         life, plan = self._life, self._plan
         self._settle()
         for burst in range(plan.bursts):
@@ -115,7 +115,7 @@ class _Months:
                 self._censuses.append(self._count())
             if (burst + 1) % BURSTS_A_MONTH == 0:
                 day = life.world.now / DAY_S
-                tell(f"seed {life.world.seed}: day {day:.0f}, burst {burst + 1} of {plan.bursts}")
+                notify(f"seed {life.world.seed}: day {day:.0f}, burst {burst + 1} of {plan.bursts}")
         life.begin("the last burst")
         life.work()
         life.findings += growing(self._censuses)

@@ -27,17 +27,17 @@ KNOWN_S, KNOWN_BEHIND_S = 1, 12
 class Application:
     """tell: gets a line for each thing that happens."""
 
-    def __init__(self, shop: Shop, features: list[Feature], tell: Callable[[str], None]) -> None:
-        self.shop, self.cluster, self.features, self._tell = shop, shop.cluster, features, tell
+    def __init__(self, shop: Shop, features: list[Feature], notify: Callable[[str], None]) -> None:
+        self.shop, self.cluster, self.features, self._notify = shop, shop.cluster, features, notify
         self.events: list[str] = []
         self.findings: list[Finding] = []
         self._stops: Counter[str] = Counter()
 
-    def tell(self, text: str) -> None:
-        self._tell(f"{self.cluster.world.now:9.2f} s  {text}")
+    def notify(self, text: str) -> None:
+        self._notify(f"{self.cluster.world.now:9.2f} s  {text}")
 
     def begin(self, event: str) -> None:
-        self.tell(event)
+        self.notify(event)
         self.events.append(event)
         self._stops.clear()
 
@@ -137,7 +137,7 @@ class Application:
 
     def _help(self, feature: Feature, error: BaseException) -> None:
         text = f"{type(error).__name__}: {error}"
-        self.tell(f"  {feature.name} stops with {text}")
+        self.notify(f"  {feature.name} stops with {text}")
         feature.kill()
         self._stops[feature.name] += 1
         try:
@@ -151,7 +151,7 @@ class Application:
 
     def report(self, finding: Finding) -> None:
         self.findings.append(finding)
-        self.tell(f"  {finding}")
+        self.notify(f"  {finding}")
 
     def _fail(self, feature: Feature, finding: Finding) -> None:
         self.report(finding)

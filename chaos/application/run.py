@@ -59,12 +59,12 @@ def draw_plan(seed: int) -> Plan:
     return Plan(seed, tuple(map(winner, range(EVENTS_PER_SEED))))
 
 
-def run(plan: Plan, tell: Callable[[str], None] = lambda _: None) -> Outcome:
+def run(plan: Plan, notify: Callable[[str], None] = lambda _: None) -> Outcome:
     cluster, nodes = Cluster(), Random(f"nodes {plan.seed}").choice((1, 1, 1, 3))
     with _directory() as directory, cluster.running(plan.seed, nodes):
         shop, names = Shop(cluster, directory), _with_needs(plan.features)
         features = [kind(name, shop) for name, kind in FEATURES.items() if name in names]
-        app = Application(shop, features, tell)
+        app = Application(shop, features, notify)
         try:
             _live(app, plan)
         except (AegisError, TimeoutError) as error:

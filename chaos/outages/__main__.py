@@ -35,13 +35,13 @@ def _options() -> argparse.Namespace:
 
 def main() -> int:
     """Run, and print the table and all problems. The exit code is 1 if there is one."""
-    options, tell = _options(), partial(print, flush=True)
+    options, notify = _options(), partial(print, flush=True)
     os.environ["PATH"] += f"{os.pathsep}/usr/sbin"
     if not is_private():
         run_privately("chaos.outages", sys.argv[1:])
     (ROOT / "soak").mkdir(exist_ok=True)
     directory = options.keep or Path(tempfile.mkdtemp(prefix="outages-", dir=ROOT / "soak"))
-    tell(f"seed {options.seed}, in {directory}")
+    notify(f"seed {options.seed}, in {directory}")
     with using_keys(directory, keys=True):
         nodes = Nodes(directory.absolute(), options.mistake)
         logging.basicConfig(
@@ -50,14 +50,16 @@ def main() -> int:
         nodes.format()
         for name in nodes.nodes:
             nodes.start(name)
-        run = Run(nodes, options.kafka, tell)
+        run = Run(nodes, options.kafka, notify)
         asyncio.run(run.run(rounds_of(options.seed, options.faults)))
     nodes.close()
-    tell(f"\nThe longest pauses, in seconds:\n\n{run.table.markdown()}")
+    notify(f"\nThe longest pauses, in seconds:\n\n{run.table.markdown()}")
     if options.write and not run.problems:
         run.table.write_into(options.write)
     problems = run.problems + (run.table.above(options.limit) if options.limit else [])
-    tell("\n".join(problems) or "Nothing is lost or doubled, no process has died, and all went on.")
+    notify(
+        "\n".join(problems) or "Nothing is lost or doubled, no process has died, and all went on."
+    )
     if not problems and not options.keep:
         nodes.network.close()
         shutil.rmtree(directory)

@@ -56,12 +56,12 @@ class Failed(Exception):
 class Run:
     """tell: gets a line about each round. kafka: which of `KAFKA_SETTINGS` take part."""
 
-    def __init__(self, nodes: Nodes, kafka: Sequence[str], tell: Callable[[str], None]) -> None:
+    def __init__(self, nodes: Nodes, kafka: Sequence[str], notify: Callable[[str], None]) -> None:
         self.table = Table()
         self.problems: list[str] = []
         self._nodes = nodes
         self._kafka = kafka
-        self._tell = tell
+        self._notify = notify
         self._progress = Progress()
         self._whole_at = 0.0
         self._controller = 0
@@ -134,7 +134,7 @@ class Run:
         pauses |= self._progress.longest(begun)
         self.table.note(this.fault, pauses)
         figures = ", ".join(f"{name} {seconds:.1f}" for name, seconds in pauses.items())
-        self._tell(
+        self._notify(
             f"{time.strftime('%X')} {name_of(host)}: {this}; lasted {healed - begun:.1f} s, whole"
             f" {whole - healed:.1f} s later; {figures}"
         )

@@ -35,7 +35,7 @@ class Run:
     of the first phase. tell: called with the figures of each phase."""
 
     directory: Path
-    tell: Callable[[str], None]
+    notify: Callable[[str], None]
     share: float = 0.2
     steady_s: float = 300
     message_bytes: int = 1_000
@@ -66,7 +66,7 @@ class Run:
             yield
         large, small = results
         seconds = time.monotonic() - began
-        self.tell(
+        self.notify(
             f"{phase}: {seconds:.0f} s at {large.size / seconds / 1e6:.1f} MB/s; the small writer's"
             f" p50 is {small.percentile(0.5):.2f} s, its p99 {small.percentile(0.99):.2f} s"
         )
@@ -78,7 +78,7 @@ class Run:
             before = _terms(cluster)
             time.sleep(self.steady_s)
             elections = sum(term - before.get(log, term) for log, term in _terms(cluster).items())
-        self.tell(f"steady: {elections} elections")
+        self.notify(f"steady: {elections} elections")
         if elections:
             self.problems.append(f"steady: {elections} elections were held")
 
@@ -90,7 +90,7 @@ class Run:
             began = time.monotonic()
             self.program.aegis(self.directory, "cluster", "restart", name)
             self.problems += cluster.wait_whole("restart", seconds=PATIENCE_S)
-            self.tell(f"restart: {name} has caught up after {time.monotonic() - began:.0f} s")
+            self.notify(f"restart: {name} has caught up after {time.monotonic() - began:.0f} s")
 
     def _decommission(self, cluster: RollingCluster) -> None:
         name, wait = next(iter(cluster.nodes)), ("--wait", "--timeout", f"{PATIENCE_S}s")
@@ -99,7 +99,7 @@ class Run:
             time.sleep(AWAY_S)
             began = time.monotonic()
             cluster.aegis("node", "decommission", name, *wait)
-            self.tell(f"decommission: {name} has left after {time.monotonic() - began:.0f} s")
+            self.notify(f"decommission: {name} has left after {time.monotonic() - began:.0f} s")
 
 
 def _terms(cluster: RollingCluster) -> dict[int, int]:

@@ -240,7 +240,7 @@ async def _handle_some(
     return True
 
 
-async def tell(client: Client, pause_s: float) -> None:
+async def notify(client: Client, pause_s: float) -> None:
     """Run a teller. All tellers share one transactional id, so they fence each other."""
     engine = await client.engine()
     names = _Names(client, "t")

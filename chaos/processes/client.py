@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from aegis_cluster.host.orphans import die_with_parent
-from chaos.processes.banking import audit, handle_orders, tell
+from chaos.processes.banking import audit, handle_orders, notify
 from chaos.processes.injection import install
 from chaos.processes.recording import Recorder
 from chaos.processes.schedule import TRANSACTIONS
@@ -27,7 +27,7 @@ from chaos.processes.workloads import (
     enqueue,
     guarded,
     listen,
-    tell_of_writes,
+    report_writes,
     watch,
 )
 
@@ -53,9 +53,9 @@ async def run(options: dict[str, Any], recorder: Recorder) -> None:
     else:
         writers = [enqueue(client, pause_s) for _ in range(1 if has_transactions else 3)]
     if has_transactions:
-        writers.append(tell(client, pause_s))
+        writers.append(notify(client, pause_s))
     loop = asyncio.get_running_loop()
-    aside = [loop.create_task(listen(client)), loop.create_task(tell_of_writes(client))]
+    aside = [loop.create_task(listen(client)), loop.create_task(report_writes(client))]
     async with asyncio.TaskGroup() as tasks:
         for reader_life_s in (READER_LIFE_S, float("inf")):
             tasks.create_task(guarded(client, dequeue(client, reader_life_s)))

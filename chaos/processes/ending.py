@@ -37,7 +37,7 @@ class Ending:
     bootstrap: str
     clients: Sequence[ClientProcess]
     recorder: Recorder
-    tell: Callable[[str], None]
+    notify: Callable[[str], None]
     complain: Callable[[str], None]
 
     def wait(self, what: str, ready: Callable[[ClientProcess], bool], seconds: float) -> None:
@@ -58,7 +58,7 @@ class Ending:
         ends = asyncio.run(self._ends())
         if ends is None:
             return
-        self.tell(f"the partitions end at {ends}")
+        self.notify(f"the partitions end at {ends}")
         for client in self.clients:
             client.say(f"finish {json.dumps(ends)}")
         self.wait("readers do not end", ClientProcess.has_ended, FINISH_S + 4 * TIMEOUT_S)
@@ -94,7 +94,7 @@ class Ending:
             return
         for partition, records in final.items():
             self.recorder.note("final", partition=partition, records=records)
-        self.tell(f"read {sum(map(len, final.values()))} records to the end")
+        self.notify(f"read {sum(map(len, final.values()))} records to the end")
 
     async def _read_committed(self, topic: str) -> None:
         """Wait until no transaction is open, then read all committed records."""

@@ -49,12 +49,12 @@ class Adversary:
     links: Links
     clients: dict[str, ClientProcess]
     partitions: int
-    tell: Callable[[str], None]
+    notify: Callable[[str], None]
     complain: Callable[[str], None]
 
     def strike(self, fault: Fault) -> Mend:
         """Cause a fault; return a function that ends it."""
-        self.tell(f"strikes: {fault}")
+        self.notify(f"strikes: {fault}")
         match fault.kind:
             case "kill":
                 return self._kill(self._nodes(fault))
@@ -88,7 +88,7 @@ class Adversary:
             return list(fault.targets)
         names = sorted(self.cluster.nodes)
         found = found or names[number % len(names)]
-        self.tell(f"the {fault.targets[0]} is {found}")
+        self.notify(f"the {fault.targets[0]} is {found}")
         return [found]
 
     # ---- processes
@@ -163,7 +163,7 @@ class Adversary:
     def _damage(self, fault: Fault, name: str) -> Mend:
         troubles = self.cluster.wait_whole(TOPIC, seconds=WHOLE_BEFORE_S)
         if troubles:
-            self.tell(f"skipped, since the cluster is not whole: {troubles[0]}")
+            self.notify(f"skipped, since the cluster is not whole: {troubles[0]}")
             return lambda: None
         self.cluster.kill(name)
         rng = random.Random(fault.number)
@@ -176,9 +176,9 @@ class Adversary:
 
     def _require_whole(self) -> None:
         begun = time.monotonic()
-        troubles = self.cluster.wait_whole(TOPIC, seconds=WHOLE_AFTER_S, tell=self.tell)
+        troubles = self.cluster.wait_whole(TOPIC, seconds=WHOLE_AFTER_S, notify=self.notify)
         if not troubles:
-            self.tell(f"whole again after {time.monotonic() - begun:.1f} s more")
+            self.notify(f"whole again after {time.monotonic() - begun:.1f} s more")
         else:
             self.complain(f"{WHOLE_AFTER_S:.0f} s after a disk was damaged: {'; '.join(troubles)}")
 
@@ -193,7 +193,7 @@ class Adversary:
             else:
                 for _ in range(2):
                     flip(file, rng.randrange(size), 1 << rng.randrange(8))
-            self.tell(f"{kind}: {file.relative_to(data)}, of {size} bytes")
+            self.notify(f"{kind}: {file.relative_to(data)}, of {size} bytes")
 
 
 def flip(file: Path, position: int, bits: int) -> None:

@@ -47,13 +47,13 @@ NEVER_STARTED: Final = "the cluster did not start"
 class Run:
     """Carries out a plan in a new directory.
 
-    tell: called with a line about each event.
+    notify: called with a line about each event.
     mistake: "module:function" to be planted in every shard, to prove that the checks find it.
     """
 
     plan: Plan
     directory: Path
-    tell: Callable[[str], None]
+    notify: Callable[[str], None]
     mistake: str = ""
 
     def run(self) -> list[Judgement]:
@@ -92,7 +92,7 @@ class Run:
             )
             for party in CLIENTS
         }
-        stage = _Stage(self.plan, cluster, links, clients, recorder, self.tell)
+        stage = _Stage(self.plan, cluster, links, clients, recorder, self.notify)
         try:
             stage.play()
         finally:
@@ -122,20 +122,20 @@ class _Stage:
         links: Links,
         clients: dict[str, ClientProcess],
         recorder: Recorder,
-        tell: Callable[[str], None],
+        notify: Callable[[str], None],
     ) -> None:
         self._plan = plan
         self._cluster = cluster
         self._links = links
         self._clients = clients
         self._recorder = recorder
-        self._show = tell
+        self._show = notify
         self._begun = time.monotonic()
         self._adversary = Adversary(
-            cluster, links, clients, plan.partitions, self._tell, self._not_healed
+            cluster, links, clients, plan.partitions, self._notify, self._not_healed
         )
         self._ending = Ending(
-            cluster.bootstrap, list(clients.values()), recorder, self._tell, self._not_healed
+            cluster.bootstrap, list(clients.values()), recorder, self._notify, self._not_healed
         )
 
     def play(self) -> None:
@@ -163,7 +163,7 @@ class _Stage:
         for client in self._clients.values():
             client.start()
         self._ending.wait("writes are not acknowledged", ClientProcess.is_writing, READY_S)
-        self._tell("the cluster serves, clients write")
+        self._notify("the cluster serves, clients write")
         return True
 
     async def _create_topic(self) -> list[str]:
@@ -202,8 +202,8 @@ class _Stage:
         for client in self._clients.values():
             client.resume()
             client.start()
-        self._tell("healed")
-        troubles = self._cluster.wait_whole(TOPIC, seconds=HEAL_S, tell=self._tell)
+        self._notify("healed")
+        troubles = self._cluster.wait_whole(TOPIC, seconds=HEAL_S, notify=self._notify)
         if troubles:
             self._not_healed(f"{HEAL_S:.0f} s after healing: {'; '.join(troubles)}")
 
@@ -213,13 +213,13 @@ class _Stage:
         self._ending.stop_writes()
         self._ending.finish(self._others)
         if self._others:
-            self._tell(f"{self._links.repeats_sent} requests were repeated")
+            self._notify(f"{self._links.repeats_sent} requests were repeated")
 
     def collect_errors(self) -> None:
         """Note the errors of all clients and nodes, and links that are not as the plan says."""
         seen = self._links.mechanisms
         links = f"connections {about_keys(self._plan.keys)}: {dict(seen)}"
-        self._tell(links)
+        self._notify(links)
         if seen.keys() - {"CURVE" if self._plan.keys else "NULL"}:
             self._recorder.note("error", who="run", what=links)
         for client in self._clients.values():
@@ -231,7 +231,7 @@ class _Stage:
             for what in broken(self._cluster.data(name)):
                 self._recorder.note("error", who=name, what=what)
 
-    def _tell(self, what: str) -> None:
+    def _notify(self, what: str) -> None:
         self._recorder.note("fault", what=what)
         self._show(f"{time.monotonic() - self._begun:6.1f} s  {what}")
 

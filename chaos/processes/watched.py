@@ -97,25 +97,29 @@ class Watched:
         ]
 
     def wait_whole(
-        self, topic: str | None = None, *, seconds: float, tell: Callable[[str], None] | None = None
+        self,
+        topic: str | None = None,
+        *,
+        seconds: float,
+        notify: Callable[[str], None] | None = None,
     ) -> list[str]:
         """Return as soon as nothing is wrong, or the remaining problems at the deadline.
 
-        tell: called with the first problem whenever it changes.
+        notify: called with the first problem whenever it changes.
         """
-        return wait_for(lambda: self.troubles(topic), seconds, tell)
+        return wait_for(lambda: self.troubles(topic), seconds, notify)
 
 
 def wait_for(
-    troubles: Callable[[], list[str]], seconds: float, tell: Callable[[str], None] | None = None
+    troubles: Callable[[], list[str]], seconds: float, notify: Callable[[str], None] | None = None
 ) -> list[str]:
     """Call `troubles` until it returns nothing or the deadline passes; return its last answer."""
     deadline = time.monotonic() + seconds
     told = ""
     while (found := troubles()) and time.monotonic() < deadline:
-        if tell is not None and found[0] != told:
+        if notify is not None and found[0] != told:
             told = found[0]
-            tell(f"not whole: {told}")
+            notify(f"not whole: {told}")
         time.sleep(POLL_S)
     return found
 

@@ -359,7 +359,7 @@ def key_of(partition: int, partitions: int) -> str:
     return known
 
 
-async def tell_of_writes(client: Client) -> None:
+async def report_writes(client: Client) -> None:
     """Print `writing` after the first acknowledged write."""
     await client.acknowledged.wait()
     print("writing", flush=True)

@@ -39,19 +39,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # otherwise its nodes would keep running
     seed = options.seed if options.seed is not None else int(time.time()) % 1_000_000
     directory = KEPT / f"{datetime.now(UTC):%Y%m%d-%H%M%S}-resizing-{seed}"
-    tell = partial(print, flush=True)
-    run = Run(seed, directory, tell, gap_max_s=options.gap, keys=not options.no_keys)
-    tell(f"SEED {seed}, commit {commit()}, {about_keys(run.keys)}")
+    notify = partial(print, flush=True)
+    run = Run(seed, directory, notify, gap_max_s=options.gap, keys=not options.no_keys)
+    notify(f"SEED {seed}, commit {commit()}, {about_keys(run.keys)}")
     try:
         rolled, judgements = run.run()
     except CommandFailed as error:
-        tell(str(error))
+        notify(str(error))
         result = Outcome.LIVENESS
     else:
-        tell(f"{rolled.longest_gap()}\n{describe(judgements)}")
+        notify(f"{rolled.longest_gap()}\n{describe(judgements)}")
         result = outcome(judgements)
     if result is not Outcome.OK or options.keep:
-        tell(f"SEED {seed}: {result.name}; kept in {directory}")
+        notify(f"SEED {seed}: {result.name}; kept in {directory}")
     else:
         shutil.rmtree(directory)
     return result

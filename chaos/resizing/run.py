@@ -46,7 +46,7 @@ class Run:
 
     seed: int
     directory: Path
-    tell: Callable[[str], None]
+    notify: Callable[[str], None]
     pause_s: float = 0.1
     gap_max_s: float = GAP_MAX_S
     keys: bool = True
@@ -67,7 +67,7 @@ class Run:
 
     def _resize(self, cluster: RollingCluster) -> tuple[int, int]:
         """Returns the times at which the backup began and ended."""
-        stage, shop = Stage(cluster, self.seed, self.tell), Shop(self.directory)
+        stage, shop = Stage(cluster, self.seed, self.notify), Shop(self.directory)
         rng = random.Random(self.seed)
         first = rng.sample(list(cluster.nodes), len(cluster.nodes))
         count = 1 if self.is_short else ADDED
@@ -110,18 +110,18 @@ class Run:
 
     def _restore(self, size: int) -> Rolled:
         """Make a cluster of this size from the backup, and let new clients work on it."""
-        self.tell(f"the backup is restored on a cluster of {size}")
+        self.notify(f"the backup is restored on a cluster of {size}")
         directory = self.directory / f"restored-on-{size}"
         directory.mkdir()
         with started(directory, TODAY, self.keys, size, backup=self.directory / BACKUPS) as cluster:
             shutil.copy(self.directory / f"copy-of-{DATABASE}", directory / DATABASE)
-            stage = Stage(cluster, self.seed, self.tell)
+            stage = Stage(cluster, self.seed, self.notify)
             with stage.loaded({"client-c": TODAY}, self.pause_s, self.gap_max_s):
                 self._check_end(cluster, stage, Shop(directory))
         return read(directory)
 
     def _check_end(self, cluster: RollingCluster, stage: Stage, shop: Shop) -> None:
-        for trouble in cluster.wait_whole(TOPIC, seconds=HEAL_S, tell=stage.tell):
+        for trouble in cluster.wait_whole(TOPIC, seconds=HEAL_S, notify=stage.notify):
             stage.not_healed(trouble)
         try:
             numbers, last = shop.numbers_in_feed(cluster.bootstrap)

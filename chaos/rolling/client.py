@@ -16,7 +16,7 @@ from typing import Any
 from aegis_cluster.node.orphans import die_with_parent  # type: ignore[import-not-found]
 
 import aegis_cluster
-from chaos.processes.banking import audit, handle_orders, tell
+from chaos.processes.banking import audit, handle_orders, notify
 from chaos.processes.recording import Recorder
 from chaos.processes.sharing import share
 from chaos.processes.workloads import (
@@ -25,7 +25,7 @@ from chaos.processes.workloads import (
     enqueue,
     guarded,
     listen,
-    tell_of_writes,
+    report_writes,
     watch,
 )
 from chaos.rolling.workloads import PREFIX, compete, count, race, write_steadily
@@ -46,7 +46,7 @@ async def run(options: dict[str, Any], recorder: Recorder, notes: Recorder) -> N
     )
     pause_s: float = options["pause_s"]
     loop = asyncio.get_running_loop()
-    aside = [loop.create_task(listen(client)), loop.create_task(tell_of_writes(client))]
+    aside = [loop.create_task(listen(client)), loop.create_task(report_writes(client))]
     readers = [
         dequeue(client, float("inf")),
         watch(client),
@@ -59,7 +59,7 @@ async def run(options: dict[str, Any], recorder: Recorder, notes: Recorder) -> N
     writers = [
         *(write_steadily(client, notes, n, pause_s) for n in range(client.partitions)),
         enqueue(client, pause_s),
-        tell(client, pause_s),
+        notify(client, pause_s),
         race(client, notes, pause_s),
     ]
     async with asyncio.TaskGroup() as tasks:

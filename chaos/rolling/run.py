@@ -40,7 +40,7 @@ class Run:
     turns: Sequence[Turn]
     old: Program
     directory: Path
-    tell: Callable[[str], None]
+    notify: Callable[[str], None]
     pause_s: float = 0.1
     gap_max_s: float = GAP_MAX_S
     keys: bool = False
@@ -51,7 +51,7 @@ class Run:
         self.directory.mkdir(parents=True)
         programs = {"client-a": self.old_client or self.old, "client-b": TODAY}
         with started(self.directory, self.old, self.keys) as cluster:
-            stage = Stage(cluster, self.seed, self.tell)
+            stage = Stage(cluster, self.seed, self.notify)
             with stage.loaded(programs, self.pause_s, self.gap_max_s):
                 _Operator(self, cluster, stage).upgrade()
         return judge_all(self.directory)
@@ -99,7 +99,7 @@ class _Operator:
         try:
             self._cluster.restart(name, self._run.old)
         except CommandFailed as refusal:
-            self._stage.tell(str(refusal).strip().splitlines()[-1])
+            self._stage.notify(str(refusal).strip().splitlines()[-1])
         else:
             self._stage.not_healed(
                 f"{name} runs {self._run.old.version} in a cluster that is finalized"
@@ -118,6 +118,6 @@ class _Operator:
             fields = greeting_of(identity.cluster_id, other.config.node_id, oldest, newest, program)
             answer = answer_to(one, fields, by=other.name)
             if isinstance(answer, UnsupportedVersion):
-                self._stage.tell(f"{program} is told: {answer}")
+                self._stage.notify(f"{program} is told: {answer}")
             else:
                 self._stage.not_healed(f"a node of {program} is not refused: {answer}")

@@ -61,7 +61,7 @@ class Stage:
                 for client in self._clients:
                     client.start()
                 self._ending.wait("writes are not acknowledged", ClientProcess.is_writing, READY_S)
-                self.tell("clients write")
+                self.notify("clients write")
                 yield
                 self._ending.stop_writes()
                 asyncio.run(self._settle())
@@ -75,12 +75,12 @@ class Stage:
     def begin(self, what: str) -> None:
         """Note that the operator begins a step."""
         self.notes.note("turn", what=what)
-        self.tell(what)
+        self.notify(what)
 
     @property
     def _ending(self) -> Ending:
         bootstrap = self._cluster.bootstrap
-        return Ending(bootstrap, self._clients, self._recorder, self.tell, self.not_healed)
+        return Ending(bootstrap, self._clients, self._recorder, self.notify, self.not_healed)
 
     def _client(self, party: str, program: Program, pause_s: float) -> ClientProcess:
         options = {
@@ -158,7 +158,7 @@ class Stage:
             for what in broken(data):
                 self._recorder.note("error", who=name, what=what)
 
-    def tell(self, what: str) -> None:
+    def notify(self, what: str) -> None:
         """Note and show what happens."""
         self._recorder.note("fault", what=what)
         self._show(f"{time.monotonic() - self._begun:6.1f} s  {what}")

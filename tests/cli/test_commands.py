@@ -25,7 +25,7 @@ from aegis_cluster.errors import (
     Unavailable,
 )
 from aegis_cluster.event import ERASED, TOPIC, Event
-from aegis_cluster.node.local_cluster.node_files import Wanted, write_nodes
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, write_nodes
 from tests.cli.fake_engine import FakeEngine, status
 
 if TYPE_CHECKING:
@@ -335,7 +335,7 @@ class TestTopics:
         assert "not reported yet where new is" in capsys.readouterr().err
 
 
-def tell(monkeypatch: pytest.MonkeyPatch, view: dict[str, Any]) -> None:
+def notify(monkeypatch: pytest.MonkeyPatch, view: dict[str, Any]) -> None:
     """Let the cluster at some address report this status."""
 
     async def status_of(*_: object) -> dict[str, Any]:
@@ -349,7 +349,7 @@ class TestStatus:
     def test_status_is_printed_as_json_and_as_a_table(
         self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
     ) -> None:
-        tell(monkeypatch, status("flights", "__groups"))
+        notify(monkeypatch, status("flights", "__groups"))
         assert run(["cluster", "status", "--json"]) == 0
         assert json.loads(capsys.readouterr().out) == status("flights", "__groups")
         assert run(["cluster", "status"]) == 0
@@ -364,14 +364,14 @@ class TestStatus:
     ) -> None:
         """As after Ctrl-C during `aegis cluster up`."""
         monkeypatch.chdir(tmp_path)
-        write_nodes(tmp_path, Wanted(nodes=3))
+        write_nodes(tmp_path, ClusterOptions(nodes=3))
         view = status()
         view["nodes"] = [view["nodes"][0]]
         for nodes, answer in (
             (view["nodes"], "node-2 and node-3 have not joined the cluster yet"),
             ([], "node-1, node-2 and node-3 have not joined the cluster yet"),
         ):
-            tell(monkeypatch, {"nodes": nodes, "topics": []})
+            notify(monkeypatch, {"nodes": nodes, "topics": []})
             monkeypatch.delenv("AEGIS_BOOTSTRAP")
             assert run(["cluster", "status"]) == 0
             assert capsys.readouterr().out.startswith(f"Needs attention: {answer}.\n")
@@ -391,7 +391,7 @@ class TestStatus:
         for topic in view["topics"]:
             for one in topic["partitions"]:
                 one |= {"in_sync": one["replicas"], "high_watermark": 10**9}
-        tell(monkeypatch, view)
+        notify(monkeypatch, view)
         assert run(["cluster", "status"]) == 0
         lines = capsys.readouterr().out.splitlines()
         assert lines[0] == "All is well: 3 nodes serve, 2 partitions in sync."
@@ -415,7 +415,7 @@ def test_ctrl_c_says_which_nodes_run(
     monkeypatch.setattr(cluster_commands.LocalCluster, method, interrupted)
     assert run(["cluster", *command.split()]) == 130
     assert "interrupted; nothing was started." in capsys.readouterr().err
-    write_nodes(tmp_path, Wanted(nodes=3))
+    write_nodes(tmp_path, ClusterOptions(nodes=3))
     monkeypatch.setattr(
         cluster_commands, "running_mark", lambda data: None if data.name == "node-3" else data
     )
@@ -433,7 +433,7 @@ class TestReleases:
         view = status("flights") | {"release": {"finalized": "0.1", "way_back": "0.1"}}
         for node, version in zip(view["nodes"], ("0.1.0", "0.2.0", None), strict=True):
             node["version"] = version
-        tell(monkeypatch, view)
+        notify(monkeypatch, view)
         assert run(["cluster", "status"]) == 0
         printed = capsys.readouterr().out
         nodes = [line.split() for line in printed.splitlines() if line.startswith("node-")]
@@ -460,7 +460,7 @@ def test_a_closed_output_while_a_table_is_printed_is_not_a_failure(
         def write(self, _text: str) -> int:
             raise BrokenPipeError
 
-    tell(monkeypatch, status("flights"))
+    notify(monkeypatch, status("flights"))
     monkeypatch.setattr(os, "dup2", lambda *_: None)
     monkeypatch.setattr(sys, "stdout", Closed())
     assert run(["cluster", "status"]) == 0
@@ -605,7 +605,7 @@ class TestAddress:
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.chdir(tmp_path)
-        write_nodes(tmp_path, Wanted(nodes=2))
+        write_nodes(tmp_path, ClusterOptions(nodes=2))
         here = connection.cluster_meant(None).addresses
         assert here == "tcp://127.0.0.1:7101,tcp://127.0.0.1:7201"
         there = "tcp://127.0.0.1:9101"

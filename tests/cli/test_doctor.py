@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from aegis_cluster.cli import app
-from aegis_cluster.cli.doctor.checks import FILES_ADVISED, judge, skew
+from aegis_cluster.cli.doctor.checks import FILES_ADVISED, check_diagnostics, skew
 from aegis_cluster.cli.nodes import node_commands
 from aegis_cluster.cli.nodes.status_report import problems
 from aegis_cluster.host import system
@@ -23,7 +23,7 @@ from aegis_cluster.http.metrics.cluster import (
 )
 from aegis_cluster.http.metrics.text import render
 from aegis_cluster.monitoring.groups import Groups
-from aegis_cluster.node.machine_facts import low_bytes
+from aegis_cluster.node.diagnostics import low_bytes
 from tests.client.reports import LOG, replica, shard, snapshot_of
 
 GIB = 1 << 30
@@ -65,7 +65,7 @@ def door(kind, *, login=False, encrypted=False, local=False):
     ],
 )
 def test_each_finding_says_what_to_do(facts, expected):
-    findings = [check for check in judge(WELL | facts, 1_000) if check.level != "ok"]
+    findings = [check for check in check_diagnostics(WELL | facts, 1_000) if check.level != "ok"]
     assert [(check.level, check.code) for check in findings] == expected
     assert all(check.do for check in findings)
 

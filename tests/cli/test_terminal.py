@@ -20,7 +20,7 @@ from aegis_cluster.cli.topics.publish_progress import PublishProgress
 from aegis_cluster.client.read.lag import GroupLag, PartitionLag
 from aegis_cluster.stream import Count
 from tests.cli.fake_engine import FakeSubscriber, status
-from tests.cli.test_commands import ALL_COMMANDS, tell
+from tests.cli.test_commands import ALL_COMMANDS, notify
 
 LONG = "daily-revenue-by-customer.keys-1.repartition.changelog"
 HOSTILE = "a\x1b[2J\nb"
@@ -126,7 +126,7 @@ class TestStatus:
             (one,) = topic["partitions"]
             well = one | {"in_sync": one["replicas"], "replicas": one["replicas"][::-1]}
             topic["partitions"] = [well | {"partition": number} for number in range(4)]
-        tell(monkeypatch, view)
+        notify(monkeypatch, view)
         return view
 
     def test_it_names_the_controller_and_has_a_row_for_each_topic(self, view, at_terminal):

@@ -81,7 +81,7 @@ def test_a_taken_port_of_a_listener_is_named_and_leaves_no_other_open(monkeypatc
         taken = HostPort(*other.getsockname())
         gateway = Gateway("kafka", "", HostPort("127.0.0.1", 0), others=(("host", taken, taken),))
         with pytest.raises(ConfigError, match=f"{taken} of `host` cannot be used"):
-            GatewayProcess(gateway, GatewayArguments(node=1, nodes=()), tell=print)
+            GatewayProcess(gateway, GatewayArguments(node=1, nodes=()), notify=print)
 
 
 @pytest.mark.processes

@@ -9,14 +9,14 @@ import pytest
 
 from aegis_cluster import node_config
 from aegis_cluster.broker.network.clients import IN_FLIGHT
-from aegis_cluster.cli.doctor.checks import judge
+from aegis_cluster.cli.doctor.checks import check_diagnostics
 from aegis_cluster.cli.nodes import status_report
 from aegis_cluster.host import sizing
 from aegis_cluster.host.control_group import ControlGroup
 from aegis_cluster.limits import MIB
 from aegis_cluster.node import deaths
+from aegis_cluster.node.diagnostics import machine_diagnostics, node_diagnostics
 from aegis_cluster.node.log import NodeLog, last_lines, stuck_line
-from aegis_cluster.node.machine_facts import facts_of, machine_facts
 from tests.node.test_environment import LEAST
 
 V2 = "30 25 0:26 / /sys/fs/cgroup rw shared:4 - cgroup2 cgroup2 rw\n"
@@ -106,15 +106,20 @@ def test_in_a_small_node_one_client_still_leaves_room_for_others():
 
 def test_doctor_warns_of_too_little_memory(tmp_path):
     variables = {"AEGIS_MEMORY": "128MB", "AEGIS_SHARDS": "2", "AEGIS_DATA": str(tmp_path)}
-    checks = judge(facts_of(node_config.own_node_config(None, LEAST | variables)), 1)
+    checks = check_diagnostics(
+        node_diagnostics(node_config.own_node_config(None, LEAST | variables)), 1
+    )
     assert "little_memory" in [check.code for check in checks]
 
 
 def test_a_kill_for_memory_needs_attention_for_an_hour_and_is_told_for_a_day(tmp_path, monkeypatch):
     def seen():
-        facts = machine_facts(tmp_path)
-        nodes = [{"name": "a", "deaths": facts["deaths"]}]
-        codes = {check.code for check in judge(facts, 1)} & {"killed_for_memory", "process_died"}
+        diagnostics = machine_diagnostics(tmp_path)
+        nodes = [{"name": "a", "deaths": diagnostics["deaths"]}]
+        codes = {check.code for check in check_diagnostics(diagnostics, 1)} & {
+            "killed_for_memory",
+            "process_died",
+        }
         verdict = list(status_report._short_of_memory({"nodes": nodes}))
         return verdict, "".join(status_report._deaths(nodes)), codes
 

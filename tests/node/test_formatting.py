@@ -8,7 +8,7 @@ import pytest
 
 from aegis_cluster.errors import ConfigError, NotReady
 from aegis_cluster.node.directory.formatting import format_files
-from aegis_cluster.node.local_cluster.node_files import Wanted, alone_in, ensure_nodes
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, alone_in, ensure_nodes
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def files(tmp_path: Path) -> list[Path]:
-    return [node.file for node in ensure_nodes(tmp_path, Wanted(nodes=3))]
+    return [node.file for node in ensure_nodes(tmp_path, ClusterOptions(nodes=3))]
 
 
 def test_the_founders_are_the_same_in_any_order_of_the_files(files: list[Path]) -> None:
     formatted = format_files(files[::-1], None)
     assert [config.name for config, _ in formatted] == ["node-1", "node-2", "node-3"]
     assert [identity.node for _, identity in formatted] == [1, 2, 3]
-    assert all(len(identity.founders) == 3 for _, identity in formatted)
+    assert all(len(identity.initial_members) == 3 for _, identity in formatted)
     assert format_files(files, None) == formatted
 
 
@@ -38,7 +38,7 @@ def test_a_node_joins_a_cluster_by_the_cluster_s_id(files: list[Path]) -> None:
     ((config, identity),) = format_files(files[2:], cluster)
     assert config.name == "node-3"
     assert identity.cluster_id == cluster
-    assert identity.founders == ()
+    assert identity.initial_members == ()
     assert format_files(files[2:], cluster) == [(config, identity)]
     with pytest.raises(ConfigError, match=f"belongs to cluster {cluster}; it cannot join {other}"):
         format_files(files[2:], other)
@@ -60,7 +60,7 @@ def test_formatting_is_refused_while_another_command_is_at_work(files: list[Path
 
 def test_a_file_that_is_named_twice_counts_once(files: list[Path]) -> None:
     formatted = format_files([files[1], *files], None)
-    assert [len(identity.founders) for _, identity in formatted] == [3, 3, 3]
+    assert [len(identity.initial_members) for _, identity in formatted] == [3, 3, 3]
 
 
 def test_files_with_different_lists_of_peers_are_refused(files: list[Path]) -> None:

@@ -40,7 +40,7 @@ def fake_gateway(
     lines: list[str], given_up: list[str] | None = None, listens_at: HostPort = ANY_PORT
 ) -> Iterator[GatewayProcess]:
     program = Gateway("kafka", "tests.node.fake_gateway", listens_at)
-    process = GatewayProcess(program, TOLD, tell=lines.append)
+    process = GatewayProcess(program, TOLD, notify=lines.append)
     process.start(lines.append if given_up is None else given_up.append)
     try:
         yield process

@@ -86,7 +86,10 @@ def check_founded(identities: list[Identity]) -> None:
     assert len({identity.incarnation for identity in identities}) == len(identities)
     own = [(identity.node, identity.incarnation) for identity in identities]
     for identity in identities:
-        assert [(founder.node, founder.incarnation) for founder in identity.founders] == own
+        assert [
+            (initial_member.node, initial_member.incarnation)
+            for initial_member in identity.initial_members
+        ] == own
 
 
 def test_empty_directories_become_founders(tmp_path: Path) -> None:
@@ -94,7 +97,11 @@ def test_empty_directories_become_founders(tmp_path: Path) -> None:
     identities = format_nodes(disk, configs, plan_in(tmp_path))
     check_founded(identities)
     assert [read_identity(disk, str(config.data)) for config in configs] == identities
-    assert [founder.base_port for founder in identities[0].founders] == [7100, 7200, 7300]
+    assert [initial_member.base_port for initial_member in identities[0].initial_members] == [
+        7100,
+        7200,
+        7300,
+    ]
     assert not disk.exists(plan_in(tmp_path))
 
 
@@ -114,7 +121,7 @@ def test_a_wiped_directory_becomes_a_new_member_and_not_a_founder(tmp_path: Path
     assert second[1].cluster_id == first[1].cluster_id
     assert second[1].node == first[1].node
     assert second[1].incarnation != first[1].incarnation
-    assert second[1].founders == ()
+    assert second[1].initial_members == ()
 
 
 def test_interrupted_formatting_is_completed_by_the_next_attempt(tmp_path: Path) -> None:

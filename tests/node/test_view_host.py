@@ -13,8 +13,8 @@ from aegis_cluster.errors import NotReady, invariant
 from aegis_cluster.ids import NodeId
 from aegis_cluster.network.packet_line import PacketLine
 from aegis_cluster.network.shard_board import ShardBoard
-from aegis_cluster.node.local_cluster.node_files import Wanted, ensure_nodes
-from aegis_cluster.node.view_host import ViewHost, Who
+from aegis_cluster.node.local_cluster.node_files import ClusterOptions, ensure_nodes
+from aegis_cluster.node.view_host import HostedNode, ViewHost
 from aegis_cluster.node.view_lines import numbered, split
 from aegis_cluster.node.view_process import ViewProcess
 from aegis_cluster.wire.codes import error_from_reply
@@ -27,10 +27,10 @@ from tests.waiting import PATIENCE_S, wait_until
 @contextmanager
 def hosted(directory, told):
     """Run a host in a thread, and yield the supervisor's end of its line."""
-    (node,) = ensure_nodes(directory, Wanted(nodes=1))
+    (node,) = ensure_nodes(directory, ClusterOptions(nodes=1))
     ours, theirs = socket.socketpair()
     with ours, theirs, closing(ShardBoard.create(1)) as board:
-        who = Who(node.config, NodeId(1), "cluster", "boot", 0)
+        who = HostedNode(node.config, NodeId(1), "cluster", "boot", 0)
         host = ViewHost(who, PacketLine(theirs), board, log=told.append)
         thread = threading.Thread(target=host.run)
         thread.start()
@@ -72,7 +72,7 @@ def test_requests_are_answered_with_an_error_if_the_view_cannot_be_opened(tmp_pa
 
 
 def test_requests_are_answered_with_an_error_while_the_view_has_no_process(tmp_path):
-    view = ViewProcess([], [], tell=print)
+    view = ViewProcess([], [], notify=print)
     view._relay.start()
     try:
         with view.open_line() as line:
@@ -102,7 +102,7 @@ while packets := line.receive():
 def test_a_view_that_dies_within_an_answer_does_not_spoil_the_line_of_a_shard(tmp_path):
     told = []
     command = [sys.executable, "-c", HALF_AN_ANSWER, str(tmp_path / "died")]
-    view = ViewProcess(command, [], tell=told.append)
+    view = ViewProcess(command, [], notify=told.append)
     view.start(told.append)
     try:
         with view.open_line() as line:

@@ -119,7 +119,7 @@ nav:
           - docs/internals/design/event-store.md
           - docs/internals/design/fetching.md
           - docs/internals/design/formats.md
-          - docs/internals/design/founding.md
+          - docs/internals/design/bootstrap.md
           - docs/internals/design/groups.md
           - docs/internals/design/kafka.md
           - docs/internals/design/later.md

@@ -27,7 +27,7 @@ from aegis_cluster.ids import origin_of
 from aegis_cluster.node.directory.identity import (
     CANDIDATE_NAME,
     FormatPlan,
-    Founder,
+    InitialMember,
     make_directory,
     write_identity,
 )
@@ -35,7 +35,7 @@ from aegis_cluster.node.in_process import FIRST_ADDRESS, NODE_NAME
 from aegis_cluster.node.local_cluster.local_keys import act_as
 from aegis_cluster.node.local_cluster.node_files import (
     NODES_DIRECTORY,
-    Wanted,
+    ClusterOptions,
     alone_in,
     new_nodes,
     write_nodes,
@@ -72,7 +72,7 @@ class Restored(NamedTuple):
 def restore_directory(
     backup: Backup,
     directory: Path,
-    wanted: Wanted | None,
+    wanted: ClusterOptions | None,
     *,
     replicas: int | None = None,
     without_keys: bool = False,
@@ -129,7 +129,7 @@ def writing(path: str) -> Iterator[None]:
         ) from error
 
 
-def _configs(folder: Path, wanted: Wanted | None) -> list[NodeConfig]:
+def _configs(folder: Path, wanted: ClusterOptions | None) -> list[NodeConfig]:
     if wanted is None:
         return [NodeConfig(NODE_NAME, FIRST_ADDRESS.base_port, folder, (FIRST_ADDRESS,))]
     nodes = new_nodes(folder, wanted)
@@ -170,11 +170,15 @@ def fill(
             f" {count}. Ask for more nodes, or for fewer replicas."
         )
     cluster_id = f"{origin_of(saved.backup.manifest.cluster_id)}-{uuid.uuid4().hex[:8]}"
-    founders = [Founder(config.node_id, uuid.uuid4().hex, *config.address) for config in configs]
+    initial_members = [
+        InitialMember(config.node_id, uuid.uuid4().hex, *config.address) for config in configs
+    ]
     nodes = []
-    for config, founder in zip(configs, founders, strict=True):
+    for config, initial_member in zip(configs, initial_members, strict=True):
         make_directory(disk, str(config.data))
-        info = NodeInfo(*founder.member, config.name, *config.address, config.shards, "restored")
+        info = NodeInfo(
+            *initial_member.member, config.name, *config.address, config.shards, "restored"
+        )
         nodes.append(NewNode(info, disk, str(config.data), store or StoreLimits()))
     cluster = NewCluster(saved, nodes, replicas, grows_to)
     backup = saved.backup
@@ -189,14 +193,16 @@ def fill(
         )
     with closing(downloads), backup.reading(cluster.saved_logs, downloads, downloads.release):
         summary = cluster.write(progress)
-    plan = FormatPlan(cluster_id, tuple(founders), versions.NEWEST)
-    for node, founder in zip(nodes, founders, strict=True):
-        write_identity(disk, node.directory, plan.identity_of(founder))
+    plan = FormatPlan(cluster_id, tuple(initial_members), versions.NEWEST)
+    for node, initial_member in zip(nodes, initial_members, strict=True):
+        write_identity(disk, node.directory, plan.identity_of(initial_member))
     security = security_of(saved.table, backup.manifest.had_keys)
     return Restored(cluster_id, count, summary, resumed_bytes, security)
 
 
-def _write_node_files(disk: Disk, folder: Path, wanted: Wanted, security: SavedSecurity) -> None:
+def _write_node_files(
+    disk: Disk, folder: Path, wanted: ClusterOptions, security: SavedSecurity
+) -> None:
     write_nodes(folder, wanted)
     if wanted.secure and security.local_administrator is not None:
         act_as(folder / NODES_DIRECTORY, security.local_administrator)

@@ -24,10 +24,10 @@ from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.errors import AegisError, ConfigError, NotReady
 from aegis_cluster.host import owners
+from aegis_cluster.node.bootstrap.asking import ask_all, members_in
 from aegis_cluster.node.directory.adding import described
 from aegis_cluster.node.directory.entering import store_membership
 from aegis_cluster.node.directory.identity import NO_DATA, has_data, make_directory, read_identity
-from aegis_cluster.node.founding.asking import ask_all, members_in
 from aegis_cluster.node.node_security import secrets_of
 from aegis_cluster.security.secret import admin_links
 from aegis_cluster.storage.files.checked_file import TEMPORARY_SUFFIX

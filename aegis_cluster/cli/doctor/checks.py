@@ -1,4 +1,4 @@
-"""Judges the facts about a node, which `node.machine_facts` describes. Nothing is measured here."""
+"""Judges the facts about a node, which `node.diagnostics` describes. Nothing is measured here."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from aegis_cluster.monitoring.explain.findings import counted, seconds
 from aegis_cluster.security.acl.open_listeners import open_listeners
 
 if TYPE_CHECKING:
-    Facts = Mapping[str, Any]
+    Diagnostics = Mapping[str, Any]
 
 Level = Literal["ok", "warning", "problem"]
 
@@ -23,7 +23,7 @@ SHARD_BYTES: Final = 36 * MIB
 """The memory that a shard takes before its first message."""
 SKEW_WARNING_MS: Final = 1_000
 SKEW_PROBLEM_MS: Final = 60_000
-MAKE_ROOM: Final = "Delete topics, shorten their retention, or make the disk larger."
+FREE_SPACE: Final = "Delete topics, shorten their retention, or make the disk larger."
 
 
 class Check(NamedTuple):
@@ -41,14 +41,14 @@ class Check(NamedTuple):
     do: str = ""
 
 
-def judge(facts: Facts, replicas: int) -> Iterator[Check]:
+def check_diagnostics(diagnostics: Diagnostics, replicas: int) -> Iterator[Check]:
     """Check the facts of a node.
 
     replicas: the most that one shard has.
     """
-    yield from _limits(facts, replicas)
-    yield from _memory(facts)
-    if facts["is_clock_synchronised"]:
+    yield from _limits(diagnostics, replicas)
+    yield from _memory(diagnostics)
+    if diagnostics["is_clock_synchronised"]:
         yield Check("clock", "ok", "clock_synchronised", "NTP keeps the clock.")
     else:
         yield Check(
@@ -58,12 +58,12 @@ def judge(facts: Facts, replicas: int) -> Iterator[Check]:
             "NTP is not known to keep the clock, so messages may get wrong timestamps.",
             "Turn it on, for example with `timedatectl set-ntp true`.",
         )
-    yield from _disk(facts)
-    yield from _listeners(facts)
+    yield from _disk(diagnostics)
+    yield from _listeners(diagnostics)
 
 
-def _limits(facts: Facts, replicas: int) -> Iterator[Check]:
-    limit = facts["open_files_limit"]
+def _limits(diagnostics: Diagnostics, replicas: int) -> Iterator[Check]:
+    limit = diagnostics["open_files_limit"]
     needed = replicas + OTHER_FILES
     advised = max(FILES_ADVISED, 2 * needed)
     what = f"A shard may open {limit:,} files, and needs {needed:,} and two for each client."
@@ -72,20 +72,20 @@ def _limits(facts: Facts, replicas: int) -> Iterator[Check]:
     else:
         do = f"Raise it to {advised:,} or more: `LimitNOFILE=` of its service, or `ulimit -Hn`."
         yield Check("limits", "problem" if limit < needed else "warning", "few_files", what, do)
-    if facts.get("shards", 1) > facts["cores"]:
-        what = f"{facts['shards']} shards share {counted(facts['cores'], 'core')}."
+    if diagnostics.get("shards", 1) > diagnostics["cores"]:
+        what = f"{diagnostics['shards']} shards share {counted(diagnostics['cores'], 'core')}."
         yield Check(
             "limits", "warning", "few_cores", what, "Lower `shards` in the configuration file."
         )
 
 
-def _memory(facts: Facts) -> Iterator[Check]:
-    memory = facts.get("memory") or {}
+def _memory(diagnostics: Diagnostics) -> Iterator[Check]:
+    memory = diagnostics.get("memory") or {}
     if (limit := memory.get("limit_bytes")) and limit < memory["least_bytes"]:
         what = f"It may use {size(limit)} of memory, and needs {size(memory['least_bytes'])}."
         do = "Give it more, or fewer shards or listeners."
         yield Check("limits", "warning", "little_memory", what, do)
-    if died := facts.get("deaths"):
+    if died := diagnostics.get("deaths"):
         what = " ".join(deaths.told(died))
         if deaths.lacks_memory(died):
             yield Check("limits", "problem", "killed_for_memory", what, deaths.MORE_MEMORY)
@@ -93,23 +93,23 @@ def _memory(facts: Facts) -> Iterator[Check]:
             yield Check("limits", "warning", "process_died", what, "See its `node.log`.")
 
 
-def _disk(facts: Facts) -> Iterator[Check]:
-    disk = facts.get("disk")
+def _disk(diagnostics: Diagnostics) -> Iterator[Check]:
+    disk = diagnostics.get("disk")
     if disk is None:
         yield Check(
             "disk", "problem", "disk_unknown", "The disk does not say its size.", "Is it mounted?"
         )
     else:
         what = f"{size(disk['free_bytes'])} of {size(disk['bytes'])} are free."
-        if facts.get("is_full") or disk["free_bytes"] < SHARD_BYTES:
-            yield Check("disk", "problem", "disk_full", f"The disk is full: {what}", MAKE_ROOM)
+        if diagnostics.get("is_full") or disk["free_bytes"] < SHARD_BYTES:
+            yield Check("disk", "problem", "disk_full", f"The disk is full: {what}", FREE_SPACE)
         elif disk["is_low"]:
             yield Check(
-                "disk", "warning", "disk_low", f"The disk is nearly full: {what}", MAKE_ROOM
+                "disk", "warning", "disk_low", f"The disk is nearly full: {what}", FREE_SPACE
             )
         else:
             yield Check("disk", "ok", "disk_free", what)
-    if facts.get("durability") == "memory":
+    if diagnostics.get("durability") == "memory":
         yield Check(
             "disk",
             "warning",
@@ -119,9 +119,9 @@ def _disk(facts: Facts) -> Iterator[Check]:
         )
 
 
-def _listeners(facts: Facts) -> Iterator[Check]:
-    mode = facts.get("rules", "off")
-    for listener in facts.get("doors", ()):
+def _listeners(diagnostics: Diagnostics) -> Iterator[Check]:
+    mode = diagnostics.get("rules", "off")
+    for listener in diagnostics.get("doors", ()):
         beside_rules = [] if mode == "off" else list(open_listeners({"doors": [listener]}))
         for what, do, is_serious in beside_rules:
             yield Check("doors", "problem" if is_serious else "warning", "door_open", what, do)
@@ -129,7 +129,7 @@ def _listeners(facts: Facts) -> Iterator[Check]:
             yield _listener(listener)
 
 
-def _listener(listener: Facts) -> Check:
+def _listener(listener: Diagnostics) -> Check:
     kind = listener["kind"]
     at = HostPort(listener["host"], listener["port"])
     name = {"native": "Its own protocol", "kafka": "Kafka's protocol"}.get(kind, "HTTP")

@@ -13,7 +13,7 @@ import click
 
 from aegis_cluster.cli.app import FAILED
 from aegis_cluster.cli.connection import ask_now, bootstrap_option, json_option, timeout_option
-from aegis_cluster.cli.doctor.checks import Check, judge
+from aegis_cluster.cli.doctor.checks import Check, check_diagnostics
 from aegis_cluster.cli.output.terminal import say, write_json
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.config import variable_of
@@ -120,9 +120,9 @@ async def _of_cluster(bootstrap: str, timeout: float, **access: Unpack[Access]) 
 
 def _of_path(path: Path, timeout: float) -> Checks:
     from aegis_cluster.cli.doctor.local import check_directory, replicas_in
+    from aegis_cluster.node.diagnostics import machine_diagnostics
     from aegis_cluster.node.directory.copies import file_of
     from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes
-    from aegis_cluster.node.machine_facts import machine_facts
 
     system.raise_open_files_limit()  # as a node does
     if path.is_dir() and any((path / NODES_DIRECTORY).glob("*.toml")):
@@ -130,20 +130,25 @@ def _of_path(path: Path, timeout: float) -> Checks:
     elif file := file_of(path) if path.is_dir() else path:
         configs = [own_node_config(file)]
     else:
-        checks = [*judge(machine_facts(path), replicas_in(path)), *check_directory(path)]
+        checks = [
+            *check_diagnostics(machine_diagnostics(path), replicas_in(path)),
+            *check_directory(path),
+        ]
         return {"this machine": checks}
     return {config.name: _of_node(config, timeout) for config in configs}
 
 
 def _of_node(config: NodeConfig, timeout: float) -> list[Check]:
     from aegis_cluster.cli.doctor import local
+    from aegis_cluster.node.diagnostics import node_diagnostics
     from aegis_cluster.node.local_cluster.discovery import runs_here
-    from aegis_cluster.node.machine_facts import facts_of
 
     runs = bool(runs_here(config.data))
     checks = asyncio.run(_of_own_shards(config, timeout)) if runs else []
     if not any(check.area == "disk" for check in checks):
-        checks += judge(facts_of(config), -(-local.replicas_in(config.data) // config.shards))
+        checks += check_diagnostics(
+            node_diagnostics(config), -(-local.replicas_in(config.data) // config.shards)
+        )
     checks += local.check_directory(config.data)
     return [*checks, *local.check_ports(config, runs=runs), *local.check_keys(config)]
 

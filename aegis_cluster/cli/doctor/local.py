@@ -19,8 +19,8 @@ from aegis_cluster.config import control_endpoint, data_endpoint, peers_endpoint
 from aegis_cluster.errors import AegisError
 from aegis_cluster.host import system
 from aegis_cluster.host.mounts import file_system_of
+from aegis_cluster.node.diagnostics import nearest_folder
 from aegis_cluster.node.gateways import warnings_of
-from aegis_cluster.node.machine_facts import nearest_folder
 from aegis_cluster.node.node_security import listening_host, node_keys
 from aegis_cluster.storage.files.manifest import PARTITIONS_DIR
 

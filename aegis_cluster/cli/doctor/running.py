@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.cli.doctor.checks import Check, judge, skew
+from aegis_cluster.cli.doctor.checks import Check, check_diagnostics, skew
 from aegis_cluster.client.admin.status import ask_shard
 from aegis_cluster.errors import AegisError
 from aegis_cluster.monitoring.explain.findings import listed
@@ -92,15 +92,17 @@ class _Node:
         before_ms = time.time_ns() // 1_000_000
         shard = await ask_shard(self._cluster, endpoint, self._deadline)
         after_ms = time.time_ns() // 1_000_000
-        facts = shard and shard.identity.get("machine")
-        if not shard or not facts:
+        diagnostics = shard and shard.identity.get("machine")
+        if not shard or not diagnostics:
             what = "It has not said what its machine is like."
             do = "Upgrade it, or run `aegis doctor` on its machine while it is stopped."
             self.checks.append(Check("limits", "warning", "no_facts", what, do))
             return
         troubles = [trouble for each in self.shards for trouble in each.damaged]
-        facts["is_full"] = any(trouble.get("about") == "disk" for trouble in troubles)
-        facts["rules"] = shard.identity.get("rules", "off")
-        self.checks += judge(facts, max(len(each.replicas) for each in self.shards))
-        wall_ms = facts["wall_ms"]
+        diagnostics["is_full"] = any(trouble.get("about") == "disk" for trouble in troubles)
+        diagnostics["rules"] = shard.identity.get("rules", "off")
+        self.checks += check_diagnostics(
+            diagnostics, max(len(each.replicas) for each in self.shards)
+        )
+        wall_ms = diagnostics["wall_ms"]
         self.checks.append(skew(wall_ms - min(max(wall_ms, before_ms), after_ms)))

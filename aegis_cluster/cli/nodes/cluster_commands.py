@@ -39,8 +39,8 @@ from aegis_cluster.monitoring.explain.findings import counted, listed
 from aegis_cluster.node.directory.run_file import running_mark
 from aegis_cluster.node.local_cluster.control import LocalCluster
 from aegis_cluster.node.local_cluster.node_files import (
+    ClusterOptions,
     LocalNode,
-    Wanted,
     bootstrap_of,
     load_nodes,
 )
@@ -59,7 +59,7 @@ cluster.add_command(recover_cluster)
 
 def local_cluster() -> LocalCluster:
     """The nodes of this directory; the user hears of each step."""
-    return LocalCluster(Path.cwd(), probe=cluster_status, tell=note)
+    return LocalCluster(Path.cwd(), probe=cluster_status, notify=note)
 
 
 @contextmanager
@@ -85,7 +85,7 @@ def http_options(command: Command) -> Command:
     )(command)
 
 
-def bring_up(wanted: Wanted, timeout_ms: int) -> list[LocalNode]:
+def bring_up(wanted: ClusterOptions, timeout_ms: int) -> list[LocalNode]:
     """Start the nodes of this directory with all that is wanted."""
     if wanted.http_port is not None:
         wanted = wanted._replace(http=True)
@@ -186,7 +186,7 @@ def up(
       aegis cluster up --base-port 8000     (a second one, in another directory)
       aegis cluster up --secure --http
     """
-    wanted = Wanted(nodes, shards, base_port, secure, http=http or ui, http_port=http_port)
+    wanted = ClusterOptions(nodes, shards, base_port, secure, http=http or ui, http_port=http_port)
     running = bring_up(wanted._replace(http_ui=ui or None, source=source), timeout_ms)
     addresses = bootstrap_of(running)
     listed = [
@@ -216,7 +216,7 @@ def init_command(bootstrap: str | None, timeout_ms: int) -> Output:
     """
     from aegis_cluster.client.admin.status import client_for
     from aegis_cluster.client.connection.cluster import addresses_of
-    from aegis_cluster.node.founding.initializing import Initialized, initialize
+    from aegis_cluster.node.bootstrap.initializing import Initialized, initialize
 
     async def work(addresses: str, timeout: float, **access: Any) -> Initialized:
         async with client_for(addresses, timeout, **access) as (client, deadline):

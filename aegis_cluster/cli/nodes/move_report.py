@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     Names = Mapping[NodeId, str]
 
 ROWS_SHOWN: Final = 100
-TELL_EVERY_S: Final = 2.0
+REPORT_EVERY_S: Final = 2.0
 STUCK_S: Final = 3.0
 """A problem that ends by itself within this time, such as an election, is not worth a line."""
 
@@ -145,33 +145,33 @@ class MoveProgressReport:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._tell_at = 0.0
-        self._told = ""
+        self._report_at = 0.0
+        self._reported = ""
         self._first: tuple[float, int] | None = None
         """The time at which most was left to copy, and how much."""
-        self._troubles: dict[str, float] = {}
+        self._problems: dict[str, float] = {}
         """Since when each has lasted; infinity once it was told."""
 
     def __call__(self, look: Moves | AegisError) -> None:
         now = self._clock()
-        troubles = {"": str(look)} if isinstance(look, AegisError) else _troubles(look)
-        self._troubles = {key: self._troubles.get(key, now) for key in troubles}
-        for key, since in self._troubles.items():
+        problems = {"": str(look)} if isinstance(look, AegisError) else _problems(look)
+        self._problems = {key: self._problems.get(key, now) for key in problems}
+        for key, since in self._problems.items():
             if now - since >= STUCK_S:
-                note(troubles[key])
-                self._troubles[key] = float("inf")
+                note(problems[key])
+                self._problems[key] = float("inf")
         if not isinstance(look, AegisError) and (look.moves or look.waiting):
-            self._tell(look, now)
+            self._report(look, now)
 
-    def _tell(self, moves: Moves, now: float) -> None:
+    def _report(self, moves: Moves, now: float) -> None:
         summary = _summary(moves)
         left = _left(moves)
         if self._first is None or left >= self._first[1]:
             self._first = now, left
-        if now < self._tell_at or summary == self._told:
+        if now < self._report_at or summary == self._reported:
             return
-        self._tell_at = now + TELL_EVERY_S
-        self._told = summary
+        self._report_at = now + REPORT_EVERY_S
+        self._reported = summary
         began, most = self._first
         if stuck := sum(bool(row.stuck) for row in moves.moves):
             summary += f"; {amount(stuck)} stuck, see `aegis cluster moves`"
@@ -181,7 +181,7 @@ class MoveProgressReport:
         note(summary)
 
 
-def _troubles(moves: Moves) -> dict[str, str]:
+def _problems(moves: Moves) -> dict[str, str]:
     """Return a sentence for each reason, however many partitions it holds up."""
     stuck: dict[str, list[str]] = {}
     for row in moves.moves:

@@ -108,10 +108,10 @@ def _node_at(endpoint: str, keys: LinkKeys | None, cluster_id: str) -> int | Non
         return None
 
 
-def _find_cluster(config: NodeConfig, tell: Callable[[str], None]) -> bool:
-    from aegis_cluster.node.founding.waiting import wait_for_cluster  # only an empty disk needs it
+def _find_cluster(config: NodeConfig, notify: Callable[[str], None]) -> bool:
+    from aegis_cluster.node.bootstrap.waiting import wait_for_cluster  # only an empty disk needs it
 
-    return wait_for_cluster(config, tell)
+    return wait_for_cluster(config, notify)
 
 
 @node.command("health")
@@ -191,10 +191,10 @@ def format_command(config_files: tuple[Path, ...], join: str | None) -> Output:
                 "name": config.name,
                 "cluster_id": identity.cluster_id,
                 "incarnation": identity.incarnation,
-                "founder": bool(identity.founders),
+                "founder": bool(identity.initial_members),
             }
         )
-        role = "founder" if identity.founders else "joins"
+        role = "founder" if identity.initial_members else "joins"
         lines.append(
             f"{config.name}: cluster {identity.cluster_id}, incarnation {identity.incarnation} ({role})"
         )

@@ -96,7 +96,7 @@ async def set_command(
         raise click.UsageError("Give a rate: --write 1MB/s, --read 1MB/s, or both.")
     await set_quotas(engine.cluster, changes, engine.deadline(None))
     known = await list_quotas(engine.cluster, engine.deadline(None))
-    made = next((each for each in known if each.entity == entity), Quota(entity, write, read))
+    new_quota = next((each for each in known if each.entity == entity), Quota(entity, write, read))
     if entity.user is not None and entity.user != DEFAULT:
         credentials = await credentials_of(engine.cluster, entity.user, engine.deadline(None))
         note(*on_user(entity.user, credentials))
@@ -105,7 +105,7 @@ async def set_command(
             "This cluster has no keys, so the quota applies only to Kafka clients. Without"
             f" authentication, these are the user {ANONYMOUS}."
         )
-    return plain_quota(made), lambda: show_quotas([made])
+    return plain_quota(new_quota), lambda: show_quotas([new_quota])
 
 
 @quota.command()

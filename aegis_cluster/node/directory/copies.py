@@ -52,7 +52,7 @@ class Home(NamedTuple):
     """The node's file; empty for an embedded engine."""
 
 
-def settle(config: NodeConfig, file: Path | None, tell: Callable[[str], None]) -> None:
+def settle(config: NodeConfig, file: Path | None, notify: Callable[[str], None]) -> None:
     """Prepare a locked directory for a start: separate it if it is a copy, and note its home.
 
     file: the node's; None for an embedded engine.
@@ -61,7 +61,7 @@ def settle(config: NodeConfig, file: Path | None, tell: Callable[[str], None]) -
     """
     original = original_of(config, file)
     if original is not None:
-        _separate([config], cluster_id_in(config.data), original, tell)
+        _separate([config], cluster_id_in(config.data), original, notify)
     home = Home(_real(config.data), b"" if file is None else _real(file))
     if _read_home(config.data) != home:
         disk = RealDisk()
@@ -72,7 +72,7 @@ def settle(config: NodeConfig, file: Path | None, tell: Callable[[str], None]) -
 
 
 def separate_nodes(
-    nodes: Sequence[LocalNode], tell: Callable[[str], None], *, original: str | None = None
+    nodes: Sequence[LocalNode], notify: Callable[[str], None], *, original: str | None = None
 ) -> None:
     """Separate all nodes of a stopped cluster if one of them is a copy. Raises `ConfigError`.
 
@@ -85,7 +85,7 @@ def separate_nodes(
         source = original_of(config, file) or original
         # With any other id, these are no nodes of one cluster, which the caller reports.
         if old and source is not None and ids <= {old, _copy_id(old, configs[0])}:
-            _separate(configs, old, source, tell)
+            _separate(configs, old, source, notify)
             return
 
 
@@ -107,11 +107,11 @@ def original_of(config: NodeConfig, file: Path | None) -> str | None:
     if not cluster_id or _is_same(original, config.data) or cluster_id_in(original) != cluster_id:
         return None
     originals = {} if theirs is None else _advertised(theirs)
-    for told, listens_at in _advertised(config).items():
-        if originals.get(told, listens_at) != listens_at:
+    for advertised, listens_at in _advertised(config).items():
+        if originals.get(advertised, listens_at) != listens_at:
             raise ConfigError(
                 f"{config.data} is a copy of {original}, and would send Kafka clients to that"
-                f" node at {told}. Change `kafka_advertised` or `kafka_listeners` in {file}."
+                f" node at {advertised}. Change `kafka_advertised` or `kafka_listeners` in {file}."
             )
     return str(original)
 
@@ -129,11 +129,15 @@ def file_of(data: Path) -> Path | None:
 def _advertised(config: NodeConfig) -> dict[HostPort, HostPort | None]:
     """Return where the node listens for each address that its file advertises."""
     pairs = [(listener.advertised, listener.address) for listener in config.kafka_listeners]
-    return {told: at for told, at in [*pairs, (config.kafka_advertised, config.kafka)] if told}
+    return {
+        advertised: at
+        for advertised, at in [*pairs, (config.kafka_advertised, config.kafka)]
+        if advertised
+    }
 
 
 def _separate(
-    configs: Sequence[NodeConfig], old: str, original: str, tell: Callable[[str], None]
+    configs: Sequence[NodeConfig], old: str, original: str, notify: Callable[[str], None]
 ) -> None:
     """Give the directories with the old id the new one. After a crash, the next start goes on."""
     disk = RealDisk()
@@ -143,7 +147,7 @@ def _separate(
         if identity is not None and identity.cluster_id == old:
             renamed = identity._replace(cluster_id=new)
             with_room(disk, directory, partial(write_identity, disk, directory, renamed))
-    tell(
+    notify(
         f"This is a copy of {original}, so it is a cluster of its own from now on, with the id"
         f" {new}. To move data instead, leave nothing at the old place before you start it."
     )

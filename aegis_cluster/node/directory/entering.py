@@ -14,8 +14,8 @@ from aegis_cluster.node.directory.address_file import write_book
 from aegis_cluster.node.directory.duplicates import unmark_duplicate
 from aegis_cluster.node.directory.identity import (
     CANDIDATE_NAME,
-    Founder,
     Identity,
+    InitialMember,
     require_no_restore,
     write_identity,
 )
@@ -50,11 +50,11 @@ def enter_cluster(
     release: int,
     me: NodeInfo,
     nodes: Sequence[NodeInfo],
-    is_founder: bool,
+    is_initial_member: bool,
 ) -> None:
     """Make a waiting node a member; see `store_membership`."""
     require_no_restore(disk, str(data))
-    store_membership(disk, data, listed, cluster_id, release, me, nodes, is_founder)
+    store_membership(disk, data, listed, cluster_id, release, me, nodes, is_initial_member)
     end_waiting(disk, data)
 
 
@@ -66,19 +66,21 @@ def store_membership(
     release: int,
     me: NodeInfo,
     nodes: Sequence[NodeInfo],
-    is_founder: bool,
+    is_initial_member: bool,
 ) -> None:
     """Store where the other nodes are, and then the identity.
 
-    is_founder: `nodes` are the founders.
+    is_initial_member: `nodes` are the founders.
     """
     address = NodeAddress(me.host, me.base_port)
     write_book(disk, data, of_new_node(me.node, me.name, address, listed, nodes))
-    first = nodes if is_founder else ()
-    founders = tuple(Founder(*node.member, node.host, node.base_port) for node in first)
+    first = nodes if is_initial_member else ()
+    initial_members = tuple(
+        InitialMember(*node.member, node.host, node.base_port) for node in first
+    )
     names = tuple(node.name for node in first)
     write_identity(
-        disk, str(data), Identity(cluster_id, *me.member, founders, release, names, True)
+        disk, str(data), Identity(cluster_id, *me.member, initial_members, release, names, True)
     )
 
 

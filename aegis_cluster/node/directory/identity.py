@@ -90,7 +90,7 @@ _RESTORE: Final = (
 )
 
 
-class Founder(NamedTuple):
+class InitialMember(NamedTuple):
     """One of the first members of a cluster, with its address at that time."""
 
     node: NodeId
@@ -110,7 +110,7 @@ class Identity(NamedTuple):
     cluster_id: str
     node: NodeId
     incarnation: str
-    founders: tuple[Founder, ...]
+    initial_members: tuple[InitialMember, ...]
     """All founders, including this node; empty if this node joined a cluster."""
     release: int = versions.FIRST
     """The release at which the cluster is finalized, as far as this node knows; see `versions`."""
@@ -129,30 +129,38 @@ class Identity(NamedTuple):
     @property
     def first_nodes(self) -> tuple[NodeInfo, ...]:
         """The founders, as nodes that have not started."""
-        names = self.names or [f"node-{founder.node}" for founder in self.founders]
+        names = self.names or [
+            f"node-{initial_member.node}" for initial_member in self.initial_members
+        ]
         return tuple(
-            NodeInfo(*founder.member, name, founder.host, founder.base_port, 1, "")
-            for founder, name in zip(self.founders, names, strict=True)
+            NodeInfo(
+                *initial_member.member, name, initial_member.host, initial_member.base_port, 1, ""
+            )
+            for initial_member, name in zip(self.initial_members, names, strict=True)
         )
 
     @property
-    def is_only_founder(self) -> bool:
+    def is_only_initial_member(self) -> bool:
         """Whether the cluster began with this node alone, as an application's directory does."""
-        return [founder.member for founder in self.founders] == [self.member]
+        return [initial_member.member for initial_member in self.initial_members] == [self.member]
 
 
-class FormatPlan(msgspec.Struct, frozen=True, rename={"cluster_id": "cluster"}):
+class FormatPlan(
+    msgspec.Struct, frozen=True, rename={"cluster_id": "cluster", "initial_members": "founders"}
+):
     """The identities to be written into the empty directories of a new cluster."""
 
     cluster_id: str
-    founders: tuple[Founder, ...]
+    initial_members: tuple[InitialMember, ...]
     release: int = versions.FIRST
     """Plans of release 0.1 do not have this field."""
     names: tuple[str, ...] = ()
 
-    def identity_of(self, founder: Founder) -> Identity:
+    def identity_of(self, initial_member: InitialMember) -> Identity:
         """Return the identity for this founder's directory."""
-        return Identity(self.cluster_id, *founder.member, self.founders, self.release, self.names)
+        return Identity(
+            self.cluster_id, *initial_member.member, self.initial_members, self.release, self.names
+        )
 
 
 class _Body(msgspec.Struct, omit_defaults=True):
@@ -161,10 +169,10 @@ class _Body(msgspec.Struct, omit_defaults=True):
     cluster: str
     node: NodeId
     incarnation: str
-    founders: list[Any]
+    initial_members: list[Any] = msgspec.field(name="founders")
     """The founders or, once a later release is finalized, an error for release 0.1."""
-    first: tuple[Founder, ...] | None = None
-    """The founders, if `founders` holds that message."""
+    first: tuple[InitialMember, ...] | None = None
+    """The founders, if `initial_members` holds that message."""
     release: int = versions.FIRST
     names: tuple[str, ...] = ()
     is_unnumbered: bool = False
@@ -196,17 +204,17 @@ def read_identity(disk: Disk, directory: str) -> Identity | None:
         )
     with shape_of(path):
         stored = msgspec.convert(body, _Body)
-        founders = stored.first
-        if founders is None:
-            founders = msgspec.convert(stored.founders, tuple[Founder, ...])
+        initial_members = stored.first
+        if initial_members is None:
+            initial_members = msgspec.convert(stored.initial_members, tuple[InitialMember, ...])
     if stored.release > versions.NEWEST:
-        why = " ".join(map(str, stored.founders))  # the message from `_for_older_programs`
+        why = " ".join(map(str, stored.initial_members))  # the message from `_for_older_programs`
         raise ConfigError(f"{directory} is not opened by {versions.PROGRAM}. {why}")
     member = stored.node, stored.incarnation
     return Identity(
         stored.cluster,
         *member,
-        founders,
+        initial_members,
         stored.release,
         stored.names,
         stored.is_unnumbered,
@@ -290,13 +298,15 @@ def _require_empty(disk: Disk, directory: str) -> None:
 def write_identity(disk: Disk, directory: str, identity: Identity) -> None:
     """Create the directory and its identity. Both are synced when this returns."""
     make_directory(disk, directory)
-    body = _Body(identity.cluster_id, identity.node, identity.incarnation, list(identity.founders))
+    body = _Body(
+        identity.cluster_id, identity.node, identity.incarnation, list(identity.initial_members)
+    )
     body.names = identity.names
     body.is_unnumbered = identity.is_unnumbered
     body.has_gone_back = identity.has_gone_back
     if versions.may_write(versions.FINALIZED, identity.release):
-        body.founders = [_for_older_programs(identity.release)]
-        body.first = identity.founders
+        body.initial_members = [_for_older_programs(identity.release)]
+        body.first = identity.initial_members
         body.release = identity.release
     path = f"{directory}/{IDENTITY_NAME}"
     write_checked(
@@ -424,11 +434,13 @@ def _new_plan(configs: Sequence[NodeConfig]) -> FormatPlan:
                 f"{config.name} was added to a cluster, and founds none. Add it to a running"
                 " one with `aegis node add`, or write new configuration files."
             )
-    founders = tuple(
-        Founder(config.node_id, uuid.uuid4().hex, *config.address) for config in configs
+    initial_members = tuple(
+        InitialMember(config.node_id, uuid.uuid4().hex, *config.address) for config in configs
     )
     # A new cluster has no older release to go back to.
-    return FormatPlan(uuid.uuid4().hex, founders, versions.NEWEST, tuple(c.name for c in configs))
+    return FormatPlan(
+        uuid.uuid4().hex, initial_members, versions.NEWEST, tuple(c.name for c in configs)
+    )
 
 
 def _carry_out(
@@ -439,9 +451,12 @@ def _carry_out(
 ) -> list[Identity]:
     """Write the missing identities of the plan."""
     addresses = [(config.node_id, config.host, config.base_port) for config in configs]
-    if addresses != [(founder.node, founder.host, founder.base_port) for founder in plan.founders]:
+    if addresses != [
+        (initial_member.node, initial_member.host, initial_member.base_port)
+        for initial_member in plan.initial_members
+    ]:
         raise _plan_differs("names other nodes than the configuration files do")
-    wanted = [plan.identity_of(founder) for founder in plan.founders]
+    wanted = [plan.identity_of(initial_member) for initial_member in plan.initial_members]
     for config, have, want in zip(configs, identities, wanted, strict=True):
         if have is None:
             write_identity(disk, str(config.data), want)

@@ -35,7 +35,7 @@ def rank_here(*, is_guest: bool) -> int:
     return is_guest * len(TaskLoad) + task_load()
 
 
-class _Seen(NamedTuple):
+class _Observation(NamedTuple):
     beats: int
     since: float
 
@@ -57,7 +57,7 @@ class Succession:
         self._lock: RealLock | None = None
         self._beats = 0
         self._beat_at = 0.0
-        self._seen: dict[str, _Seen] = {}
+        self._seen: dict[str, _Observation] = {}
 
     def announce(self) -> None:
         """Show the others that this engine could serve. Call it several times a second."""
@@ -113,7 +113,7 @@ class Succession:
         for name, rank in self._listed():
             if rank < self.rank and (beats := self._beats_of(name)) is not None:
                 is_same = name in before and before[name].beats == beats
-                self._seen[name] = before[name] if is_same else _Seen(beats, now)
+                self._seen[name] = before[name] if is_same else _Observation(beats, now)
         return [seen.beats for seen in self._seen.values() if now - seen.since < SILENT_S]
 
     def _listed(self) -> Iterator[tuple[str, int]]:

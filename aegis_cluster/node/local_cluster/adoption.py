@@ -68,7 +68,7 @@ def _require_fit(directory: Path, source: Path, new: Sequence[NodeConfig]) -> No
         if cluster_id_in(data) not in ("", identity.cluster_id):
             raise _another_cluster(data, source)
     others_are_here = any(cluster_id_in(config.data) for config in new[1:])
-    if not identity.is_only_founder or (has_other_nodes(source) and not others_are_here):
+    if not identity.is_only_initial_member or (has_other_nodes(source) and not others_are_here):
         raise ConfigError(
             f"{source} is one node of a larger cluster, and may lack some of its data. Start that"
             " cluster; `aegis backup create` can then copy it."

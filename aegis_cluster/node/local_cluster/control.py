@@ -45,9 +45,9 @@ from aegis_cluster.node.local_cluster.kafka_probe import is_served, serves
 from aegis_cluster.node.local_cluster.local_keys import write_node_key
 from aegis_cluster.node.local_cluster.node_files import (
     NODES_DIRECTORY,
-    Change,
+    ClusterOptions,
+    FileEdit,
     LocalNode,
-    Wanted,
     alone_in,
     changes_for,
     check_agrees,
@@ -117,7 +117,7 @@ def node_command(file: Path) -> list[str]:
 class LocalCluster:
     """The nodes of `directory/nodes`, and the commands for them.
 
-    tell: is called with a sentence about each step, for the waiting user.
+    notify: is called with a sentence about each step, for the waiting user.
     command: returns the command line that runs a node from its file.
     taken_port: returns the first port of a node that is taken, from its address and its number of
         shards.
@@ -128,7 +128,7 @@ class LocalCluster:
         directory: Path,
         *,
         probe: Probe,
-        tell: Callable[[str], None],
+        notify: Callable[[str], None],
         command: Callable[[Path], list[str]] = node_command,
         taken_port: Callable[[NodeAddress, int], int | None] = taken_port,
     ) -> None:
@@ -136,10 +136,10 @@ class LocalCluster:
         self._directory = directory.absolute()
         self._taken_port = taken_port
         self._probe = probe
-        self._tell = tell
+        self._notify = notify
         self._command = command
 
-    def up(self, wanted: Wanted, *, seconds: float = UP_SECONDS) -> list[LocalNode]:
+    def up(self, wanted: ClusterOptions, *, seconds: float = UP_SECONDS) -> list[LocalNode]:
         """Start the nodes that do not run, and return when every node serves.
 
         Nodes that lack keys or a gateway get them, and are restarted if they run: for a gateway one
@@ -199,7 +199,7 @@ class LocalCluster:
                 self._wait_for_voters(nodes, deadline)
         return nodes
 
-    def _move(self, nodes: list[LocalNode], wanted: Wanted) -> None:
+    def _move(self, nodes: list[LocalNode], wanted: ClusterOptions) -> None:
         """Give a stopped cluster the wanted ports."""
         if any(runs_here(node.config.data) for node in nodes):
             return
@@ -211,8 +211,8 @@ class LocalCluster:
                 self._require_ports(node.config)
             twin = next((node.config.endpoint for node in nodes if self._has_twin(node)), None)
             write(moves)
-            self._tell(f"the nodes have the ports from {wanted.base_port} on now")
-            separate_nodes(moved, self._tell, original=twin and f"the cluster at {twin}")
+            self._notify(f"the nodes have the ports from {wanted.base_port} on now")
+            separate_nodes(moved, self._notify, original=twin and f"the cluster at {twin}")
 
     def _has_twin(self, node: LocalNode) -> bool:
         """Whether a node with the same cluster id answers at the address of this stopped one."""
@@ -233,19 +233,19 @@ class LocalCluster:
         for node in stopped:
             self._require_ports(node.config)
         if len(stopped) == len(nodes):
-            separate_nodes(nodes, self._tell)
+            separate_nodes(nodes, self._notify)
 
-    def _write(self, changes: list[Change]) -> None:
+    def _write(self, changes: list[FileEdit]) -> None:
         write(changes)
         for change in changes:
             added = [*change.gateways, *(["keys"] if change.brings_keys else [])]
             file = change.node.file.relative_to(self._directory)
             if added:
-                self._tell(f"added {' and '.join(added)} to {file}")
+                self._notify(f"added {' and '.join(added)} to {file}")
             if change.replaced:
-                self._tell(f"set {' and '.join(change.replaced)} in {file}")
+                self._notify(f"set {' and '.join(change.replaced)} in {file}")
 
-    def _with_free_ports(self, wanted: Wanted) -> Wanted:
+    def _with_free_ports(self, wanted: ClusterOptions) -> ClusterOptions:
         """Choose other base ports if the default ones are taken, for users who only need to know
         Kafka's port."""
         new = new_nodes(self._directory, wanted)
@@ -278,7 +278,7 @@ class LocalCluster:
             ) from None
         raise _another_cluster(config, is_twin=view.get("cluster_id") == cluster_id_in(config.data))
 
-    def add(self, change: Change, join: Callable[[NodeConfig], object], seconds: float) -> None:
+    def add(self, change: FileEdit, join: Callable[[NodeConfig], object], seconds: float) -> None:
         """Give a new node its keys, its directory and its file, and return when it serves.
 
         join: makes it a member of the cluster.
@@ -363,7 +363,7 @@ class LocalCluster:
             self._restart(node, deadline, [])
         return node
 
-    def _restart(self, node: LocalNode, deadline: float, changes: list[Change]) -> None:
+    def _restart(self, node: LocalNode, deadline: float, changes: list[FileEdit]) -> None:
         view: dict[str, Any] = {"nodes": []}
         if running_mark(node.config.data) is not None:
             with contextlib.suppress(AegisError):
@@ -389,7 +389,7 @@ class LocalCluster:
 
     def _start(self, node: LocalNode, output: BinaryIO) -> _Started:
         """Start a supervisor in its own session, so that it survives this terminal."""
-        self._tell(f"starting {node.name}")
+        self._notify(f"starting {node.name}")
         log_end = size_of_log(node.config.data)
         pid = system.start_detached(
             self._command(node.file),
@@ -411,7 +411,7 @@ class LocalCluster:
             try:
                 while waiting:
                     self._check_serves(waiting[0], nodes)
-                    self._tell(f"{waiting.pop(0).name} serves")
+                    self._notify(f"{waiting.pop(0).name} serves")
             except (WrongCluster, ConfigError, UnsupportedVersion):
                 raise  # waiting cannot solve these
             except AegisError as error:
@@ -486,13 +486,13 @@ class LocalCluster:
             mark = running_mark(node.config.data)
             process = processes.find(mark) if mark else None
             if mark is not None and process is not None:
-                self._tell(f"stopping {node.name}")
+                self._notify(f"stopping {node.name}")
                 ending[process] = (node.name, mark)
         for process in ending:
             processes.terminate(process, at_once=not hand_over)
         for process in processes.wait_for_end(list(ending), limits.NODE_STOP_MS):
             name, mark = ending[process]
-            self._tell(f"{name} does not exit; it is killed")
+            self._notify(f"{name} does not exit; it is killed")
             processes.kill(mark, _KILL_MS)
         for node in nodes:
             remove_run_file(node.config.data)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 _CONNECT_S: Final = 0.2
 
 
-class Here(NamedTuple):
+class LocalAddresses(NamedTuple):
     """The addresses and the id of a directory's cluster."""
 
     addresses: str
@@ -37,7 +37,7 @@ class Here(NamedTuple):
     accepted."""
 
 
-def cluster_here(directory: Path) -> Here:
+def cluster_here(directory: Path) -> LocalAddresses:
     """Return how to reach the cluster of this directory.
 
     Raises `ConfigError` if there are no node files, and `Unavailable` if all nodes are down.
@@ -46,7 +46,7 @@ def cluster_here(directory: Path) -> Here:
     ids = [cluster_id_in(node.config.data) for node in nodes]
     if _is_stopped(nodes):
         raise Unavailable("The cluster of this directory is stopped; `aegis cluster up` starts it.")
-    return Here(bootstrap_of(nodes), next(filter(None, ids), ""))
+    return LocalAddresses(bootstrap_of(nodes), next(filter(None, ids), ""))
 
 
 def embedded_engines(directory: Path) -> list[Path]:

@@ -82,7 +82,7 @@ class LocalNode(NamedTuple):
         return self.config.name
 
 
-class Wanted(NamedTuple):
+class ClusterOptions(NamedTuple):
     """The options of a command. None accepts existing files, or means the default."""
 
     nodes: int | None = None
@@ -108,7 +108,7 @@ _CHANGEABLE: Final = ("kafka_create_topics", "kafka_partitions", "http_ui")
 """The options that replace the settings of the same names."""
 
 
-class Change(NamedTuple):
+class FileEdit(NamedTuple):
     """The edits that a node's file needs for the options of a command."""
 
     node: LocalNode
@@ -225,7 +225,7 @@ def _check_distinct(nodes: list[LocalNode]) -> None:
                 raise ConfigError(f"{other} and {node.file} have the same `node.{key}`: {value}")
 
 
-def new_nodes(directory: Path, wanted: Wanted) -> list[NodeConfig]:
+def new_nodes(directory: Path, wanted: ClusterOptions) -> list[NodeConfig]:
     """Return the nodes that `ensure_nodes` would create; empty if there are node files."""
     if _files_in(directory / NODES_DIRECTORY):
         return []
@@ -270,7 +270,7 @@ def _as_setting(directory: Path, data: Path) -> str:
     return f"../{data.relative_to(directory)}" if data.is_relative_to(directory) else str(data)
 
 
-def write_nodes(directory: Path, wanted: Wanted) -> None:
+def write_nodes(directory: Path, wanted: ClusterOptions) -> None:
     """Write `nodes/node-1.toml` and so on. Data of these nodes may exist, but no node files."""
     nodes = new_nodes(directory, wanted)
     peers = ", ".join(f'"{peer}"' for peer in nodes[0].peers)
@@ -288,7 +288,7 @@ def write_nodes(directory: Path, wanted: Wanted) -> None:
 
 
 def new_gateways(
-    node: NodeConfig, wanted: Wanted, nodes: Sequence[NodeConfig]
+    node: NodeConfig, wanted: ClusterOptions, nodes: Sequence[NodeConfig]
 ) -> dict[str, HostPort]:
     """Return the addresses of the gateways that one of the nodes lacks. Raises `ConfigError`."""
     gateways = {}
@@ -313,14 +313,16 @@ def _first_port(node: NodeConfig, gateway: str) -> int | None:
     return None if address is None else address.port - node.node_id + 1
 
 
-def changes_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[Change]:
+def changes_for(nodes: Sequence[LocalNode], wanted: ClusterOptions) -> list[FileEdit]:
     """Return the changes that existing files need; nothing is written. Raises `ConfigError`."""
     configs = [node.config for node in nodes]
     changes = [_change(node, node.file.read_text("utf-8-sig"), wanted, configs) for node in nodes]
     return [change for change in changes if change.settings]
 
 
-def _change(node: LocalNode, text: str, wanted: Wanted, nodes: Sequence[NodeConfig]) -> Change:
+def _change(
+    node: LocalNode, text: str, wanted: ClusterOptions, nodes: Sequence[NodeConfig]
+) -> FileEdit:
     config = node.config
     gateways = new_gateways(config, wanted, nodes)
     settings: dict[str, str | int] = {f"node.{name}": str(at) for name, at in gateways.items()}
@@ -330,7 +332,7 @@ def _change(node: LocalNode, text: str, wanted: Wanted, nodes: Sequence[NodeConf
     with_gateway = bool(gateways or config.gateway_addresses)
     settings |= key_settings(config, secure=wanted.secure, with_gateway=with_gateway)
     try:
-        return Change(node, gateways, settings, with_settings(text, settings))
+        return FileEdit(node, gateways, settings, with_settings(text, settings))
     except ValueError as error:
         lines = ", ".join(f"`{key} = {json.dumps(value)}`" for key, value in settings.items())
         raise ConfigError(
@@ -340,13 +342,13 @@ def _change(node: LocalNode, text: str, wanted: Wanted, nodes: Sequence[NodeConf
         ) from error
 
 
-def prepare(changes: Sequence[Change]) -> None:
+def prepare(changes: Sequence[FileEdit]) -> None:
     """Create the keys that the changes refer to; nodes may run meanwhile. Raises `ConfigError`."""
     for change in changes:
         write_keys(change.node.file.parent, change.node.config, change.settings)
 
 
-def write(changes: Sequence[Change]) -> None:
+def write(changes: Sequence[FileEdit]) -> None:
     """Write the files of prepared changes. Their nodes must not run."""
     written = []
     for change in changes:
@@ -383,7 +385,7 @@ def check_wanted(count: int, shards: int, base_port: int) -> None:
         )
 
 
-def ensure_nodes(directory: Path, wanted: Wanted) -> list[LocalNode]:
+def ensure_nodes(directory: Path, wanted: ClusterOptions) -> list[LocalNode]:
     """Return the existing nodes, or create them. Raises `ConfigError` if `wanted` disagrees."""
     if new_nodes(directory, wanted):
         write_nodes(directory, wanted)
@@ -392,7 +394,7 @@ def ensure_nodes(directory: Path, wanted: Wanted) -> list[LocalNode]:
     return nodes
 
 
-def check_agrees(nodes: list[LocalNode], wanted: Wanted) -> None:
+def check_agrees(nodes: list[LocalNode], wanted: ClusterOptions) -> None:
     """Raise `ConfigError` if an option contradicts the nodes' files."""
     rows: list[tuple[str, int | None, int | None, Path]]
     rows = [("--nodes", wanted.nodes, len(nodes), nodes[0].file.parent)]
@@ -413,7 +415,7 @@ def check_agrees(nodes: list[LocalNode], wanted: Wanted) -> None:
             )
 
 
-def added_node(nodes: Sequence[LocalNode], number: int, options: Mapping[str, object]) -> Change:
+def added_node(nodes: Sequence[LocalNode], number: int, options: Mapping[str, object]) -> FileEdit:
     """Return the file of one more node, which is like the last of these; nothing is written.
 
     options: settings of `[node]` that are to differ.
@@ -447,7 +449,7 @@ def added_node(nodes: Sequence[LocalNode], number: int, options: Mapping[str, ob
         settings |= {f"node.{key}.{part}".rstrip("."): item for part, item in inner}
     text = with_settings(_ADDED.format(name=name), settings)
     file = file.with_name(f"{name}.toml")
-    return Change(LocalNode(file, node_config_of(text, file)), {}, {}, text)
+    return FileEdit(LocalNode(file, node_config_of(text, file)), {}, {}, text)
 
 
 def bootstrap_of(nodes: list[LocalNode]) -> str:

@@ -9,21 +9,21 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.node.local_cluster.node_files import (
     PORTS_PER_NODE,
-    Change,
+    FileEdit,
     LocalNode,
     check_wanted,
 )
 from aegis_cluster.node.local_cluster.toml_text import with_settings
 
 if TYPE_CHECKING:
-    from aegis_cluster.node.local_cluster.node_files import Wanted
+    from aegis_cluster.node.local_cluster.node_files import ClusterOptions
 
 KAFKA_OFFSET: Final = 10
 HTTP_OFFSET: Final = 45
 """Gateways move too, into the ports between the base port and those of the first node."""
 
 
-def moves_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[Change]:
+def moves_for(nodes: Sequence[LocalNode], wanted: ClusterOptions) -> list[FileEdit]:
     """Return the changes for the wanted base port, each with its node as it will be; none if the
     nodes have that port. Nothing is written. Raises `ConfigError`."""
     base = wanted.base_port
@@ -76,5 +76,5 @@ def moves_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[Change]:
                 " `peers` while the cluster is down.",
                 file=str(file),
             ) from error
-        changes.append(Change(LocalNode(file, moved), {}, {}, text))
+        changes.append(FileEdit(LocalNode(file, moved), {}, {}, text))
     return changes

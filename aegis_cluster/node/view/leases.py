@@ -20,7 +20,7 @@ from aegis_cluster import limits
 
 TICK_MS_MAX: Final = 1_500
 """The longest step of the table's clock, which may be this far ahead at a grant."""
-TOKEN_REIGN_BITS: Final = 24
+TOKEN_EPOCH_BITS: Final = 24
 """A token consists of the reign in which it was granted and a counter of this many bits."""
 
 GRANTED: Final = "granted"
@@ -67,16 +67,16 @@ class LeaseTable:
         ttl_ms: int,
         *,
         now_ms: int,
-        reign: int,
+        epoch: int,
     ) -> LeaseResult:
         if action == "acquire":
-            return self.acquire(name, holder, ttl_ms, now_ms=now_ms, reign=reign)
+            return self.acquire(name, holder, ttl_ms, now_ms=now_ms, epoch=epoch)
         if action == "renew":
             return self.renew(name, holder, token, ttl_ms, now_ms=now_ms)
         return self.release(name, holder, token)
 
     def acquire(
-        self, name: str, holder: str, ttl_ms: int, *, now_ms: int, reign: int
+        self, name: str, holder: str, ttl_ms: int, *, now_ms: int, epoch: int
     ) -> LeaseResult:
         """Grant the lease unless another has it. Asking again returns the same token."""
         self.expire(now_ms)
@@ -86,7 +86,7 @@ class LeaseTable:
         if lease is None and len(self.held) >= limits.LEASES_MAX:
             return LeaseResult(REFUSED)
         return self._grant(
-            name, holder, lease.token if lease else self._token(reign), now_ms, ttl_ms
+            name, holder, lease.token if lease else self._token(epoch), now_ms, ttl_ms
         )
 
     def renew(self, name: str, holder: str, token: int, ttl_ms: int, *, now_ms: int) -> LeaseResult:
@@ -118,11 +118,11 @@ class LeaseTable:
         self.held[name] = Lease(holder, token, expires_ms)
         return LeaseResult(GRANTED, token, holder, expires_ms - now_ms)
 
-    def _token(self, reign: int) -> int:
+    def _token(self, epoch: int) -> int:
         """Return a token higher than all earlier ones.
 
         This holds even if the view has lost its state, because reigns then start from the time of
         day (`replica`).
         """
-        self.last_token = max(self.last_token + 1, reign << TOKEN_REIGN_BITS)
+        self.last_token = max(self.last_token + 1, epoch << TOKEN_EPOCH_BITS)
         return self.last_token

@@ -283,7 +283,7 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
 
     def change_voters(self, wanted: Collection[int]) -> None:
         """As leader, take the next step towards these voters, unless one is under way."""
-        is_settled = self.table.reign == self.raftCurrentTerm  # so earlier leaders' steps count
+        is_settled = self.table.epoch == self.raftCurrentTerm  # so earlier leaders' steps count
         if not (self.leads and is_settled):
             self._changed_at = 0
             return
@@ -354,9 +354,9 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
             blank=self.blank,
         ):
             return False
-        return self._has_room(message.get("serialized"))
+        return self._has_capacity(message.get("serialized"))
 
-    def _has_room(self, chunk: tuple[bytes, bool, bool] | None) -> bool:
+    def _has_capacity(self, chunk: tuple[bytes, bool, bool] | None) -> bool:
         """Limit the total size of a snapshot, which the library collects in memory."""
         if chunk is not None:
             data, is_first, _is_last = chunk

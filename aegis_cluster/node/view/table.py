@@ -53,7 +53,7 @@ class ViewTable:
 
     def __init__(self) -> None:
         self.clock_ms = 0
-        self.reign = 0
+        self.epoch = 0
         """The term of the leader whose ticks advance the clock; 0 before the first."""
         self.nodes: dict[int, NodeRecord] = {}
         self.leases = LeaseTable()
@@ -94,7 +94,7 @@ class ViewTable:
                 case ("node", int(node), dict(announcement)):
                     return self._node(node, announcement)
                 case ("reign", int(term)):
-                    return self._reign(term)
+                    return self._begin_epoch(term)
                 case ("voters", tuple(voters)):
                     return self._voters(voters)
                 case ("tick", int(term), int(delta_ms), int(ticks), bytes(digest)):
@@ -112,8 +112,8 @@ class ViewTable:
         self.nodes[node] = NodeRecord(dict(announcement), self.clock_ms)
         return LeaseResult("announced")
 
-    def _reign(self, term: int) -> LeaseResult:
-        self.reign = max(self.reign, term)
+    def _begin_epoch(self, term: int) -> LeaseResult:
+        self.epoch = max(self.epoch, term)
         return LeaseResult("reigns")
 
     def _voters(self, voters: tuple[Any, ...]) -> LeaseResult:
@@ -124,7 +124,7 @@ class ViewTable:
         return LeaseResult("voters")
 
     def _tick(self, term: int, delta_ms: int, ticks: int, digest: bytes) -> LeaseResult:
-        if term != self.reign or delta_ms < 0:
+        if term != self.epoch or delta_ms < 0:
             return REFUSAL
         if ticks == self.ticks and digest != self.digest:
             self.diverged = True
@@ -138,9 +138,9 @@ class ViewTable:
 
     def _lease(self, action: str, fields: Sequence[Any]) -> LeaseResult:
         lease = check_lease(fields)
-        if not self.reign:
+        if not self.epoch:
             return REFUSAL  # the clock has not started yet
-        return self.leases.apply(action, *lease, now_ms=self.clock_ms, reign=self.reign)
+        return self.leases.apply(action, *lease, now_ms=self.clock_ms, epoch=self.epoch)
 
     # ---- snapshots
 
@@ -153,10 +153,10 @@ class ViewTable:
         version, state, digest = fields
         if version != _VERSION:
             raise ValueError(f"a view of version {version}")
-        clock_ms, reign, ticks, last_token, nodes, leases, *voters = state
+        clock_ms, epoch, ticks, last_token, nodes, leases, *voters = state
         self.voters = tuple(voters)
         self.clock_ms = clock_ms
-        self.reign = reign
+        self.epoch = epoch
         self.ticks = ticks
         self.nodes = {node: NodeRecord(dict(record), seen_ms) for node, record, seen_ms in nodes}
         self.leases = LeaseTable({name: Lease(*lease) for name, *lease in leases}, last_token)
@@ -166,7 +166,7 @@ class ViewTable:
         nodes = tuple((node, r.announcement, r.seen_ms) for node, r in sorted(self.nodes.items()))
         leases = tuple((name, *lease) for name, lease in sorted(self.leases.held.items()))
         last_token = self.leases.last_token
-        return (self.clock_ms, self.reign, self.ticks, last_token, nodes, leases, *self.voters)
+        return (self.clock_ms, self.epoch, self.ticks, last_token, nodes, leases, *self.voters)
 
 
 def check_lease(fields: Sequence[Any]) -> tuple[str, str, int, int]:

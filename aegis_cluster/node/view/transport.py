@@ -96,7 +96,7 @@ class _ViewSocket(LinkSocket):
 
 
 @dataclass(slots=True)
-class _Link:
+class _ViewLink:
     """The link to one other node.
 
     dialer: our link to a voter, once its address is known. None for a node that only reads, which
@@ -140,8 +140,8 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
         self._setup = setup
         self._context = context
         self._incarnation = time.time_ns() // 1_000
-        self._links: dict[str, _Link] = {}
-        self._readers: dict[str, _Link] = {}
+        self._links: dict[str, _ViewLink] = {}
+        self._readers: dict[str, _ViewLink] = {}
         self._keep_at = 0.0
         self._endpoints = dict(setup.voters)
         self._router: zmq.Socket[bytes] | None = None
@@ -177,11 +177,11 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
             self._down(reader)
         endpoint = self._endpoints.get(int(node.id))
         if endpoint is None:
-            self._links[node.id] = _Link(node, None)
+            self._links[node.id] = _ViewLink(node, None)
             return
         keys = None if self._setup.keys is None else self._setup.keys.links
         dialer = Dialer(endpoint, keys, self._open, who="this node")
-        self._links[node.id] = _Link(node, dialer)
+        self._links[node.id] = _ViewLink(node, dialer)
         dialer.dial(time.monotonic())
 
     def follow(self, endpoints: Mapping[int, str], voters: Iterable[Node]) -> None:
@@ -249,7 +249,7 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
         except Exception as error:  # noqa: BLE001 - the library's, caused by a peer's message
             self._receiver.pysyncobj_raised(error)
 
-    def _link_of(self, frame: Frame, socket: zmq.Socket[bytes], origin: list[bytes]) -> _Link:
+    def _link_of(self, frame: Frame, socket: zmq.Socket[bytes], origin: list[bytes]) -> _ViewLink:
         """Return the sender's link. Raises `PeerViolation` if the frame came on another one."""
         link = self._links.get(frame.sender)
         if socket is not self._router:
@@ -261,7 +261,7 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
             return self._reader(frame, origin[0])
         raise PeerViolation("a frame of the view from an unknown sender", sender=frame.sender)
 
-    def _reader(self, frame: Frame, routing_id: bytes) -> _Link:
+    def _reader(self, frame: Frame, routing_id: bytes) -> _ViewLink:
         sender = frame.sender
         known = self._readers.get(sender)
         if known is not None and known.routing_id == routing_id:
@@ -273,10 +273,10 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
             self._down(known)
         if len(self._readers) >= limits.VIEW_NODES_MAX:
             raise PeerViolation("too many nodes read the view", sender=sender)
-        self._readers[sender] = _Link(Node(sender), None, routing_id, frame.incarnation)
+        self._readers[sender] = _ViewLink(Node(sender), None, routing_id, frame.incarnation)
         return self._readers[sender]
 
-    def _received(self, link: _Link, frame: Frame) -> None:
+    def _received(self, link: _ViewLink, frame: Frame) -> None:
         now = time.monotonic()
         if frame.incarnation < link.incarnation and now - link.heard_at < DEAD_S:
             self.dropped += 1  # from before the sender's restart
@@ -314,7 +314,7 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
             if now - link.sent_at > PING_S:
                 self._send(link, None)
 
-    def _follow(self, link: _Link, now: float) -> None:
+    def _follow(self, link: _ViewLink, now: float) -> None:
         """Connect to a voter again whenever that is due."""
         if link.dialer is not None:
             for is_connected in link.dialer.changes(now):
@@ -323,7 +323,7 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
                     link.dialer.dial(now)
             link.dialer.follow(now)
 
-    def _send(self, link: _Link, message: dict[str, Any] | None) -> bool:
+    def _send(self, link: _ViewLink, message: dict[str, Any] | None) -> bool:
         link.sent_at = time.monotonic()
         term = self._receiver.raftCurrentTerm
         part = frames.encode(
@@ -337,12 +337,12 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
         self._down(link)
         return False
 
-    def _up(self, link: _Link) -> None:
+    def _up(self, link: _ViewLink) -> None:
         link.is_up = True
         note = self._onNodeConnected if link.is_voter else self._onReadonlyNodeConnected
         note(link.node)
 
-    def _down(self, link: _Link) -> None:
+    def _down(self, link: _ViewLink) -> None:
         was_up = link.is_up
         link.is_up = False
         if not link.is_voter and self._readers.get(link.node.id) is link:

@@ -52,7 +52,7 @@ logging.getLogger("pysyncobj").propagate = False  # we count its errors and log 
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _PendingCommand:
     """A command without an answer yet."""
 
     deadline: float
@@ -84,9 +84,9 @@ class View:
         self._build_at = 0.0
         self._built_at = 0.0
         self._pauses = Pauses(REBUILDS)
-        self._waiting: list[_Waiting] = []
+        self._waiting: list[_PendingCommand] = []
         self._announced_at = 0.0
-        self._reigned_at = 0.0
+        self._epoch_proposed_at = 0.0
         self._clock_is_wrong = False
         self._measured_at: float | None = None
         """The time up to which the table's clock was advanced; None before our reign."""
@@ -151,7 +151,7 @@ class View:
         the steps any more, and each node goes over to the wanted ones with what it has."""
         if replica.leader or self._wanted in ((), replica.voters):
             self._led_at = now
-        elif now - self._led_at >= STRANDED_S or not replica.table.reign:
+        elif now - self._led_at >= STRANDED_S or not replica.table.epoch:
             replica.count_with(self._wanted)
             replica.pass_unknown_terms()
         if self._wanted:
@@ -230,7 +230,7 @@ class View:
     # ---- commands
 
     def _propose(self, replica: ViewReplica, command: Sequence[Any], answer: Answer) -> None:
-        waiting = _Waiting(time.monotonic() + COMMAND_ANSWER_S, answer)
+        waiting = _PendingCommand(time.monotonic() + COMMAND_ANSWER_S, answer)
         self._waiting.append(waiting)
         replica.propose(command, waiting.settle)
 
@@ -246,10 +246,10 @@ class View:
             self._measured_at = None
             return
         term = replica.raftCurrentTerm
-        if replica.table.reign != term:
+        if replica.table.epoch != term:
             self._measured_at = None
-            if now - self._reigned_at >= REPEAT_S:
-                self._reigned_at = now
+            if now - self._epoch_proposed_at >= REPEAT_S:
+                self._epoch_proposed_at = now
                 self._propose(replica, ("reign", term), _ignore)
         elif self._measured_at is None:
             self._measured_at = now
@@ -314,7 +314,7 @@ class View:
             return f"the library fails ({replica.failure})"
         if not replica.leader:
             return "no leader is known" if replica.hasQuorum else "too few of its nodes are heard"
-        if replica.blank or not replica.table.reign:
+        if replica.blank or not replica.table.epoch:
             return "it is starting"
         return ""
 
@@ -330,7 +330,7 @@ class View:
             "role": self._role,
             "leader": 0 if replica is None else replica.leader,
             "voters": [] if replica is None else list(replica.voters),
-            "reign": table.reign,
+            "reign": table.epoch,
             "clock_ms": table.clock_ms,
             "rebuilds": self.rebuilds,
             "nodes": [

@@ -22,7 +22,7 @@ class OpenListener(NamedTuple):
 
 
 def open_listeners(facts: Mapping[str, Any]) -> Iterator[OpenListener]:
-    """Yield the listeners without authentication, from the facts of `node.machine_facts`."""
+    """Yield the listeners without authentication, from the facts of `node.diagnostics`."""
     for listener in facts.get("doors", ()):
         kind = listener["kind"]
         at = HostPort(listener["host"], listener["port"])

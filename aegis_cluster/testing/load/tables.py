@@ -55,7 +55,7 @@ class Tables(Workload):
         self._end = 0
         self.counts["tables_read"] = 0
         self.keep("writer", self._write)
-        self.keep("teller", self._tell)
+        self.keep("teller", self._run_teller)
         self.keep("reader", self._read_again)
 
     async def _write(self, engine: StreamingEngine) -> None:
@@ -74,7 +74,7 @@ class Tables(Workload):
             self._end = max(self._end, stored.offset + 1)
             await asyncio.sleep(self.rng.random() / 25)
 
-    async def _tell(self, engine: StreamingEngine) -> None:
+    async def _run_teller(self, engine: StreamingEngine) -> None:
         async with engine.producer(transactional_id="table", transaction_timeout="2s") as producer:
             while not self.is_calm:
                 number = next(self._numbers)

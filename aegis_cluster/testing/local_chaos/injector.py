@@ -69,7 +69,7 @@ def _cluster(directory: Path) -> LocalCluster:
     def probe(_endpoint: str, _timeout: float) -> dict[str, Any]:
         raise NotImplementedError  # only calls that wait for nodes need it
 
-    return LocalCluster(directory, probe=probe, tell=lambda _: None)
+    return LocalCluster(directory, probe=probe, notify=lambda _: None)
 
 
 def _restore(cluster: LocalCluster, nodes: Sequence[str]) -> None:

@@ -102,7 +102,7 @@ class SimulatedSocket:
     def connected(self) -> None:
         self._heard_us = self._scheduler.now_us
         self._scheduler.after(LOOK_US, self._check_answers)
-        self._loop.call_soon(self._tell, CONNECTED)
+        self._loop.call_soon(self._notify, CONNECTED)
 
     def lost(self) -> None:
         if not self.closed:
@@ -128,7 +128,7 @@ class SimulatedSocket:
 
     # ---- in the loop
 
-    def _tell(self, event: int) -> None:
+    def _notify(self, event: int) -> None:
         if not self.closed:
             self._on_event(event)
 
@@ -143,7 +143,7 @@ class SimulatedSocket:
     def _lose(self) -> None:
         """Report the lost connection, after the messages that arrived before."""
         self._read()
-        self._tell(LOST)
+        self._notify(LOST)
 
 
 class _News:

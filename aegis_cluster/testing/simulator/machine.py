@@ -36,7 +36,7 @@ class Machine:
         self,
         *,
         number: int,
-        founders: Sequence[Member],
+        initial_members: Sequence[Member],
         scheduler: Scheduler,
         network: Network,
         rng: random.Random,
@@ -48,8 +48,8 @@ class Machine:
         self.number = number
         self.name = f"node-{number}"
         self.member = Member(NodeId(number), f"incarnation-{number}")
-        if number <= len(founders):
-            self.member = founders[number - 1]
+        if number <= len(initial_members):
+            self.member = initial_members[number - 1]
         self.address = self.address_of(number)
         self.join: tuple[NodeAddress, ...] = ()
         """The addresses in its file, if it was added or has moved."""
@@ -85,7 +85,7 @@ class Machine:
         tail."""
         self.older: dict[int, dict[str, bytes]] = {}
         """The stored segments, one checkpoint earlier."""
-        self._founders = tuple(founders)
+        self._initial_members = tuple(initial_members)
         self._powers = 0
         """The number of power losses."""
 
@@ -115,8 +115,8 @@ class Machine:
     # ---- its identity
 
     @property
-    def is_founder(self) -> bool:
-        return self.member in self._founders
+    def is_initial_member(self) -> bool:
+        return self.member in self._initial_members
 
     def context(self, shard: int, boot: int) -> ShardContext:
         """The start parameters of a shard's process."""
@@ -128,8 +128,10 @@ class Machine:
             shard=ShardId(shard),
             shards=self.shards,
             boot_id=f"{self.number}-{boot}",
-            founders=self._founders if self.is_founder else (),
-            peers=() if self.join else tuple(self.address_of(m.node) for m in self._founders),
+            founders=self._initial_members if self.is_initial_member else (),
+            peers=()
+            if self.join
+            else tuple(self.address_of(m.node) for m in self._initial_members),
             join=self.join,
             book=self.book,
             finalized=self.finalized,

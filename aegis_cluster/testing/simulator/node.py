@@ -312,7 +312,7 @@ def bootstrap_of(nodes: Iterable[SimulatedNode]) -> str:
     return ",".join(control_endpoint(*node.address) for node in nodes)
 
 
-def founders_of(nodes: int) -> tuple[Member, ...]:
+def initial_members_of(nodes: int) -> tuple[Member, ...]:
     """The founding members of a cluster with this number of nodes."""
     return tuple(Member(NodeId(n), f"incarnation-{n}") for n in range(1, nodes + 1))
 
@@ -328,8 +328,8 @@ def new_nodes(
     new_rng: makes a random generator for each.
     rest: see `Machine`.
     """
-    founders = founders_of(count)
+    initial_members = initial_members_of(count)
     return [
-        kind(number=number, founders=founders, rng=new_rng(), **rest)
+        kind(number=number, initial_members=initial_members, rng=new_rng(), **rest)
         for number in range(1, count + 1)
     ]

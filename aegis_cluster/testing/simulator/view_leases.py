@@ -45,7 +45,7 @@ class ViewLeases:
         holder = lease.holder
         token = lease.token
         ttl_ms = int(lease.ttl * 1000)
-        outcome = table.apply(action, name, holder, token, ttl_ms, now_ms=now_ms, reign=1)
+        outcome = table.apply(action, name, holder, token, ttl_ms, now_ms=now_ms, epoch=1)
         if random.random() < LOST:
             await asyncio.sleep(timeout)
             raise OutcomeUnknown("No node could tell what became of the lease.")

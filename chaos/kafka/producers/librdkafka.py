@@ -22,8 +22,8 @@ def main(bootstrap: str, topic: str, name: str, pause_ms: str, *settings: str) -
     sent = 0
     while reading.is_alive():
         partition = sent % partitions
-        tell = partial(_tell, sent, partition)
-        producer.produce(topic, f"{name}-{sent}", partition=partition, on_delivery=tell)
+        notify = partial(_notify, sent, partition)
+        producer.produce(topic, f"{name}-{sent}", partition=partition, on_delivery=notify)
         sent += 1
         producer.poll(0)
         time.sleep(int(pause_ms) / 1_000)
@@ -31,7 +31,7 @@ def main(bootstrap: str, topic: str, name: str, pause_ms: str, *settings: str) -
     print("sent", sent, flush=True)
 
 
-def _tell(number: int, partition: int, error: Any, message: Any) -> None:
+def _notify(number: int, partition: int, error: Any, message: Any) -> None:
     if error is None:
         offset = message.offset()  # none if only a later batch has shown that it is stored
         print("ok", number, partition, -1 if offset is None else offset, flush=True)

@@ -58,8 +58,8 @@ def test_memory_is_found_in_closures_and_not_behind_the_simulator():
 
 
 def test_the_command_names_known_faults_and_fails_on_others(monkeypatch, capsys):
-    def run_seed(seed, tell):
-        tell(f"seed {seed}: day 30")
+    def run_seed(seed, notify):
+        notify(f"seed {seed}: day 30")
         known = Finding("disk", "node 1: bytes of segments of prices grow: [1]")
         report = AgeReport(seed, findings=[known])
         if seed == 2:

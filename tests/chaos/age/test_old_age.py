@@ -71,7 +71,7 @@ def test_a_seed_repeats_its_run_and_all_figures():
         troubles={5: troubles.no_network},
     )
     told = []
-    first, second = run_seed(3, plan), run_seed(3, plan, tell=told.append)
+    first, second = run_seed(3, plan), run_seed(3, plan, notify=told.append)
     assert told[-1].endswith("burst 12 of 13")
     assert first.problems == []
     assert (first.trace, first.censuses) == (second.trace, second.censuses)

@@ -76,7 +76,7 @@ def test_only_ticks_of_the_current_reign_advance_the_clock(table: ViewTable) -> 
     tick(table, delta_ms=60_000, term=2)
     assert table.clock_ms == 1_000 + TICK_MS_MAX
     do(table, "reign", 1)
-    assert table.reign == 2
+    assert table.epoch == 2
 
 
 def test_leases_expire_by_the_clock_of_the_table(table: ViewTable) -> None:

@@ -15,7 +15,7 @@ from aegis_cluster import limits
 from aegis_cluster.errors import ConfigError, MessageTooLarge, NotReady
 from aegis_cluster.node.view import frames
 from aegis_cluster.node.view.frames import Frame
-from aegis_cluster.node.view.leases import GRANTED, HELD, LOST, TOKEN_REIGN_BITS
+from aegis_cluster.node.view.leases import GRANTED, HELD, LOST, TOKEN_EPOCH_BITS
 from aegis_cluster.node.view.replica import APPEND_S, ELECTION_S_MAX, ELECTION_S_MIN, ViewReplica
 from aegis_cluster.node.view.view import FAILURES_MAX
 from tests.cluster.view.trio import CLUSTER_ID, TIME, Views
@@ -128,11 +128,11 @@ def test_leases_survive_the_death_of_the_leader(views: Views) -> None:
 
 def test_a_paused_leader_is_replaced_and_follows_when_it_resumes(views: Views) -> None:
     leader = views.leader()
-    reign = views.described()[leader]["reign"]
+    epoch = views.described()[leader]["reign"]
     views.paused.add(leader)
     views.until(lambda: views.leader() not in (0, leader), "another one leads")
     other = views.leader()
-    assert views.acquire(other, next(names), "a").token >> TOKEN_REIGN_BITS > reign
+    assert views.acquire(other, next(names), "a").token >> TOKEN_EPOCH_BITS > epoch
     views.paused.clear()
     views.until(views.is_whole, "it has woken up")
     assert views.leader() == other
@@ -256,7 +256,7 @@ def test_a_node_is_heard_again_although_its_old_connection_was_still_open(views:
 
 def test_malformed_and_foreign_messages_change_nothing(views: Views) -> None:
     leader = views.leader()
-    reign = views.described()[leader]["reign"]
+    epoch = views.described()[leader]["reign"]
     endpoint = views.voters[leader]
     port = int(endpoint.rpartition(":")[2])
     vote = {"type": "request_vote", "term": 2**40, "last_log_index": 2**40, "last_log_term": 2**40}
@@ -282,7 +282,7 @@ def test_malformed_and_foreign_messages_change_nothing(views: Views) -> None:
             )
     views.turn_for(ELECTION_S_MAX)
     assert views.leader() == leader
-    assert views.described()[leader]["reign"] == reign
+    assert views.described()[leader]["reign"] == epoch
     assert views.replica(leader).failures == 0
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from aegis_cluster.node.view import replica as replica_module
 from aegis_cluster.node.view import view as view_module
-from aegis_cluster.node.view.leases import GRANTED, HELD, TOKEN_REIGN_BITS
+from aegis_cluster.node.view.leases import GRANTED, HELD, TOKEN_EPOCH_BITS
 from aegis_cluster.node.view.voters import next_voters
 from tests.cluster.view.trio import Views
 
@@ -73,4 +73,4 @@ def test_the_view_goes_on_if_its_voters_went_before_their_successors_came(views,
     want(views, 5)
     have(views, 5)
     assert views.acquire(5, "job", "second").kind == HELD
-    assert views.acquire(5, "other job", "second").token > lease.token + (900 << TOKEN_REIGN_BITS)
+    assert views.acquire(5, "other job", "second").token > lease.token + (900 << TOKEN_EPOCH_BITS)

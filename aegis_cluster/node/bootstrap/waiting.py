@@ -16,15 +16,15 @@ from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.host import system
+from aegis_cluster.node.bootstrap.answers import answer
+from aegis_cluster.node.bootstrap.asking import PAUSE_S
+from aegis_cluster.node.bootstrap.empty_node import EmptyNode
+from aegis_cluster.node.bootstrap.probes import serve_probes
+from aegis_cluster.node.bootstrap.seeking import Seeker
 from aegis_cluster.node.directory.adding import described
 from aegis_cluster.node.directory.duplicates import is_duplicate, mark_duplicate
 from aegis_cluster.node.directory.entering import end_waiting, enter_cluster, own_incarnation
 from aegis_cluster.node.directory.identity import RESTORE_NAME, has_data
-from aegis_cluster.node.founding.answers import answer
-from aegis_cluster.node.founding.asking import PAUSE_S
-from aegis_cluster.node.founding.candidate import Candidate
-from aegis_cluster.node.founding.probes import serve_probes
-from aegis_cluster.node.founding.seeking import Seeker
 from aegis_cluster.node.node_security import listening_host, node_keys, secrets_of
 from aegis_cluster.node.supervisor import STOP_SIGNALS
 from aegis_cluster.security.key_owner import KeyOwner
@@ -32,40 +32,40 @@ from aegis_cluster.security.secret import admin_links
 from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:
-    from aegis_cluster.node.founding.candidate import Entry
+    from aegis_cluster.node.bootstrap.empty_node import Placement
     from aegis_cluster.node_config import NodeConfig
 
 POLL_S: Final = 0.02
 
 
-def wait_for_cluster(config: NodeConfig, tell: Callable[[str], None]) -> bool:
+def wait_for_cluster(config: NodeConfig, notify: Callable[[str], None]) -> bool:
     """Return True once the node's directory has an identity, and False if the node was asked to
     stop before. Raises `ConfigError`."""
-    return asyncio.run(_wait(config, tell))
+    return asyncio.run(_wait(config, notify))
 
 
-async def _wait(config: NodeConfig, tell: Callable[[str], None]) -> bool:
+async def _wait(config: NodeConfig, notify: Callable[[str], None]) -> bool:
     disk = RealDisk()
     directory = str(config.data)
 
-    def store(entry: Entry) -> None:
+    def store(entry: Placement) -> None:
         enter_cluster(disk, config.data, config.others, *entry)
-        how = "is a founder of" if entry.is_founder else "joins"
-        tell(f"{config.name} {how} cluster {entry.cluster_id}, as node {entry.me.node}")
+        how = "is a founder of" if entry.is_initial_member else "joins"
+        notify(f"{config.name} {how} cluster {entry.cluster_id}, as node {entry.me.node}")
 
     def is_restoring() -> bool:
         return disk.exists(f"{directory}/{RESTORE_NAME}") or (
-            candidate.entry is None and has_data(directory)
+            empty_node.entry is None and has_data(directory)
         )
 
     async def wait_for_restore() -> None:
-        while candidate.entry is not None or not has_data(directory):  # noqa: ASYNC110
+        while empty_node.entry is not None or not has_data(directory):  # noqa: ASYNC110
             await asyncio.sleep(PAUSE_S)
         end_waiting(disk, config.data)
-        tell(f"{config.name} starts from a restored backup")
+        notify(f"{config.name} starts from a restored backup")
 
     me = replace(described(config), incarnation=own_incarnation(disk, directory, _draw))
-    candidate = Candidate(
+    empty_node = EmptyNode(
         me,
         config.peers,
         draw=_draw,
@@ -76,9 +76,9 @@ async def _wait(config: NodeConfig, tell: Callable[[str], None]) -> bool:
     )
     secrets = secrets_of(config)
     seeker = Seeker(
-        candidate,
+        empty_node,
         [control_endpoint(*other) for other in config.others],
-        tell,
+        notify,
         admin_links(secrets) if secrets else None,
         insecure=config.insecure,
     )
@@ -94,8 +94,8 @@ async def _wait(config: NodeConfig, tell: Callable[[str], None]) -> bool:
         sockets = ZeroMQSockets({Listener.CONTROL: endpoint}, keys=keys, insecure=config.insecure)
         stack.callback(sockets.close)
         for address in filter(None, (config.http, config.http_metrics)):
-            stack.callback((await serve_probes(candidate, config, address)).close)
-        work = stop.wait(), seeker.seek(), wait_for_restore(), _listen(candidate, sockets)
+            stack.callback((await serve_probes(empty_node, config, address)).close)
+        work = stop.wait(), seeker.seek(), wait_for_restore(), _listen(empty_node, sockets)
         async with meanwhile(*work) as tasks:
             ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in ended:
@@ -103,12 +103,12 @@ async def _wait(config: NodeConfig, tell: Callable[[str], None]) -> bool:
     return not stop.is_set()
 
 
-async def _listen(candidate: Candidate, sockets: ZeroMQSockets) -> None:
+async def _listen(empty_node: EmptyNode, sockets: ZeroMQSockets) -> None:
     while True:
         sockets.poll(0)
         for origin, message in iter(partial(sockets.receive, Listener.CONTROL), None):
             is_admin = not sockets.proof or KeyOwner.read(sockets.proof).is_operator
-            if (reply := answer(candidate, message, is_admin=is_admin)) is not None:
+            if (reply := answer(empty_node, message, is_admin=is_admin)) is not None:
                 sockets.reply(Listener.CONTROL, origin, reply)
         list(sockets.clients_gone())
         await asyncio.sleep(POLL_S)

@@ -24,21 +24,21 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import NodeInfo
 
 
-class Entry(NamedTuple):
+class Placement(NamedTuple):
     """A node's place in a cluster.
 
     nodes: those that it knows.
-    is_founder: these are the founders.
+    is_initial_member: these are the founders.
     """
 
     cluster_id: str
     release: int
     me: NodeInfo
     nodes: Sequence[NodeInfo]
-    is_founder: bool
+    is_initial_member: bool
 
 
-class Candidate:
+class EmptyNode:
     """A node with an empty disk, which may found a cluster or join one.
 
     me: with any id.
@@ -55,7 +55,7 @@ class Candidate:
         peers: Sequence[NodeAddress],
         *,
         draw: Callable[[], str],
-        store: Callable[[Entry], None],
+        store: Callable[[Placement], None],
         is_duplicate: bool = False,
         store_refusal: Callable[[], None] = lambda: None,
         is_restoring: Callable[[], bool] = lambda: False,
@@ -65,7 +65,7 @@ class Candidate:
         self.is_duplicate = is_duplicate
         self._store_refusal = store_refusal
         self.draw = draw
-        self.entry: Entry | None = None
+        self.entry: Placement | None = None
         self.roll_calls = 0
         self.why = "it has not asked its peers yet."
         """Why it still waits."""
@@ -77,12 +77,14 @@ class Candidate:
         """The sentence for clients and probes."""
         return f"{self.me.name} has an empty disk and waits: {self.why}"
 
-    def standing(self) -> Standing:
+    def status(self) -> Standing:
         entry = self.entry
         if entry is None:
             return Standing("", versions.NEWEST, node_to_fields(self.me), [], list(self._peers))
-        founders = [node_to_fields(node) for node in entry.nodes if entry.is_founder]
-        return Standing(entry.cluster_id, entry.release, node_to_fields(entry.me), founders, [])
+        initial_members = [node_to_fields(node) for node in entry.nodes if entry.is_initial_member]
+        return Standing(
+            entry.cluster_id, entry.release, node_to_fields(entry.me), initial_members, []
+        )
 
     def roll_call(self) -> Standing:
         """Answer whoever is about to found or restore a cluster. Raises `ConfigError`."""
@@ -92,25 +94,27 @@ class Candidate:
                 " backup restore --waiting-node` there again if it was interrupted."
             )
         self.roll_calls += 1
-        return self.standing()
+        return self.status()
 
-    def found(self, founders: Sequence[NodeInfo]) -> Standing:
+    def create_cluster(self, initial_members: Sequence[NodeInfo]) -> Standing:
         """Found a cluster, unless this node has one. Raises `NotReady`."""
         if self.entry is None:
-            if not founders or not self._is_me(founders[0]):
+            if not initial_members or not self._is_me(initial_members[0]):
                 raise NotReady(f"{self.me.name} is not the first of these founders.")
-            self.enter(Entry(self.draw(), versions.NEWEST, founders[0], founders, True))
-        return self.standing()
+            self.enter(
+                Placement(self.draw(), versions.NEWEST, initial_members[0], initial_members, True)
+            )
+        return self.status()
 
-    def heard(self, standing: Standing, roll_calls: int) -> bool:
+    def heard(self, status: Standing, roll_calls: int) -> bool:
         """Take a peer's cluster if this disk is among its founders, and return whether it is.
 
         roll_calls: their number when the peer was asked.
         """
-        founders = [node_from_fields(fields) for fields in standing.founders]
-        me = next(filter(self._is_me, founders), None)
+        initial_members = [node_from_fields(fields) for fields in status.founders]
+        me = next(filter(self._is_me, initial_members), None)
         if me is not None and roll_calls == self.roll_calls:
-            self.enter(Entry(standing.cluster_id, standing.release, me, founders, True))
+            self.enter(Placement(status.cluster_id, status.release, me, initial_members, True))
         return me is not None
 
     def refuse_as_duplicate(self) -> None:
@@ -119,7 +123,7 @@ class Candidate:
             self._store_refusal()
             self.is_duplicate = True
 
-    def enter(self, entry: Entry) -> None:
+    def enter(self, entry: Placement) -> None:
         """Become a member, unless it is one. Nobody hears of that before it is durable."""
         if self.entry is None:
             self._store(entry)

@@ -9,32 +9,32 @@ from aegis_cluster.client.admin import readiness
 from aegis_cluster.cluster.disk_marks import Marks
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.errors import AegisError
-from aegis_cluster.node.founding import initializing
-from aegis_cluster.node.founding.candidate import Candidate
-from chaos.founding.node import FormingNode
+from aegis_cluster.node.bootstrap import initializing
+from aegis_cluster.node.bootstrap.empty_node import EmptyNode
+from chaos.bootstrap.node import FormingNode
 
 
 def init_goes_on_without_a_silent_peer(patch):
     """The peers that answer found a cluster, although the silent one may have one."""
-    founders_in = initializing.founders_in
+    initial_members_in = initializing.initial_members_in
 
     def of_those_that_answer(answers, peers):
         heard = [it for it in peers if not isinstance(answers[control_endpoint(*it)], AegisError)]
-        return founders_in(answers, heard)
+        return initial_members_in(answers, heard)
 
-    patch.setattr(initializing, "founders_in", of_those_that_answer)
+    patch.setattr(initializing, "initial_members_in", of_those_that_answer)
 
 
 def the_first_peer_founds_at_its_start(patch):
     """The first peer takes its empty disk for a new cluster."""
-    init = Candidate.__init__
+    init = EmptyNode.__init__
 
-    def founding(self, me, peers, **options):
+    def creating_cluster(self, me, peers, **options):
         init(self, me, peers, **options)
         if (me.host, me.base_port) == tuple(min(peers)):
-            self.found([me])
+            self.create_cluster([me])
 
-    patch.setattr(Candidate, "__init__", founding)
+    patch.setattr(EmptyNode, "__init__", creating_cluster)
 
 
 def the_first_peer_founds_again_on_a_new_disk(patch):
@@ -42,16 +42,20 @@ def the_first_peer_founds_again_on_a_new_disk(patch):
     store, wait = FormingNode._store, FormingNode._wait
 
     def remembering(self, entry):
-        self.founders = entry.nodes if entry.me == entry.nodes[0] and entry.is_founder else None
+        self.initial_members = (
+            entry.nodes if entry.me == entry.nodes[0] and entry.is_initial_member else None
+        )
         store(self, entry)
 
-    def founding(self):
+    def creating_cluster(self):
         wait(self)
-        if founders := getattr(self, "founders", None):
-            self.candidate.found([replace(self.candidate.me, node=founders[0].node), *founders[1:]])
+        if initial_members := getattr(self, "initial_members", None):
+            self.empty_node.create_cluster(
+                [replace(self.empty_node.me, node=initial_members[0].node), *initial_members[1:]]
+            )
 
     patch.setattr(FormingNode, "_store", remembering)
-    patch.setattr(FormingNode, "_wait", founding)
+    patch.setattr(FormingNode, "_wait", creating_cluster)
 
 
 def an_old_disk_is_trusted(patch):

@@ -88,7 +88,7 @@ class Machines:
     def ready(self):
         return json.loads(self.run("cluster status --ready --wait 3m --json"))
 
-    def found(self):
+    def create_cluster(self):
         self.start(3, 1, 2)
         self.run("cluster init --timeout 3m")
         self.run("topic create t --partitions 1")
@@ -130,7 +130,7 @@ def test_empty_nodes_wait_for_init_and_the_first_may_lose_its_disk(machines):
 
 @pytest.mark.release
 def test_an_application_writes_through_a_rotation(machines, monkeypatch):
-    machines.found()
+    machines.create_cluster()
     machines.run("keys issue billing --out billing.credential")
     monkeypatch.setenv("AEGIS_CREDENTIAL_FILE", "billing.credential")
     with StreamingEngine.connect(machines.bootstrap, request_timeout=100) as engine:
@@ -151,7 +151,7 @@ def test_an_application_writes_through_a_rotation(machines, monkeypatch):
 
 @pytest.mark.release
 def test_an_old_copy_and_a_new_machine_join_by_themselves(machines):
-    machines.found()
+    machines.create_cluster()
     machines.stop(2)
     shutil.copytree("2", "copy")
     machines.start(2)
@@ -169,7 +169,7 @@ def test_an_old_copy_and_a_new_machine_join_by_themselves(machines):
 
 @pytest.mark.release
 def test_two_empty_disks_do_not_outvote_the_third(machines):
-    machines.found()
+    machines.create_cluster()
     machines.ready()
     machines.stop(1, 2, wipe=True)
     machines.stop(3)
@@ -187,7 +187,7 @@ def test_two_empty_disks_do_not_outvote_the_third(machines):
 
 @pytest.mark.release
 def test_status_recover_and_credentials_know_nodes_that_wait(machines):
-    machines.found()
+    machines.create_cluster()
     credential = {"secret": "", "credential": machines.run("keys issue billing").strip()}
     machines.ready()
     machines.stop(2, 3, wipe=True)
@@ -206,7 +206,7 @@ def test_status_recover_and_credentials_know_nodes_that_wait(machines):
 
 @pytest.mark.release
 def test_a_refused_namesake_and_a_copy_never_replace_their_original(machines):
-    machines.found()
+    machines.create_cluster()
     machines.stop(1)
     shutil.copytree("1", "5", ignore=shutil.ignore_patterns("home"))  # as on another machine
     machines.start(1)
@@ -231,7 +231,7 @@ def test_a_refused_namesake_and_a_copy_never_replace_their_original(machines):
 
 @pytest.mark.release
 def test_acls_hold_for_credentials_and_for_gateways(machines):
-    machines.found()
+    machines.create_cluster()
     credential = {"secret": "", "credential": machines.run("keys issue billing").strip()}
     machines.run("acl enable")
     assert "billing" in machines.run("publish t", lines="2", works=False, **credential)
@@ -261,7 +261,7 @@ def test_a_founder_that_never_started_is_decommissioned(machines):
 
 @pytest.mark.release
 def test_the_manuals_restore_names_the_credentials_that_it_brings_back(machines):
-    machines.found()
+    machines.create_cluster()
     credential = {"secret": "", "credential": machines.run("keys issue billing").strip()}
     for line in ("keys issue former", "user remove former", "backup create backups"):
         machines.run(line)
@@ -276,7 +276,7 @@ def test_the_manuals_restore_names_the_credentials_that_it_brings_back(machines)
 
 
 def test_a_backup_is_restored_into_waiting_nodes(machines):
-    machines.found()
+    machines.create_cluster()
     credential = {"secret": "", "credential": machines.run("keys issue billing").strip()}
     machines.run("backup create backups")
     second = {"host": "127.0.0.2", "base_port": machines.port, "name": "n2", "data": "2"}

@@ -10,12 +10,12 @@ from aegis_cluster import versions
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.cluster.address_book import AddressBook
 from aegis_cluster.config import control_endpoint
+from aegis_cluster.node.bootstrap.answers import answer
+from aegis_cluster.node.bootstrap.empty_node import EmptyNode
+from aegis_cluster.node.bootstrap.seeking import Seeker
 from aegis_cluster.node.directory.address_file import ADDRESSES_NAME, write_book
 from aegis_cluster.node.directory.entering import enter_cluster, own_incarnation
 from aegis_cluster.node.directory.identity import read_identity, renew_incarnation
-from aegis_cluster.node.founding.answers import answer
-from aegis_cluster.node.founding.candidate import Candidate
-from aegis_cluster.node.founding.seeking import Seeker
 from aegis_cluster.storage.files.checked_file import read_typed
 from aegis_cluster.testing.simulator.node import SimulatedNode
 from aegis_cluster.testing.simulator.process import SimulatedProcess
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from aegis_cluster.broker.context import ShardContext
+    from aegis_cluster.node.bootstrap.empty_node import Placement
     from aegis_cluster.node.directory.identity import Identity
-    from aegis_cluster.node.founding.candidate import Entry
     from aegis_cluster.testing.simulator.program import Program
     from aegis_cluster.testing.simulator.programs import Programs
     from aegis_cluster.wire.protocol import Part
@@ -38,11 +38,11 @@ class FormingProcess(SimulatedProcess):
     node: FormingNode
 
     def _open_shard(self) -> None:
-        if self.node.candidate is None:
+        if self.node.empty_node is None:
             super()._open_shard()
 
     def _handle_inbox(self) -> None:
-        if self.node.candidate is None:
+        if self.node.empty_node is None:
             super()._handle_inbox()
             return
         inbox, self._inbox = self._inbox, []
@@ -50,14 +50,14 @@ class FormingProcess(SimulatedProcess):
             call(*arguments)
 
     def _request(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> None:
-        candidate = self.node.candidate
-        if candidate is None:
+        empty_node = self.node.empty_node
+        if empty_node is None:
             super()._request(listener, origin, message)
         elif listener is Listener.CONTROL:
-            roll_calls = candidate.roll_calls
-            if reply := answer(candidate, message, is_admin=True):
+            roll_calls = empty_node.roll_calls
+            if reply := answer(empty_node, message, is_admin=True):
                 self.reply(listener, origin, reply)
-            if candidate.roll_calls > roll_calls:
+            if empty_node.roll_calls > roll_calls:
                 self.node.on_roll_call(self.node)
 
 
@@ -66,13 +66,13 @@ class FormingNode(SimulatedNode):
 
     process_kind = FormingProcess
     programs: Programs
-    on_entry: Callable[[FormingNode, Entry], None]
+    on_entry: Callable[[FormingNode, Placement], None]
     on_roll_call: Callable[[FormingNode], None]
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self.candidate: Candidate | None = None
-        self._peers = [self.address_of(number + 1) for number in range(len(self._founders))]
+        self.empty_node: EmptyNode | None = None
+        self._peers = [self.address_of(number + 1) for number in range(len(self._initial_members))]
         self._others = tuple(peer for peer in self._peers if peer != self.address)
         self._seeker: Program | None = None
 
@@ -86,7 +86,7 @@ class FormingNode(SimulatedNode):
         if (identity := self.identity) is None:
             self._wait()
             return
-        self.candidate, self.member, self.finalized = None, identity.member, identity.release
+        self.empty_node, self.member, self.finalized = None, identity.member, identity.release
         path, version = f"{self.directory}/{ADDRESSES_NAME}", versions.ADDRESSES.since
         self.book = read_typed(
             self.disk, path, kind=ADDRESSES_NAME, version=version, shape=AddressBook
@@ -100,7 +100,7 @@ class FormingNode(SimulatedNode):
         return replace(
             context,
             cluster_id=identity.cluster_id,
-            founders=tuple(founder.member for founder in identity.founders),
+            founders=tuple(initial_member.member for initial_member in identity.initial_members),
             first_nodes=identity.first_nodes,
             has_gone_back=identity.has_gone_back,
         )
@@ -118,19 +118,19 @@ class FormingNode(SimulatedNode):
         self.up, self.paused = True, False
         incarnation = own_incarnation(self.disk, self.directory, self._draw)
         me = replace(self.context(0, 0).node_info, incarnation=incarnation, boot_id="")
-        self.candidate = Candidate(me, self._peers, draw=self._draw, store=self._store)
+        self.empty_node = EmptyNode(me, self._peers, draw=self._draw, store=self._store)
         self._start_process(0)
         endpoints = [control_endpoint(*other) for other in self._others]
-        seeker = Seeker(self.candidate, endpoints, lambda _: None)
+        seeker = Seeker(self.empty_node, endpoints, lambda _: None)
         self._seeker = self.programs.start(seeker.seek(), f"{self.name} with an empty disk")
 
-    def _store(self, entry: Entry) -> None:
+    def _store(self, entry: Placement) -> None:
         enter_cluster(self.disk, Path(self.directory), self._others, *entry)
         self.on_entry(self, entry)
-        self.scheduler.after(self.rng.randrange(300 * MS), self._start_shards, self.candidate)
+        self.scheduler.after(self.rng.randrange(300 * MS), self._start_shards, self.empty_node)
 
-    def _start_shards(self, candidate: Candidate) -> None:
-        if self.up and self.candidate is candidate:
+    def _start_shards(self, empty_node: EmptyNode) -> None:
+        if self.up and self.empty_node is empty_node:
             self.kill("it has a cluster")
             self.start()
 

@@ -12,19 +12,19 @@ from aegis_cluster.security.certificates import RenewedContext, TlsFiles
 
 if TYPE_CHECKING:
     from aegis_cluster.config import HostPort
-    from aegis_cluster.node.founding.candidate import Candidate
+    from aegis_cluster.node.bootstrap.empty_node import EmptyNode
     from aegis_cluster.node_config import NodeConfig
 
 REQUEST_S: Final = 5.0
 
 
-async def serve_probes(candidate: Candidate, config: NodeConfig, at: HostPort) -> asyncio.Server:
+async def serve_probes(empty_node: EmptyNode, config: NodeConfig, at: HostPort) -> asyncio.Server:
     """Listen where the gateway for HTTP will. Raises `ConfigError`."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError, EOFError, asyncio.LimitOverrunError):
             async with asyncio.timeout(REQUEST_S):
-                writer.write(_response(await reader.readuntil(b"\r\n\r\n"), candidate.waiting))
+                writer.write(_response(await reader.readuntil(b"\r\n\r\n"), empty_node.waiting))
                 await writer.drain()
         writer.close()
 

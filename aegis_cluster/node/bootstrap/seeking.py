@@ -12,11 +12,11 @@ from aegis_cluster.client.admin.joining import add_node
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.errors import AegisError, ConfigError, Unauthorized
 from aegis_cluster.ids import NodeId
-from aegis_cluster.node.founding.asking import PAUSE_S, ask_all, members_in
-from aegis_cluster.node.founding.candidate import Entry
+from aegis_cluster.node.bootstrap.asking import PAUSE_S, ask_all, members_in
+from aegis_cluster.node.bootstrap.empty_node import Placement
 
 if TYPE_CHECKING:
-    from aegis_cluster.node.founding.candidate import Candidate
+    from aegis_cluster.node.bootstrap.empty_node import EmptyNode
     from aegis_cluster.security.keys import LinkKeys
     from aegis_cluster.wire.descriptions import NodeInfo
     from aegis_cluster.wire.messages.joining import Added
@@ -28,21 +28,21 @@ class Seeker:
     """Asks the other nodes until this one has a cluster.
 
     endpoints: the control endpoints of the other nodes.
-    tell: gets each new reason to wait.
+    notify: gets each new reason to wait.
     """
 
     def __init__(
         self,
-        candidate: Candidate,
+        empty_node: EmptyNode,
         endpoints: Sequence[str],
-        tell: Callable[[str], None],
+        notify: Callable[[str], None],
         keys: LinkKeys | None = None,
         *,
         insecure: bool = False,
     ) -> None:
-        self._candidate = candidate
+        self._empty_node = empty_node
         self._endpoints = endpoints
-        self._tell = tell
+        self._notify = notify
         self._keys = keys
         self._insecure = insecure
 
@@ -53,29 +53,29 @@ class Seeker:
 
     async def seek(self) -> None:
         """Return once the candidate has a cluster."""
-        candidate = self._candidate
+        empty_node = self._empty_node
         client = self._client(self._endpoints)
         try:
-            while candidate.entry is None:
+            while empty_node.entry is None:
                 try:
                     why = await self._look(client)
                 except AegisError as error:
                     why = f"it cannot join yet. {error}"
-                if why and why != candidate.why:
-                    candidate.why = why
-                    self._tell(candidate.waiting)
-                if candidate.entry is None:
+                if why and why != empty_node.why:
+                    empty_node.why = why
+                    self._notify(empty_node.waiting)
+                if empty_node.entry is None:
                     await asyncio.sleep(PAUSE_S)
         finally:
             await client.close()
 
     async def _look(self, client: ClusterClient) -> str:
         """Try once. Returns the reason to wait, if there is one."""
-        candidate = self._candidate
-        roll_calls = candidate.roll_calls
+        empty_node = self._empty_node
+        roll_calls = empty_node.roll_calls
         answers = await ask_all(client, self._endpoints)
         members = members_in(answers)
-        if any(candidate.heard(standing, roll_calls) for standing in members.values()):
+        if any(empty_node.heard(status, roll_calls) for status in members.values()):
             return ""
         if members:
             await self._join(list(members), next(iter(members.values())).cluster_id)
@@ -93,9 +93,9 @@ class Seeker:
 
     async def _join(self, endpoints: Sequence[str], cluster_id: str) -> None:
         """Have the controller admit this node, in the place of its earlier disk if there is one."""
-        candidate = self._candidate
+        empty_node = self._empty_node
         # The stored incarnation may be in a copy of this disk, which would be the same member.
-        me = replace(candidate.me, incarnation=candidate.draw())
+        me = replace(empty_node.me, incarnation=empty_node.draw())
         client = self._client(endpoints, cluster_id)
         try:
             added = await self._admitted(client, me)
@@ -103,15 +103,17 @@ class Seeker:
             await client.close()
         known = client.metadata
         me = replace(me, node=NodeId(added.node))
-        candidate.enter(Entry(cluster_id, known.release, me, list(known.nodes.values()), False))
+        empty_node.enter(
+            Placement(cluster_id, known.release, me, list(known.nodes.values()), False)
+        )
 
     async def _admitted(self, client: ClusterClient, me: NodeInfo) -> Added:
         """Ask as a successor, and then as a new node. Raises the errors of `add_node`."""
-        if not self._candidate.is_duplicate:
+        if not self._empty_node.is_duplicate:
             with suppress(ConfigError):
                 return await add_node(client, me, client.deadline(ADMIT_S), replaces=True)
             if _namesake(client, me) is not None:  # it runs, or it would have been replaced
-                self._candidate.refuse_as_duplicate()
+                self._empty_node.refuse_as_duplicate()
         try:
             return await add_node(client, me, client.deadline(ADMIT_S))
         except ConfigError as error:

@@ -53,7 +53,7 @@ def members_in(answers: Answers) -> dict[str, Standing]:
         for at, answer in answers.items()
         if isinstance(answer, Standing) and answer.cluster_id
     }
-    places = {standing.cluster_id: at for at, standing in members.items()}
+    places = {status.cluster_id: at for at, status in members.items()}
     if len(places) > 1:
         named = ", and ".join(f"{at} to {cluster_id}" for cluster_id, at in places.items())
         raise ConfigError(f"The peers belong to different clusters: {named}. Correct `peers`.")

@@ -28,13 +28,13 @@ from aegis_cluster.errors import (
     Unavailable,
 )
 from aegis_cluster.ids import NodeId
-from aegis_cluster.node.founding.asking import ANSWER_S, PAUSE_S, ask_all, members_in
+from aegis_cluster.node.bootstrap.asking import ANSWER_S, PAUSE_S, ask_all, members_in
 from aegis_cluster.wire.descriptions import node_from_fields, node_to_fields
 from aegis_cluster.wire.messages.founding import Found, Standing
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.node.founding.asking import Answers
+    from aegis_cluster.node.bootstrap.asking import Answers
     from aegis_cluster.wire.descriptions import NodeInfo
 
 _FOR_EVER = (ConfigError, Forbidden, Unauthorized, WrongPort)
@@ -53,48 +53,48 @@ class Initialized(NamedTuple):
 
 
 async def initialize(
-    client: ClusterClient, bootstrap: Sequence[str], deadline: float, tell: Callable[[str], None]
+    client: ClusterClient, bootstrap: Sequence[str], deadline: float, notify: Callable[[str], None]
 ) -> Initialized:
     """Found a cluster unless there is one, and wait until it serves.
 
-    tell: gets reasons to wait.
+    notify: gets reasons to wait.
 
     Raises `ConfigError` for peers that disagree; `NotAccepted`; `RequestTimeout`.
     """
     endpoints = list(bootstrap)
-    founders = None
-    told = ""
+    initial_members = None
+    last_reason = ""
     is_new = False
     while True:
         answers = await ask_all(client, endpoints, is_roll_call=True, deadline=deadline)
         if members := members_in(answers):
-            standing = next(iter(members.values()))
-            return await _serving(client, standing, deadline, is_new=is_new)
+            status = next(iter(members.values()))
+            return await _serving(client, status, deadline, is_new=is_new)
         peers = _peers_in(answers)
         wanted = list(dict.fromkeys([*bootstrap, *(control_endpoint(*peer) for peer in peers)]))
         if wanted != endpoints:
             endpoints = wanted
             continue
         try:
-            before = founders
-            founders = None
-            founders = founders_in(answers, peers)
-            if founders != before:
+            before = initial_members
+            initial_members = None
+            initial_members = initial_members_in(answers, peers)
+            if initial_members != before:
                 continue
             is_new = True
-            first = control_endpoint(founders[0].host, founders[0].base_port)
-            request = Found([node_to_fields(founder) for founder in founders])
-            standing = await client.ask(first, request, client.deadline(ANSWER_S))
+            first = control_endpoint(initial_members[0].host, initial_members[0].base_port)
+            request = Found([node_to_fields(initial_member) for initial_member in initial_members])
+            status = await client.ask(first, request, client.deadline(ANSWER_S))
         except (NotReady, OutcomeUnknown, Unavailable) as error:
             if client.now() + PAUSE_S >= deadline:
                 # An attempt that the deadline has cut short says less than the one before it.
-                why = told if told and client.now() >= deadline else error
+                why = last_reason if last_reason and client.now() >= deadline else error
                 raise RequestTimeout(f"No cluster is founded yet. {why}") from error
-            if str(error) != told:
-                tell(told := str(error))
+            if str(error) != last_reason:
+                notify(last_reason := str(error))
             await asyncio.sleep(PAUSE_S)
         else:
-            return await _serving(client, standing, deadline, is_new=True)
+            return await _serving(client, status, deadline, is_new=True)
 
 
 def _peers_in(answers: Answers) -> list[NodeAddress]:
@@ -115,12 +115,12 @@ def _peers_in(answers: Answers) -> list[NodeAddress]:
     return list(next(iter(lists), ()))
 
 
-def founders_in(answers: Answers, peers: Sequence[NodeAddress]) -> list[NodeInfo]:
+def initial_members_in(answers: Answers, peers: Sequence[NodeAddress]) -> list[NodeInfo]:
     """Return the founders with their ids. Raises `NotReady` unless all peers have answered, and
     `ConfigError`."""
     if not peers:
         raise NotReady(f"No node answers. {next(iter(answers.values()))}")
-    founders = []
+    initial_members = []
     for number, peer in enumerate(peers, start=1):
         answer = answers[control_endpoint(*peer)]
         if isinstance(answer, AegisError):
@@ -131,30 +131,32 @@ def founders_in(answers: Answers, peers: Sequence[NodeAddress]) -> list[NodeInfo
                 f"The node at {peer} takes {actual} for its address. Name each node once in `peers`,"
                 " and set its `host` to that entry."
             )
-        founders.append(replace(node, node=NodeId(number)))
-    name, count = Counter(founder.name for founder in founders).most_common(1)[0]
+        initial_members.append(replace(node, node=NodeId(number)))
+    name, count = Counter(initial_member.name for initial_member in initial_members).most_common(1)[
+        0
+    ]
     if count > 1:
         raise ConfigError(f"{count} nodes are called {name}. Give each a `name` of its own.")
-    return founders
+    return initial_members
 
 
 async def _serving(
-    client: ClusterClient, standing: Standing, deadline: float, *, is_new: bool
+    client: ClusterClient, status: Standing, deadline: float, *, is_new: bool
 ) -> Initialized:
     """Wait for a controller, and in a new cluster for all its nodes."""
-    wanted = len(standing.founders) if is_new else 1
+    wanted = len(status.founders) if is_new else 1
     while True:
         try:
             await client.controller_endpoint(max(deadline, client.deadline(ANSWER_S)))
             await client.refresh([], client.deadline(ANSWER_S))
             nodes = [info.name for _, info in sorted(client.metadata.nodes.items()) if info.boot_id]
             if len(nodes) >= wanted:
-                return Initialized(standing.cluster_id, is_new, nodes)
+                return Initialized(status.cluster_id, is_new, nodes)
             why = f"Only {len(nodes)} of its {wanted} nodes have started."
         except (NotReady, Unavailable) as error:
             why = str(error)
         if client.now() >= deadline:
             raise RequestTimeout(
-                f"The cluster {standing.cluster_id} is founded, but does not serve yet. {why}"
+                f"The cluster {status.cluster_id} is founded, but does not serve yet. {why}"
             )
         await asyncio.sleep(PAUSE_S)

@@ -20,11 +20,11 @@ from aegis_cluster.wire.protocol import (
 )
 
 if TYPE_CHECKING:
-    from aegis_cluster.node.founding.candidate import Candidate
+    from aegis_cluster.node.bootstrap.empty_node import EmptyNode
     from aegis_cluster.wire.protocol import Part, Request
 
 
-def answer(candidate: Candidate, message: Sequence[Part], *, is_admin: bool) -> list[Part] | None:
+def answer(empty_node: EmptyNode, message: Sequence[Part], *, is_admin: bool) -> list[Part] | None:
     """Return the reply to a message; None if it is no request.
 
     is_admin: it may found a cluster.
@@ -34,14 +34,14 @@ def answer(candidate: Candidate, message: Sequence[Part], *, is_admin: bool) -> 
     except PeerViolation:
         return None
     try:
-        fields = _fields(candidate, request, is_admin=is_admin)
+        fields = _fields(empty_node, request, is_admin=is_admin)
         code = 0
     except AegisError as error:
         code, fields = error_to_reply(error)
     return encode_reply(request.api, fields, correlation=request.correlation, code=code)
 
 
-def _fields(candidate: Candidate, request: Request, *, is_admin: bool) -> list[Any]:
+def _fields(empty_node: EmptyNode, request: Request, *, is_admin: bool) -> list[Any]:
     api = check_version(request)
     if api is Api.HELLO:
         # Clients of any cluster are greeted, so that they hear why it waits, and ask another node.
@@ -49,8 +49,10 @@ def _fields(candidate: Candidate, request: Request, *, is_admin: bool) -> list[A
         return Hello(PROTOCOL_VERSION, "peer", theirs, 0, "", "", 0).to_fields()
     if api is Api.STANDING and is_admin:
         is_roll_call = read(AskStanding, request.fields).is_roll_call
-        return list(candidate.roll_call() if is_roll_call else candidate.standing())
+        return list(empty_node.roll_call() if is_roll_call else empty_node.status())
     if api is Api.FOUND and is_admin:
-        founders = read(Found, request.fields).founders
-        return list(candidate.found([node_from_fields(fields) for fields in founders]))
-    raise NotReady(candidate.waiting, **{EMPTY_DISK: True})
+        initial_members = read(Found, request.fields).founders
+        return list(
+            empty_node.create_cluster([node_from_fields(fields) for fields in initial_members])
+        )
+    raise NotReady(empty_node.waiting, **{EMPTY_DISK: True})

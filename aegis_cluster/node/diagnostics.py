@@ -30,13 +30,13 @@ LOW_BYTES_MIN: Final = 128 * MIB
 LOW_BYTES_MAX: Final = 20 * 1_024 * MIB
 
 
-def facts_of(config: NodeConfig, *, is_embedded: bool = False) -> dict[str, Any]:
+def node_diagnostics(config: NodeConfig, *, is_embedded: bool = False) -> dict[str, Any]:
     """Return plain values. Those about limits are this process's.
 
     is_embedded: then nothing listens at the node's own address.
     """
     return {
-        **machine_facts(config.data, config.disk_warning_bytes),
+        **machine_diagnostics(config.data, config.disk_warning_bytes),
         "shards": config.shards,
         "durability": config.durability,
         "memory": {
@@ -51,10 +51,10 @@ def facts_of(config: NodeConfig, *, is_embedded: bool = False) -> dict[str, Any]
     }
 
 
-def machine_facts(directory: Path, warning_bytes: int | None = None) -> dict[str, Any]:
+def machine_diagnostics(directory: Path, warning_bytes: int | None = None) -> dict[str, Any]:
     """Return the facts that need no node's file. The directory need not exist yet."""
     wall_ms = time.time_ns() // 1_000_000
-    facts: dict[str, Any] = {
+    diagnostics: dict[str, Any] = {
         "wall_ms": wall_ms,
         "is_clock_synchronised": system.is_clock_synchronised(),
         "open_files_limit": system.open_files_limit(),
@@ -68,8 +68,8 @@ def machine_facts(directory: Path, warning_bytes: int | None = None) -> dict[str
         usage = shutil.disk_usage(nearest_folder(directory))
         size = usage.used + usage.free  # without what only root may use
         low = low_bytes(size) if warning_bytes is None else warning_bytes
-        facts["disk"] = {"bytes": size, "free_bytes": usage.free, "is_low": usage.free < low}
-    return facts
+        diagnostics["disk"] = {"bytes": size, "free_bytes": usage.free, "is_low": usage.free < low}
+    return diagnostics
 
 
 def low_bytes(size: int) -> int:

@@ -18,24 +18,24 @@ from aegis_cluster.client.admin.status import client_for, cluster_status
 from aegis_cluster.client.connection.cluster import addresses_of
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import METADATA_VOTERS
-from aegis_cluster.node.founding.initializing import initialize
+from aegis_cluster.node.bootstrap.initializing import initialize
 from aegis_cluster.testing.plan import Plan
 from aegis_cluster.testing.simulation import Report, Simulation
 from aegis_cluster.testing.simulator.node import bootstrap_of
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from aegis_cluster.testing.simulator.watch import ReplicaWatch
-from chaos.founding.node import FormingNode
+from chaos.bootstrap.node import FormingNode
 
 if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable
 
-    from aegis_cluster.node.founding.candidate import Entry
+    from aegis_cluster.node.bootstrap.empty_node import Placement
     from aegis_cluster.testing.simulator.node import DiskCopy, SimulatedNode
     from aegis_cluster.testing.simulator.program import Program
 
 FAULTS: Final = {"kill": 3, "power": 2, "cut_node": 1, "reset": 1, "kill_shard": 1, "wipe": 1}
-TROUBLE_US: Final = 4 * SECOND
+FAULTS_US: Final = 4 * SECOND
 """How long the founding is disturbed."""
 STEP_US: Final = 30 * SECOND
 SEEN_US: Final = 3 * SECOND
@@ -69,17 +69,17 @@ class Forming(Simulation):
             node.programs = self.programs
             node.on_entry, node.on_roll_call = self._entered, self._step_taken
         self._rollbacks = rollbacks
-        self._is_troubled = True
+        self._has_faults = True
         self._inits: dict[Program, asyncio.Task[None]] = {}
         self._was_asked = False
-        self._first: Entry | None = None
+        self._first: Placement | None = None
         """The entry of the node that has founded the newest cluster."""
         self._copies: dict[int, list[DiskCopy]] = {node.number: [] for node in self.nodes}
 
     def _run(self) -> None:
         try:
             self._found_under_faults()
-            self._finish_founding()
+            self._finish_bootstrap()
             if not self._rollbacks:
                 return
             self.bootstrap()
@@ -110,13 +110,13 @@ class Forming(Simulation):
         rng, after = self._chance, self.scheduler.after
         for node in self.nodes:
             node.restart_after_us = lambda: rng.choice((MS, MS, 50 * MS, 600 * MS))
-            after(rng.randrange(TROUBLE_US // 4), node.start)
+            after(rng.randrange(FAULTS_US // 4), node.start)
         for _ in range(rng.randint(1, 5)):
-            after(rng.randrange(TROUBLE_US // 2), self._init)
+            after(rng.randrange(FAULTS_US // 2), self._init)
         for _ in range(rng.randint(0, 3)):
-            after(rng.randrange(TROUBLE_US), self._strike, rng.choice(self.nodes))
-        self._pass(TROUBLE_US)
-        self._is_troubled = False
+            after(rng.randrange(FAULTS_US), self._strike, rng.choice(self.nodes))
+        self._pass(FAULTS_US)
+        self._has_faults = False
 
     def _init(self) -> None:
         async def command() -> None:
@@ -131,12 +131,12 @@ class Forming(Simulation):
 
     def _step_taken(self, node: FormingNode, chance: float = 0.06) -> None:
         rng = self._chance
-        while self._is_troubled and rng.random() < chance:
+        while self._has_faults and rng.random() < chance:
             victim = rng.choice((node, rng.choice(self.nodes)))
             self.scheduler.after(rng.choice((0, 200, 5 * MS, 200 * MS)), self._strike, victim)
 
     def _strike(self, node: FormingNode) -> None:
-        if not self._is_troubled:
+        if not self._has_faults:
             return
         rng = self._chance
         fault = rng.choice(("wipe", "wipe", "kill", "power", "pause", "command"))
@@ -155,7 +155,7 @@ class Forming(Simulation):
             program.pause()
             self.scheduler.after(rng.randrange(SECOND), rng.choice((program.resume, program.kill)))
 
-    def _entered(self, node: FormingNode, entry: Entry) -> None:
+    def _entered(self, node: FormingNode, entry: Placement) -> None:
         self._note(f"node {node.number} enters cluster {entry.cluster_id}")
         if len(ids := self._cluster_ids()) > 1:
             self.watch.violations.append(f"there is a second cluster: {' and '.join(sorted(ids))}")
@@ -172,7 +172,7 @@ class Forming(Simulation):
     def _cluster_ids(self) -> set[str]:
         return {identity.cluster_id for node in self._forming if (identity := node.identity)}
 
-    def _finish_founding(self) -> None:
+    def _finish_bootstrap(self) -> None:
         """Do as the manual says. A cluster that has lost most founders at once is begun anew."""
         self._pass(SECOND)
         for node in self.nodes:
@@ -198,12 +198,12 @@ class Forming(Simulation):
     def _has_lost_most_voters(self) -> bool:
         assert self._first is not None
         present = {identity.member for node in self._forming if (identity := node.identity)}
-        voters = [founder.member for founder in self._first.nodes[:METADATA_VOTERS]]
+        voters = [initial_member.member for initial_member in self._first.nodes[:METADATA_VOTERS]]
         return sum(voter not in present for voter in voters) > 1
 
     def _is_formed(self) -> bool:
         controller = self.operations.controller()
-        if controller is None or any(node.candidate or not node.up for node in self._forming):
+        if controller is None or any(node.empty_node or not node.up for node in self._forming):
             return False
         registered = {info.member for info in controller.table.holders()}
         return registered == {node.member for node in self.nodes} and self.operations.is_whole()

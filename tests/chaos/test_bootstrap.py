@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from aegis_cluster.testing.simulation import Verdict
-from chaos.founding.run import run_seed
+from chaos.bootstrap.run import run_seed
 from chaos.soak import describe
-from tests.chaos import founding_mistakes as mistakes
+from tests.chaos import bootstrap_mistakes as mistakes
 from tests.planted import find
 
 pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]

@@ -1,1 +1,0 @@
-"""How nodes with empty disks become a cluster; see docs/internals/design/founding.md."""
