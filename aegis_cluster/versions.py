@@ -392,7 +392,7 @@ DELAY_NOTICES: Final = Addition("replies", "notices that a quota delays an answe
 AUDIT: Final = Addition("the topic `__audit`, requests", "refusals and administrative acts", 3)
 LATER: Final = Addition(
     "the topic `__later+`; annotations and snapshots of the logs that it delivers to; requests",
-    "messages for a later time; in `__subscriptions`, messages that are shelved",
+    "messages for a later time; in `__subscriptions`, messages that are spilled",
     3,
 )
 SHARE_GROUPS: Final = Addition(
@@ -473,7 +473,7 @@ POLL_WAITS: Final = Addition(
 )
 QUEUE_CONTROLS: Final = Addition(
     "commands in `__subscriptions`, its snapshots and requests",
-    "paused queues; `keep_unfinished`; the offsets of shelved tasks; keys that are learned late",
+    "paused queues; `keep_unfinished`; the offsets of spilled tasks; keys that are learned late",
     6,
 )
 ISSUED_KEYS: Final = Addition(
@@ -560,7 +560,7 @@ WAITING_LOOKUPS: Final = Addition(
 )
 PURGES: Final = Addition(
     "commands in `__subscriptions`, and its snapshots",
-    "the tasks and shelved messages that a purge has dropped",
+    "the tasks and spilled messages that a purge has dropped",
     6,
 )
 KEY_IDS: Final = Addition(

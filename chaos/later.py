@@ -15,7 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.delayed import clock, planning, space
-from aegis_cluster.broker.subscriptions import dispatcher, shelving
+from aegis_cluster.broker.subscriptions import dispatcher, spilling
 from aegis_cluster.client.message import from_ms, now_ms
 from aegis_cluster.errors import AegisError, OutcomeUnknown
 from aegis_cluster.testing.load.workload import Workload
@@ -43,7 +43,7 @@ class Later(Workload):
 
     needs_right_clocks = True
     knobs = (
-        (planning, "SHIPMENT_MESSAGES", 3),
+        (planning, "BATCH_MESSAGES", 3),
         (planning, "KEEP_BYTES", 300),
         (space, "SLACK_BYTES", 0),
         (clock, "NOTE_MS", 500),
@@ -148,8 +148,8 @@ class Retries(Workload):
 
     knobs = (
         (dispatcher, "SUBSCRIPTION_UNSETTLED_MAX", 12),
-        (shelving, "LONG_MS", 500),
-        (shelving, "RETURNED_AT_ONCE", 2),
+        (spilling, "LONG_MS", 500),
+        (spilling, "RETURNED_AT_ONCE", 2),
         (space, "SLACK_BYTES", 0),
     )
     JOBS: Final = 30

@@ -31,9 +31,9 @@ PACKAGES = {
     " broker.rights.gate=authorization broker.rights.screens=reply_filters"
     " broker.rights.doors=listener_warnings",
     "broker.delayed": "broker.later=__init__ broker.later.clock broker.later.requests"
-    " broker.later.arrivals broker.later.commands broker.later.shelves broker.later.space"
-    " broker.later.follower broker.later.scheduler broker.later.planning broker.later.timetable"
-    " broker.later.checks",
+    " broker.later.arrivals broker.later.commands broker.later.space broker.later.follower"
+    " broker.later.scheduler broker.later.planning broker.later.timetable broker.later.checks"
+    " broker.later.shelves=outbox broker.delayed.shelves=outbox",
     "broker.maintenance": "broker.upkeep=__init__ broker.upkeep.settling"
     " broker.upkeep.leadership broker.upkeep.backups broker.upkeep.compaction"
     " broker.upkeep.scavenging broker.upkeep.scrub broker.upkeep.retention broker.upkeep.disks",
@@ -41,6 +41,8 @@ PACKAGES = {
     "broker.network": "broker.network.crowd=connection_limit",
     "broker.replica": "broker.replica.patrol=check_rotation broker.replica.offers=snapshot_offers"
     " broker.replica.pace=move_throttle broker.replica.fold=state_machine",
+    "broker.subscriptions": "broker.subscriptions.shelving=spilling"
+    " broker.subscriptions.lines=packed_queue",
     "cdc": "client.feeds=feed_log cdc.tracker=column_filter cdc.control=commands",
     "cdc.postgres": "cdc.pgoutput cdc.postgres_rows=rows cdc.postgres_snapshot=snapshot"
     " cdc.postgres_stream=stream cdc.postgres_types=types",

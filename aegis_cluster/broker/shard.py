@@ -263,7 +263,7 @@ class Shard:
         self.offsets = Offsets(env)
         self.subscriptions = SubscriptionRequests(env)
         self.later = DelayRequests(env, clock, self.subscriptions)
-        self.tasks = TaskRequests(env, self.subscriptions, self.later.shelves)
+        self.tasks = TaskRequests(env, self.subscriptions, self.later.outbox_sender)
         Produce(env, clients, self.admission.admit, self.elections, self.later.take)
         admin.register(env)
         restoring.register(env, clients)

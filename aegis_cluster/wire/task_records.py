@@ -103,7 +103,7 @@ class Departure(TaskRecord, gc=False):
     def row(self) -> TaskRow:
         data = msgspec.msgpack.encode((self.order, self.arrival, self.is_exact))
         row = self._row(Slot.DEPARTURE, data)
-        # A shipment can be repeated, so the row that says most has to replace the others.
+        # An outbox batch can be repeated, so the row that says most has to replace the others.
         row.version = 3 if self.arrival is None else 2 if self.is_exact else 1
         return row
 

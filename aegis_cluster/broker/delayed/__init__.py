@@ -1,8 +1,8 @@
 """Delayed messages; see docs/internals/design/later.md.
 
-    client ──▶ a partition of `__later+` ──index──▶ timetable ──due──▶ shipment ──▶ the topic
+    client ──▶ a partition of `__later+` ──index──▶ timetable ──due──▶ outbox batch ──▶ the topic
 
 `commands` has what these logs hold, and `clock` the time by which messages wait. Every replica
 keeps a `timetable` on disk. The leader's `scheduler` carries out what `planning` decides, and the
-leader of the topic's partition takes each shipment once (`arrivals`). `requests` connects them.
+leader of the topic's partition takes each outbox batch once (`arrivals`). `requests` connects them.
 """

@@ -1,10 +1,10 @@
-"""Both ends of a shipment: a batch that one log has decided to append to another.
+"""Both ends of an outbox batch: a batch that one log has decided to append to another.
 
-The idea: a log has one shipment at a time for each other log, named by the frame that has decided
-it. The receiving log notes that name in the batch's own frame, and keeps the last one of each
-source. Unlike a producer, a source is never forgotten.
+The idea: a log has one outbox batch at a time for each other log, named by the frame that has
+decided it. The receiving log notes that name in the batch's own frame, and keeps the last one of
+each source. Unlike a producer, a source is never forgotten.
 
-The rule it protects: a shipment is appended once, however often and late it is sent.
+The rule it protects: an outbox batch is appended once, however often and late it is sent.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _KEY: Final = b"arrived"
 
 
 class Arrivals(StateMachine):
-    """The term and index of the last shipment that one log has got from each source.
+    """The term and index of the last outbox batch that one log has got from each source.
 
     The term comes first, because a recovery from a lost majority may use an index again.
     """
@@ -47,11 +47,11 @@ class Arrivals(StateMachine):
     def __init__(self) -> None:
         self._last: dict[LogId, tuple[int, int]] = {}
         self._ahead: dict[LogId, tuple[tuple[int, int], LogIndex]] = {}
-        """The shipments that this leader has appended, with the index of their frames."""
+        """The outbox batches that this leader has appended, with the index of their frames."""
 
     def index_of(self, ship: Ship) -> LogIndex | None:
-        """Return None for a new shipment, or else the index that has to be committed before it is
-        certain that the log has it."""
+        """Return None for a new outbox batch, or else the index that has to be committed before it
+        is certain that the log has it."""
         committed = (self._last.get(ship.source, (0, 0)), NO_INDEX)
         last, index = self._ahead.get(ship.source, committed)
         return None if (ship.term, ship.index) > last else index
@@ -74,7 +74,7 @@ class Arrivals(StateMachine):
         return
 
     def slices(self) -> Iterator[list[Any]]:
-        """Yield nothing for a log without shipments, whose snapshots release 0.2 can read."""
+        """Yield nothing for a log without outbox batches, whose snapshots release 0.2 can read."""
         return iter([[source, *last] for source, last in sorted(self._last.items())])
 
     def loader(self) -> SliceLoader:
@@ -93,7 +93,7 @@ def receive(
     ship: Ship,
     append: Callable[[Note], tuple[LogIndex, int]],
 ) -> None:
-    """Call `append` unless the log has the shipment, and answer once that is committed. It gets
+    """Call `append` unless the log has the outbox batch, and answer once that is committed. It gets
     the note for its frame, and returns the index and first offset of that. Raises `Refused`."""
     arrivals = partition.state.of(Arrivals)
     index = arrivals.index_of(ship)
@@ -118,7 +118,7 @@ def append_to_topic(env: Environment, partition: Partition, batch: bytes, note: 
 
 
 class Shipper:
-    """Sends the shipments of one shard."""
+    """Sends the outbox batches of one shard."""
 
     def __init__(self, env: Environment) -> None:
         self._env = env

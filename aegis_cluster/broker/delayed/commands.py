@@ -36,8 +36,8 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
 
     target, topic: of the `Schedule` records in the frame; without them it has the commands below.
     dropped: the number of messages that it cancels because their topic is gone.
-    arrived: the source, term and index of a shipment; see `arrivals`.
-    has_facts: its records never arrive; see `facts`.
+    arrived: the source, term and index of an outbox batch; see `arrivals`.
+    has_task_rows: its records never arrive; see `task_rows`.
     """
 
     moment: Moment | None = None
@@ -45,7 +45,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     topic: str = ""
     dropped: int = 0
     arrived: tuple[LogId, int, int] | None = None
-    has_facts: bool = False
+    has_task_rows: bool = msgspec.field(default=False, name="has_facts")
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)
@@ -60,14 +60,14 @@ def decode_note(data: Bytes) -> Note:
 
 
 class Send(Command, frozen=True, tag="send"):
-    """Make a shipment of these messages for a log. From now on they cannot be cancelled."""
+    """Make an outbox batch of these messages for a log. From now on they cannot be cancelled."""
 
     log: LogId
     messages: list[int]
 
 
 class Sent(Command, frozen=True, tag="sent"):
-    """The shipment for this log is committed there."""
+    """The outbox batch for this log is committed there."""
 
     log: LogId
 
@@ -82,7 +82,7 @@ class Entry(NamedTuple):
     state: see `timetable`.
     spread: its partition is this, modulo the number of partitions.
     schedule: its `Schedule`; empty once it is cancelled.
-    log, term, frame: of its shipment.
+    log, term, frame: of its outbox batch.
     doubted_ms, least_ms: see `clock.Due`.
     """
 

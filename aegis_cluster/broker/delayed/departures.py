@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 class Leaving(NamedTuple):
     """The message of a named task that is being shipped or cancelled.
 
-    place: its index in the shipment.
+    place: its index in the outbox batch.
     known_until_ms: when the task's name is forgotten; 0 if that is not on disk yet.
     """
 
@@ -57,7 +57,7 @@ def batch_for(
 ) -> bytes:
     """Return a batch with the departures of these tasks, which are kept as long as their names.
 
-    arrival: where their shipment is; None if they are cancelled.
+    arrival: where their outbox batch is; None if they are cancelled.
     """
     retention_ms = topic.settings.retention_ms if topic.settings.deletes else None
     usual_ms = (retention_ms or TASK_NAME_KEPT_MS) + TASK_RESULT_MS_DEFAULT

@@ -37,7 +37,7 @@ class Follower:
         self.timetable = timetable
         self.reached = 0
         """The last frame that the timetable is known to have."""
-        self.trouble = ""
+        self.problem = ""
         """Why the timetable cannot be used now."""
         self.dropped: list[Target] | None = None
         """The deleted topics that a leader's timetable was discarded for, until that is logged."""
@@ -51,7 +51,7 @@ class Follower:
         if self._is_intact:  # otherwise messages that wait would push those out that are read now
             self.partition.log.uncache(LogIndex(self.reached))
         is_due = not self._jobs and self._env.now_ms >= self._next_ms
-        has_work = self.reached < self.partition.applied or self._should_check or self.trouble
+        has_work = self.reached < self.partition.applied or self._should_check or self.problem
         if is_due and has_work and self._is_intact:
             self._next_ms = self._env.now_ms + EVERY_MS
             self.run(lambda _: None, lambda _: None)
@@ -91,7 +91,7 @@ class Follower:
             elif not self._is_intact:
                 result = self.partition.not_leader()
             else:
-                self.trouble = ""
+                self.problem = ""
                 (self.reached, result) = outcome
                 if self.reached < upto:
                     self._go_on(upto, work, done)
@@ -144,6 +144,6 @@ class Follower:
             if isinstance(error, HoldsDeleted) and self.partition.serving:
                 self.dropped = [*(self.dropped or ()), *error.targets]
         else:
-            self.trouble = str(error)
+            self.problem = str(error)
             self._next_ms = self._env.now_ms + AGAIN_MS
         return NotReady(f"The timetable of {name} cannot be used now: {error}. Try again.")

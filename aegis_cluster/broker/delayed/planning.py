@@ -1,7 +1,7 @@
 """Decides one round of a scheduler, from its timetable. It runs in the helper thread.
 
 The rules it protects: no message is sent before its time, and none is both sent and cancelled. Each
-log has one shipment at a time, so a partition that takes nothing holds up no other.
+log has one outbox batch at a time, so a partition that takes nothing holds up no other.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.messages.delayed import CancelLater
 
-SHIPMENT_MESSAGES = 1_000
-SHIPMENT_BYTES: Final = 256 * KIB
+BATCH_MESSAGES = 1_000
+BATCH_BYTES: Final = 256 * KIB
 ROUND_MESSAGES: Final = 4_000
 ROUND_BYTES: Final = 2 * MIB
 """What one round sends, drops or reads at most, so that it takes some tens of milliseconds."""
@@ -45,12 +45,12 @@ class Route(NamedTuple):
     compression: str = "none"
 
 
-class Facts(NamedTuple):
+class RoundInputs(NamedTuple):
     """What the scheduler knows at the start of a round.
 
     routes: lacks targets that are new.
-    arrived: the logs whose shipments are committed there.
-    held: those whose shipment is on its way, or waits for another attempt.
+    arrived: the logs whose outbox batches are committed there.
+    held: those whose outbox batch is on its way, or waits for another attempt.
     horizon: the log before this offset should become unnecessary.
     """
 
@@ -69,7 +69,7 @@ class Facts(NamedTuple):
     """The targets whose staged tasks are on their way, or wait for another attempt."""
 
 
-class Shipment(NamedTuple):
+class DueBatch(NamedTuple):
     """A batch of due messages.
 
     first: its first message, which names its log and the frame that has decided it.
@@ -87,7 +87,7 @@ class Plan:
 
     commands: for one frame.
     in_time: the answer to each cancel, once they are committed.
-    shipments: those of earlier rounds that should be sent now.
+    due_batches: those of earlier rounds that should be sent now.
     next_ms: when to plan again.
     needed_from: the first offset that the log needs.
     """
@@ -96,52 +96,52 @@ class Plan:
     needed_from: int
     commands: list[Decision] = field(default_factory=list)
     in_time: list[bool] = field(default_factory=list)
-    shipments: list[Shipment] = field(default_factory=list)
+    due_batches: list[DueBatch] = field(default_factory=list)
     dropped: int = 0
     next_ms: int = NEVER
     foreign: set[int] = field(default_factory=set)
-    """The cancellations of `Facts.only_own` that name another user's message."""
+    """The cancellations of `RoundInputs.only_own` that name another user's message."""
     cancelled_tasks: dict[LogId, list[Leaving]] = field(default_factory=dict)
     """By target, the named tasks whose messages the commands cancel."""
     staged: list[list[Entry]] = field(default_factory=list)
     """The tasks to forward now, by topic."""
 
 
-def plan_round(timetable: Timetable, facts: Facts) -> Plan:
+def plan_round(timetable: Timetable, inputs: RoundInputs) -> Plan:
     """The timetable must have all earlier decisions. Raises its errors."""
     plan = Plan(timetable.targets(), timetable.needed_from())
     for target, known in plan.targets.items():
-        route = facts.routes.get(target)
+        route = inputs.routes.get(target)
         if route is not None and route.logs and len(route.logs) != known.partitions:
             timetable.sort_by(target, len(route.logs))
     # Copies come first, so that the other commands of the frame change them.
-    plan.commands += map(Keep, within(timetable.before(facts.horizon), KEEP_BYTES))
-    for target, route in facts.routes.items():
-        if not route.logs and (filed := timetable.with_facts(target)):
+    plan.commands += map(Keep, within(timetable.before(inputs.horizon), KEEP_BYTES))
+    for target, route in inputs.routes.items():
+        if not route.logs and (filed := timetable.with_task_rows(target)):
             plan.commands.append(Cancel(filed))
-    _forward_staged(timetable, facts, plan)
-    cancelled = _cancel(timetable, facts, plan)
-    _send_due(timetable, facts, plan, _ship(timetable, facts, plan), cancelled)
+    _forward_staged(timetable, inputs, plan)
+    cancelled = _cancel(timetable, inputs, plan)
+    _send_due(timetable, inputs, plan, _ship(timetable, inputs, plan), cancelled)
     return plan
 
 
-def _forward_staged(timetable: Timetable, facts: Facts, plan: Plan) -> None:
-    if facts.forwarded:
-        plan.commands.append(Cancel(sorted(facts.forwarded)))
-    for target, route in facts.routes.items():
-        if target in facts.forwarding:
+def _forward_staged(timetable: Timetable, inputs: RoundInputs, plan: Plan) -> None:
+    if inputs.forwarded:
+        plan.commands.append(Cancel(sorted(inputs.forwarded)))
+    for target, route in inputs.routes.items():
+        if target in inputs.forwarding:
             continue
-        staged = (entry for entry in timetable.staged(target) if entry.id not in facts.forwarded)
-        entries = within(islice(staged, TASKS_AT_ONCE_MAX), SHIPMENT_BYTES)
+        staged = (entry for entry in timetable.staged(target) if entry.id not in inputs.forwarded)
+        entries = within(islice(staged, TASKS_AT_ONCE_MAX), BATCH_BYTES)
         if not route.logs:
             _drop(plan, [entry.id for entry in entries])
         elif entries:
             plan.staged.append(entries)
 
 
-def _cancel(timetable: Timetable, facts: Facts, plan: Plan) -> set[int]:
+def _cancel(timetable: Timetable, inputs: RoundInputs, plan: Plan) -> set[int]:
     cancelled = set()
-    for place, request in enumerate(facts.cancels):
+    for place, request in enumerate(inputs.cancels):
         entry = timetable.get(request.offset)
         named = request.topic, request.stored_ms
         if (
@@ -154,11 +154,11 @@ def _cancel(timetable: Timetable, facts: Facts, plan: Plan) -> set[int]:
         plan.in_time.append(entry.state != SENDING)
         if entry.state in (SENDING, CANCELLED):
             continue
-        user = facts.only_own.get(place)
+        user = inputs.only_own.get(place)
         schedule = SCHEDULE.decode(entry.schedule)
         if user is not None and schedule.owner not in ("", user):
             plan.foreign.add(place)
-        if not (facts.is_enforced and place in plan.foreign):
+        if not (inputs.is_enforced and place in plan.foreign):
             cancelled.add(entry.id)
             if tasks := leaving(timetable, [(entry, schedule.headers)]):
                 plan.cancelled_tasks.setdefault(entry.target, []).extend(tasks)
@@ -167,28 +167,29 @@ def _cancel(timetable: Timetable, facts: Facts, plan: Plan) -> set[int]:
     return cancelled
 
 
-def _ship(timetable: Timetable, facts: Facts, plan: Plan) -> set[LogId]:
-    """End the shipments that have arrived, and read those to send. Returns the logs with one."""
+def _ship(timetable: Timetable, inputs: RoundInputs, plan: Plan) -> set[LogId]:
+    """End the outbox batches that have arrived, and read those to send. Returns the logs with
+    one."""
     busy = set()
     size = 0
-    for first in timetable.shipments():
+    for first in timetable.due_batches():
         log = first.log
-        route = facts.routes.get(first.target)
+        route = inputs.routes.get(first.target)
         assert log is not None
-        if log in facts.arrived:
+        if log in inputs.arrived:
             plan.commands.append(Sent(log))
             continue
         busy.add(log)
-        if route is None or log in facts.held:
+        if route is None or log in inputs.held:
             continue
         if not route.logs:
-            _drop(plan, [entry.id for entry in timetable.shipment(log)])
+            _drop(plan, [entry.id for entry in timetable.due_batch(log)])
         elif size < ROUND_BYTES:
-            entries = list(timetable.shipment(log))
-            rows = [_row_of(entry, facts.now) for entry in entries]
+            entries = list(timetable.due_batch(log))
+            rows = [_row_of(entry, inputs.now) for entry in entries]
             tasks = leaving(timetable, zip(entries, (row[3] for row in rows), strict=True))
             batch = encode_batch(rows, compression=route.compression)
-            plan.shipments.append(Shipment(first, batch, tuple(tasks)))
+            plan.due_batches.append(DueBatch(first, batch, tuple(tasks)))
             size += len(batch) + len(rows) * (ROUND_BYTES // ROUND_MESSAGES)
         else:
             plan.next_ms = 0
@@ -202,16 +203,16 @@ def _row_of(entry: Entry, now: Moment) -> Row:
 
 
 def _send_due(
-    timetable: Timetable, facts: Facts, plan: Plan, busy: set[LogId], cancelled: set[int]
+    timetable: Timetable, inputs: RoundInputs, plan: Plan, busy: set[LogId], cancelled: set[int]
 ) -> None:
     left = ROUND_MESSAGES
-    now_ms = facts.now.lived_ms
+    now_ms = inputs.now.lived_ms
     has_gone = any(
         not route.logs and target in plan.targets and plan.targets[target].waiting
-        for target, route in facts.routes.items()
+        for target, route in inputs.routes.items()
     )
     for target, partition, due_ms in timetable.heads():
-        route = facts.routes.get(target)
+        route = inputs.routes.get(target)
         if route is None:
             continue
         if not route.logs:
@@ -224,16 +225,16 @@ def _send_due(
             if not has_gone:
                 return
         else:
-            due = timetable.due(target, partition, now_ms, SHIPMENT_MESSAGES)
+            due = timetable.due(target, partition, now_ms, BATCH_MESSAGES)
             if messages := _fitting([row for row in due if row[0] not in cancelled]):
                 plan.commands.append(Send(route.logs[partition], messages))
                 left -= len(messages)
 
 
 def _fitting(due: list[tuple[int, int]]) -> list[int]:
-    """Return the ids of the first messages that fit into a shipment, and at least one."""
+    """Return the ids of the first messages that fit into an outbox batch, and at least one."""
     messages: list[int] = []
-    left = SHIPMENT_BYTES
+    left = BATCH_BYTES
     for message, size in due:
         left -= size
         if left < 0 and messages:

@@ -16,8 +16,8 @@ from aegis_cluster.broker.delayed import arrivals, checks, task_rows
 from aegis_cluster.broker.delayed.arrivals import Shipper
 from aegis_cluster.broker.delayed.commands import Note
 from aegis_cluster.broker.delayed.follower import Follower
+from aegis_cluster.broker.delayed.outbox import OutboxSender
 from aegis_cluster.broker.delayed.scheduler import Scheduler
-from aegis_cluster.broker.delayed.shelves import Shelves
 from aegis_cluster.broker.delayed.timetable import Timetable
 from aegis_cluster.broker.index_file import IndexUnavailable
 from aegis_cluster.broker.subscriptions.commands import CODEC
@@ -53,7 +53,7 @@ class DelayRequests(Coordinators[Scheduler]):
         self._machine = machine
         self._subscriptions = subscriptions
         self._shipper = Shipper(env)
-        self.shelves = Shelves(env, subscriptions, self._shipper)
+        self.outbox_sender = OutboxSender(env, subscriptions, self._shipper)
         self._followers: dict[LogId, Follower] = {}
         self._absent: set[LogId] = set()
         """The logs that have no replica here, and no timetable any more."""
@@ -149,7 +149,7 @@ class DelayRequests(Coordinators[Scheduler]):
         if self._env.store.space.is_full:  # the reserve is for delivering and cancelling
             raise DiskFull(f"The disk of the node that leads {partition.name} is full.")
         scheduler.check_room()
-        note = Note(target=request.target, topic=request.topic, has_facts=True)
+        note = Note(target=request.target, topic=request.topic, has_task_rows=True)
         scheduler.answer_at(scheduler.take(batch, batch_header(batch), note).index, exchange, [])
 
     def _find(self, exchange: Exchange, request: tasks.FindRows) -> None:
@@ -215,7 +215,7 @@ class DelayRequests(Coordinators[Scheduler]):
         dropped = scheduler.state_machine.dropped
 
         def counts(timetable: Timetable) -> messages.Counts:
-            times = [(first.due_ms, first.target) for first in timetable.shipments()]
+            times = [(first.due_ms, first.target) for first in timetable.due_batches()]
             times += [(due_ms, target) for target, _, due_ms in timetable.heads()]
             first_ms = {target: due_ms for due_ms, target in sorted(times, reverse=True)}
             rows = [
@@ -234,10 +234,10 @@ class DelayRequests(Coordinators[Scheduler]):
                 "topic": "",
                 "about": "disk",
                 "why": f"The timetable of {follower.partition.name} cannot be written:"
-                f" {follower.trouble}. Its messages are kept, and wait until it can.",
+                f" {follower.problem}. Its messages are kept, and wait until it can.",
             }
             for log_id, follower in self._followers.items()
-            if follower.trouble
+            if follower.problem
         ]
 
 

@@ -5,7 +5,7 @@ It works in rounds, one at a time:
     the timetable reads the log ──▶ `planning` decides ──▶ one frame ──committed──▶ the next round
 
 The rule it protects: every round decides on a timetable that has all earlier decisions, and only
-shipments that are committed here are sent.
+outbox batches that are committed here are sent.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from aegis_cluster.broker.command_log import Coordinator
 from aegis_cluster.broker.delayed import departures, planning
 from aegis_cluster.broker.delayed.clock import DelayStateMachine, LivedClock
 from aegis_cluster.broker.delayed.commands import CODEC, Note
-from aegis_cluster.broker.delayed.planning import NEVER, Facts, Route
+from aegis_cluster.broker.delayed.planning import NEVER, RoundInputs, Route
 from aegis_cluster.broker.delayed.space import Space
 from aegis_cluster.broker.delayed.staged import Forwarder
 from aegis_cluster.errors import AegisError, Refused, Throttled
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.delayed.arrivals import Shipper
     from aegis_cluster.broker.delayed.departures import Leaving
     from aegis_cluster.broker.delayed.follower import Follower
-    from aegis_cluster.broker.delayed.planning import Plan, Shipment
+    from aegis_cluster.broker.delayed.planning import DueBatch, Plan
     from aegis_cluster.broker.delayed.timetable import Target
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.machine_clock import MachineClock
@@ -57,7 +57,7 @@ CANCELS_PER_ROUND: Final = 1_000
 AGAIN_MS: Final = 100
 STUCK_MS: Final = 10_000
 STUCK_AGAIN_MS: Final = 1_000
-"""A shipment that has failed for `STUCK_MS` is logged, and tried less often."""
+"""An outbox batch that has failed for `STUCK_MS` is logged, and tried less often."""
 LOOK_MS: Final = 1_000
 
 log = logging.getLogger(__name__)
@@ -65,7 +65,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Failing:
-    """A shipment whose last attempt has failed."""
+    """An outbox batch whose last attempt has failed."""
 
     since_ms: int
     again_ms: int = 0
@@ -209,7 +209,7 @@ class Scheduler(Coordinator[Any]):
         cancels = self._cancels[:CANCELS_PER_ROUND]
         del self._cancels[:CANCELS_PER_ROUND]
         paused = {log for log, failing in self._failing.items() if failing.again_ms > now_ms}
-        facts = Facts(
+        inputs = RoundInputs(
             self.clock.now(),
             {target: route for target in self._targets if (route := self._route(target))},
             [request for _, request in cancels],
@@ -226,8 +226,8 @@ class Scheduler(Coordinator[Any]):
             self._forwarder.begin_round(self._targets),
         )
         exchanges = [exchange for exchange, _ in cancels]
-        work = partial(planning.plan_round, facts=facts)
-        self.follower.run(work, partial(self._carry_out, facts, exchanges))
+        work = partial(planning.plan_round, inputs=inputs)
+        self.follower.run(work, partial(self._carry_out, inputs, exchanges))
 
     def _route(self, target: LogId) -> Route | None:
         """Return None for a topic that is too new for this shard."""
@@ -240,10 +240,12 @@ class Scheduler(Coordinator[Any]):
         logs = tuple(partition.log_id for partition in topic.partitions)
         return Route(logs, topic.settings.compression)
 
-    def _carry_out(self, facts: Facts, exchanges: list[Exchange], plan: Plan | AegisError) -> None:
+    def _carry_out(
+        self, inputs: RoundInputs, exchanges: list[Exchange], plan: Plan | AegisError
+    ) -> None:
         def committed(answers: list[bool]) -> None:
-            self._arrived -= set(facts.arrived)
-            self._forwarder.forwarded -= set(facts.forwarded)
+            self._arrived -= set(inputs.arrived)
+            self._forwarder.forwarded -= set(inputs.forwarded)
             for exchange, in_time in zip(exchanges, answers, strict=True):
                 exchange.reply([in_time])
             self._is_in_round = False
@@ -261,10 +263,10 @@ class Scheduler(Coordinator[Any]):
             failed(plan if isinstance(plan, AegisError) else self.partition.not_leader())
             return
         for place in sorted(plan.foreign):
-            self._deny(exchanges[place], facts.cancels[place], is_enforced=facts.is_enforced)
-        self._learn(facts, plan)
-        for shipment in plan.shipments:
-            self._send(shipment)
+            self._deny(exchanges[place], inputs.cancels[place], is_enforced=inputs.is_enforced)
+        self._learn(inputs, plan)
+        for due_batch in plan.due_batches:
+            self._send(due_batch)
         for entries in plan.staged:
             self._forwarder.forward(entries)
         if not plan.commands:
@@ -284,12 +286,12 @@ class Scheduler(Coordinator[Any]):
             return
         self.partition.on_commit(stamp.index, partial(committed, plan.in_time), failed)
 
-    def _learn(self, facts: Facts, plan: Plan) -> None:
+    def _learn(self, inputs: RoundInputs, plan: Plan) -> None:
         if plan.targets.keys() - self._targets.keys():
             self._planned = None  # they had no routes
         self._targets = plan.targets
         self._due_ms = plan.next_ms
-        gone = {target for target, route in facts.routes.items() if not route.logs}
+        gone = {target for target, route in inputs.routes.items() if not route.logs}
         for target in sorted((gone - self._gone) & plan.targets.keys()):
             _warn_of_drop(plan.targets[target])
         self._gone = gone
@@ -303,10 +305,10 @@ class Scheduler(Coordinator[Any]):
             is_tidy &= self.partition.log.last_index == self.partition.applied
             self._look_ms = 0 if is_tidy else now_ms + LOOK_MS
 
-    # ---- shipments
+    # ---- outbox batches
 
-    def _send(self, shipment: Shipment) -> None:
-        first = shipment.first
+    def _send(self, due_batch: DueBatch) -> None:
+        first = due_batch.first
         log_id = first.log
         assert log_id is not None
 
@@ -315,7 +317,7 @@ class Scheduler(Coordinator[Any]):
             error = reply if isinstance(reply, AegisError) else None
             if isinstance(reply, Shipped) and reply.offset >= 0 and self.is_current:
                 try:
-                    self._note_departures(first.target, shipment.tasks, (log_id, reply))
+                    self._note_departures(first.target, due_batch.tasks, (log_id, reply))
                 except AegisError as refusal:
                     error = refusal
             if error is None:
@@ -334,7 +336,7 @@ class Scheduler(Coordinator[Any]):
         if log_id in self._failing:
             self._failing[log_id].again_ms = NEVER
         ship = Ship(log_id, self.partition.log_id, first.term, first.frame)
-        self._shipper.send(ship, shipment.batch, done)
+        self._shipper.send(ship, due_batch.batch, done)
 
     def _note_departures(
         self, target: LogId, tasks: Sequence[Leaving], arrival: tuple[LogId, Shipped] | None
@@ -344,7 +346,7 @@ class Scheduler(Coordinator[Any]):
         if tasks and (topic := self._env.topic_of(target)) is not None:
             moment = self.clock.note()
             batch = departures.batch_for(tasks, topic, moment, arrival)
-            note = Note(moment, target=target, topic=topic.name, has_facts=True)
+            note = Note(moment, target=target, topic=topic.name, has_task_rows=True)
             self.partition.append(batch, batch_header(batch), note.encode(), frees_room=True)
 
 

@@ -258,7 +258,7 @@ class Timetable:
         assert moment is not None
         records = decode_columns(batch)
         head = batch_header(batch)
-        state = FILED if note.has_facts else OPEN if head.is_transactional else WAITING
+        state = FILED if note.has_task_rows else OPEN if head.is_transactional else WAITING
         entries = []
         timed = []
         for offset, value in zip(records.offsets, records.values, strict=True):
@@ -456,22 +456,22 @@ class Timetable:
                 (target, partition, until_ms, count),
             ).fetchall()
 
-    def shipments(self) -> Iterator[Entry]:
-        """Yield the first message of each shipment."""
+    def due_batches(self) -> Iterator[Entry]:
+        """Yield the first message of each outbox batch."""
         first = f"state = {SENDING} AND log > ? ORDER BY log, due LIMIT 1"
         log: int | None = -1
         while entries := list(self._entries(first, log)):
             yield entries[0]
             log = entries[0].log
 
-    def shipment(self, log: LogId) -> Iterator[Entry]:
+    def due_batch(self, log: LogId) -> Iterator[Entry]:
         return self._entries(f"state = {SENDING} AND log = ? ORDER BY due, id", log)
 
     def page(self, target: LogId, after: tuple[int, int], count: int, size: int) -> list[Entry]:
         """Return the next messages to arrive in a topic, behind this time and id."""
-        sent = (first.log for first in self.shipments() if first.target == target)
+        sent = (first.log for first in self.due_batches() if first.target == target)
         runs: list[Iterable[Entry]] = [
-            *((e for e in self.shipment(log) if _order(e) > after) for log in sent if log),
+            *((e for e in self.due_batch(log) if _order(e) > after) for log in sent if log),
             *(self.waiting(of, number, after) for of, number, _ in self.heads() if of == target),
         ]
         return within(islice(heapq.merge(*runs, key=_order), count), size)
@@ -507,8 +507,8 @@ class Timetable:
         with self.file.opened() as db:
             return task_rows.submission_due(db, target, key)
 
-    def with_facts(self, target: LogId) -> list[int]:
-        """Return the first messages with facts of a topic."""
+    def with_task_rows(self, target: LogId) -> list[int]:
+        """Return the first messages with task rows of a topic."""
         with self.file.opened() as db:
             return task_rows.of_target(db, target)
 

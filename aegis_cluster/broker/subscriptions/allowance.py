@@ -39,10 +39,14 @@ class Allowance:
         self.unwritten: list[Starts] = []
         """The starts that the log does not have yet."""
 
-    def room(self, key: int) -> int:
+    def capacity(self, key: int) -> int:
         """Return the number of messages with this key that may be delivered now."""
-        room = self._limit - self._held.get(key, 0)
-        return room if self.rate is None else min(room, self.rate.count - self._used.get(key, 0))
+        capacity = self._limit - self._held.get(key, 0)
+        return (
+            capacity
+            if self.rate is None
+            else min(capacity, self.rate.count - self._used.get(key, 0))
+        )
 
     def is_rate_used(self, key: int) -> bool:
         return self.rate is not None and self._used.get(key, 0) >= self.rate.count

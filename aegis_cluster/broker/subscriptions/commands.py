@@ -256,8 +256,8 @@ class Remember(Command, frozen=True, tag="remember"):
     replayed: tuple[Run, ...] = ()
 
 
-class Shelved(NamedTuple):
-    """A message that waits on disk; see `shelving`, and `table.Delivery`."""
+class SpilledMessage(NamedTuple):
+    """A message that waits on disk; see `spilling`, and `table.Delivery`."""
 
     offset: int
     count: int  # type: ignore[assignment] # hides tuple.count
@@ -266,8 +266,8 @@ class Shelved(NamedTuple):
     is_replayed: bool
 
 
-class Shelve(Command, frozen=True, tag="shelve"):
-    """Count these open messages as shelved. A `Post` in the same frame has them.
+class Spill(Command, frozen=True, tag="shelve"):
+    """Count these open messages as spilled. A `Post` in the same frame has them.
 
     is_tracked: their offsets stay known, and they do not count as settled.
     """
@@ -280,20 +280,20 @@ class Shelve(Command, frozen=True, tag="shelve"):
 
 
 TRACKED: Final = "+"
-"""Ends the name of the shelf in a `Return` of messages whose offsets are tracked."""
+"""Ends the name of the spill set in a `Return` of messages whose offsets are tracked."""
 
 
 class Return(Command, frozen=True, tag="return"):
-    """Open shelved messages again, unless their shelf was given up by a reset or a deletion."""
+    """Open spilled messages again, unless their spill set was given up by a reset or a deletion."""
 
     key: Key
     log: LogId
-    shelf: str
-    messages: tuple[Shelved, ...]
+    spill_set: str
+    messages: tuple[SpilledMessage, ...]
 
 
-class ClearShelves(Command, frozen=True, tag="clear_shelves"):
-    """Give up the shelved messages that count as settled, by giving their shelves a new name."""
+class ClearSpillSets(Command, frozen=True, tag="clear_shelves"):
+    """Give up the spilled messages that count as settled, by giving their spill sets a new name."""
 
     key: Key
     name: str
@@ -302,7 +302,7 @@ class ClearShelves(Command, frozen=True, tag="clear_shelves"):
 class Post(Command, frozen=True, tag="post"):
     """Put a batch for `__later+` into the outbox of this log. A frame has one at most.
 
-    target: the name and first log of the topic whose tasks it has; None for shelved messages.
+    target: the name and first log of the topic whose tasks it has; None for spilled messages.
     """
 
     batch: bytes
@@ -445,9 +445,9 @@ Change = (
     | Fail
     | TakeBack
     | Remember
-    | Shelve
+    | Spill
     | Return
-    | ClearShelves
+    | ClearSpillSets
     | AssignKeys
     | Started
 )

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from aegis_cluster import versions
-from aegis_cluster.broker.subscriptions import periods, shelving
+from aegis_cluster.broker.subscriptions import periods, spilling
 from aegis_cluster.broker.subscriptions.commands import (
     REPLAYED,
     Configure,
@@ -87,7 +87,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         """The tokens of the subscriptions whose topics were deleted at the last search."""
         self._orphans_ms = now_ms
         self.state_machine.on_transaction_ended = self._transaction_ended
-        self.long_delays = shelving.LongDelays(self)
+        self.long_delays = spilling.LongDelays(self)
 
     # ---- requests
 
@@ -149,7 +149,9 @@ class SubscriptionCoordinator(LiveSubscriptions):
         if before != rules:  # programs send their rules at every start
             live.append([Configure(key, rules)])
             if before._replace(paused=rules.paused, keep_unfinished=rules.keep_unfinished) == rules:
-                live.era = self._next_era()  # so that consumers give back what they have read ahead
+                live.delivery_epoch = (
+                    self._next_delivery_epoch()
+                )  # so that consumers give back what they have read ahead
             else:
                 self.restart_dispatch(live)
         live.answer(exchange, [live.state.token, list(rules.stored)])
@@ -306,7 +308,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
                 logger.info(
                     "Subscription %s is deleted with its topic: %d unsettled, %d parked.",
                     state.key,
-                    state.unsettled + state.shelved,
+                    state.unsettled + state.spilled,
                     state.parked,
                 )
 

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.table import Delivery, Sent, Subscription
     from aegis_cluster.ids import LogId
 
-NO_ROOM_MS: Final = 10_000
+NO_CAPACITY_MS: Final = 10_000
 """If too many messages are parked to add another, it is delivered again after this time."""
 DEAD_LETTERS_MS: Final = 30_000
 """The time for a consumer to write dead letters, unless its `ack_timeout` is longer."""
@@ -173,7 +173,7 @@ class Dispatcher:
         return len(self._unwritten) + self._writing
 
     @property
-    def room(self) -> int:
+    def capacity(self) -> int:
         """The number of further messages that may be delivered. Those that were delivered before
         and are ready again take no room, so that the limit never blocks them."""
         return max(0, SUBSCRIPTION_UNSETTLED_MAX - self.held - self.delayed - len(self._unwritten))
@@ -242,7 +242,7 @@ class Dispatcher:
         """Add the messages of a range that an earlier coordinator knew but never delivered."""
         progress = self.state.of(log)
         for index, offset in enumerate(range(start, stop)):
-            is_delivered = offset in progress.open or offset in progress.shelved
+            is_delivered = offset in progress.open or offset in progress.spilled
             if not (is_delivered or progress.is_settled(offset)):
                 key = None if keys is None else (keys[index],)
                 self._ready.add(log, offset, offset + 1, key)
@@ -260,7 +260,7 @@ class Dispatcher:
 
     def take(self, consumer: str, count: int) -> list[Handed]:
         """Take up to `count` messages for a consumer. `HandOut` and `hold` must follow."""
-        return self._ready.take(consumer, min(count, self.room))
+        return self._ready.take(consumer, min(count, self.capacity))
 
     def is_last_try(self, log: LogId, offset: int) -> bool:
         """Whether the next delivery of an open message is its last one; see `DeliveredRun`."""
@@ -517,13 +517,13 @@ class Dispatcher:
 
     @property
     def has_many_delayed(self) -> bool:
-        """Whether those with long delays should be shelved. In an ordered subscription they have to
+        """Whether those with long delays should be spilled. In an ordered subscription they have to
         stay, because they hold back their keys."""
         return self.delayed > SUBSCRIPTION_UNSETTLED_MAX // 100 and not self.state.rules.ordered
 
     @property
     def takes_returns(self) -> bool:
-        """Whether there is room for shelved messages that are due."""
+        """Whether there is room for spilled messages that are due."""
         return self.state.unsettled <= SUBSCRIPTION_UNSETTLED_MAX // 2
 
     def has_delay_over(self, delay_ms: int, now_ms: int) -> bool:
@@ -531,7 +531,7 @@ class Dispatcher:
 
     def take_delayed(self, delay_ms: int, count: int, now_ms: int) -> list[tuple[int, LogId, int]]:
         """Release messages that wait for longer than this, and return the rest of their delays,
-        their logs and offsets. The commands that shelve them follow."""
+        their logs and offsets. The commands that spill them follow."""
         taken: list[tuple[int, LogId, int]] = []
         kept = []
         for due in self._delayed:
@@ -627,7 +627,7 @@ class Dispatcher:
             self._unwritten[log, offset] = None
             return None
         if self.state.parked >= SUBSCRIPTION_PARKED_MAX:
-            heappush(self._delayed, (now_ms + NO_ROOM_MS, log, offset))
+            heappush(self._delayed, (now_ms + NO_CAPACITY_MS, log, offset))
             return None
         self._ready.free(log, offset, delivery.key)
         reason = error or f"it was delivered {delivery.tries} times and never acknowledged"

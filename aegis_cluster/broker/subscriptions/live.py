@@ -67,7 +67,7 @@ if TYPE_CHECKING:
 
     LogsOf = Callable[[str], dict[LogId, int]]
 
-ROOM_WAIT_MS: Final = 1_000
+CAPACITY_WAIT_MS: Final = 1_000
 """The longest time for which a report waits for room."""
 PARKS_OF_A_BATCH: Final = 2_000
 """The limit for parked messages in one command, because each has a reason."""
@@ -88,9 +88,9 @@ class LiveSubscription:
     coordinator: LiveSubscriptions
     state: Subscription
     dispatcher: Dispatcher
-    era: str
+    delivery_epoch: str
     """Changes with every new dispatcher. Consumers learn by it that the rules may be new, and that
-    messages they have read ahead are no longer locked for them; see `era_of`."""
+    messages they have read ahead are no longer locked for them; see `delivery_epoch_of`."""
     index: LogIndex = NO_INDEX
     consumers: Consumers = field(default_factory=Consumers)
     readers: Readers = field(default_factory=Readers)
@@ -112,29 +112,29 @@ class LiveSubscription:
         return Deliveries(self.state, self.dispatcher, self.attempt_under)
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether more messages may be reported."""
         return not self.dispatcher.is_full
 
     def is_held(self, log: LogId, offset: int) -> bool:
         return self.dispatcher.holder_of(log, offset) in self.consumers
 
-    def era_of(self, consumer: Consumer) -> str:
-        """Return the era for this consumer, which also changes if it was removed.
+    def delivery_epoch_of(self, consumer: Consumer) -> str:
+        """Return the delivery epoch for this consumer, which also changes if it was removed.
 
         It then learns that others get the messages that its program has not received.
         """
-        return f"{self.era}/{consumer.joined}"
+        return f"{self.delivery_epoch}/{consumer.joined}"
 
     def limits(self, *, is_starved: bool) -> list[str]:
         """Return the limits that hold messages back. is_starved: a consumer waits in vain."""
         limits = []
         if self.state.rules.paused:
             limits.append("paused")
-        elif self.dispatcher.ready and not self.dispatcher.room:
+        elif self.dispatcher.ready and not self.dispatcher.capacity:
             limits.append("unsettled")
         elif self.tasks is not None:
-            limits += self.tasks.troubles(is_starved=is_starved)
+            limits += self.tasks.problems(is_starved=is_starved)
         elif is_starved and self.dispatcher.is_full:
             limits.append("look_ahead")
         if self.state.parked >= SUBSCRIPTION_PARKED_MAX:
@@ -177,7 +177,7 @@ class LiveSubscription:
         if len(ids) <= max(self.key_ids_max, key_ids.KEPT_MIN) or (tasks := self.tasks) is None:
             return
         in_use = tasks.keys_in_use()
-        if self.state.shelved:  # their labels are on disk
+        if self.state.spilled:  # their labels are on disk
             in_use.update(
                 key_id for key_id in ids.by_digest.values() if key_id >= key_ids.FIRST_SPARE
             )
@@ -272,9 +272,9 @@ class LiveSubscription:
             self.serve()
         if known is not None:
             known.heard_ms = self.now_ms
-        until_ms = self.now_ms + min(exchange.request.ms_left // 2, ROOM_WAIT_MS)
+        until_ms = self.now_ms + min(exchange.request.ms_left // 2, CAPACITY_WAIT_MS)
         report = Report(exchange, request, keys, partition, until_ms, lookup)
-        if known is not None and request.end > request.first and not self.has_room:
+        if known is not None and request.end > request.first and not self.has_capacity:
             self.readers.keep(report)
         else:
             self._take_report(report)
@@ -302,7 +302,7 @@ class LiveSubscription:
             keys = list(map(key_in, keys))
         elif manager is not None and request.names:
             fits &= lookup is not None and lookup.is_complete(manager.table)
-        if request.end > request.first and self.has_room and fits:
+        if request.end > request.first and self.has_capacity and fits:
             if manager and lookup and request.first == self.dispatcher.scan_from(log):
                 machine = manager.machine(self.deliveries, lookup)
                 for offset, name in request.names:
@@ -320,7 +320,7 @@ class LiveSubscription:
         is_reader = self.readers.reader_of(partition) == request.consumer
         scan_from = self.dispatcher.scan_from(log)
         needs = (keyed, bool(manager), self.needs_digests)
-        exchange.reply(messages.Reported(scan_from, is_reader, self.has_room, *needs))
+        exchange.reply(messages.Reported(scan_from, is_reader, self.has_capacity, *needs))
 
     def settle(
         self,
@@ -455,7 +455,7 @@ class LiveSubscription:
     def serve(self) -> None:
         """Answer the polls that can be answered, and then the reports for which there is room."""
         self._answer_polls()
-        while report := self.readers.next_report(self.now_ms, has_room=self.has_room):
+        while report := self.readers.next_report(self.now_ms, has_capacity=self.has_capacity):
             try:
                 self._take_report(report)
             except Refused as error:
@@ -483,7 +483,7 @@ class LiveSubscription:
                 self.hand_out(consumer.poll, runs)
                 handed = self.dispatcher.hold(consumer.name, runs, consumer.poll.asked, self.now_ms)
             has_news = not self.readers.is_known_by(consumer.poll) or (
-                consumer.poll.era not in ("", self.era_of(consumer))
+                consumer.poll.delivery_epoch not in ("", self.delivery_epoch_of(consumer))
             )
             if tasks is not None and consumer.stops != tasks.stops:
                 has_news |= bool(tasks.stops_for(consumer.name))
@@ -512,7 +512,7 @@ class LiveSubscription:
             reading=() if is_known else self.readers.partitions_of(consumer.name),
             runs=tuple(runs),
             dead_letters=tuple(letters),
-            era=self.era_of(consumer),
+            delivery_epoch=self.delivery_epoch_of(consumer),
             rules=messages.Rules(*self.state.rules),
             limits=tuple(self.limits(is_starved=bool(consumer.poll.want) and not runs)),
             digest=digest,
@@ -634,7 +634,7 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
         self._delays_by_ms = partition.time.now() - partition.time.skipped_ms - now_ms
         """The difference between the log's clock and ours with which delays were last written."""
         self.live: dict[Key, LiveSubscription] = {}
-        self._eras = 0
+        self._delivery_epochs = 0
         self._ending: dict[Key, LogIndex] = {}
         """Discarded subscriptions, with the index to apply before they can be loaded again."""
         self.managers = {
@@ -768,7 +768,7 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
     def restart_dispatch(self, live: LiveSubscription) -> None:
         live.manager = self._manager_of(live.state)
         live.dispatcher = self._dispatcher_for(live.state, forgot_ms=self.now_ms)
-        live.era, live.batches = self._next_era(), Batches()
+        live.delivery_epoch, live.batches = self._next_delivery_epoch(), Batches()
         live.consumers_changed()
 
     def find(self, key: Key) -> LiveSubscription | None:
@@ -789,7 +789,9 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
 
     def _load_live(self, state: Subscription) -> LiveSubscription:
         dispatcher = self._dispatcher_for(state, self.forgot_ms)
-        live = self.live[state.key] = LiveSubscription(self, state, dispatcher, self._next_era())
+        live = self.live[state.key] = LiveSubscription(
+            self, state, dispatcher, self._next_delivery_epoch()
+        )
         live.manager = self._manager_of(state)
         self.wake(state.key)
         return live
@@ -810,9 +812,9 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
             )
         return Dispatcher(state, now_ms=self.now_ms, log_ms=log_ms, locked_until_ms=until_ms)
 
-    def _next_era(self) -> str:
-        self._eras += 1
-        return f"{self.term}/{self._eras}"
+    def _next_delivery_epoch(self) -> str:
+        self._delivery_epochs += 1
+        return f"{self.term}/{self._delivery_epochs}"
 
     def discard(self, key: Key) -> None:
         live = self.live.pop(key, None)

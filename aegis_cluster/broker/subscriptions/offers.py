@@ -47,7 +47,12 @@ def answer_poll(
         scans = tuple((dispatcher.scan_from(row.log), row.log not in stocked) for row in offered)
         rules = Rules(*live.state.rules)
         consumer.last = Polled(
-            reading=(), runs=tuple(handed), dead_letters=(), era="", rules=rules, scans=scans
+            reading=(),
+            runs=tuple(handed),
+            dead_letters=(),
+            delivery_epoch="",
+            rules=rules,
+            scans=scans,
         )
     live.answer(exchange, consumer.last, own=False)
     live.serve()
@@ -82,8 +87,8 @@ def take(
     if dispatcher.state.rules.paused:
         return []
     queue = run_queue_of(dispatcher)
-    room = min(dispatcher.room, SUBSCRIPTION_IN_FLIGHT_MAX)
-    count = min(count, room)
+    capacity = min(dispatcher.capacity, SUBSCRIPTION_IN_FLIGHT_MAX)
+    count = min(count, capacity)
     again = queue.again_in(logs, count)
     last = next((at for at, message in enumerate(again) if dispatcher.is_last_try(*message)), None)
     if last is not None:  # it goes alone, so that no other message can make it fail
@@ -91,7 +96,7 @@ def take(
     new = queue.take_new(logs, count - len(again))
     rests = [batches.forget_below(run.log, run.end) for run in new]
     if whole and rests and rests[-1]:
-        new += queue.take_new([new[-1].log], min(rests[-1], room - count))
+        new += queue.take_new([new[-1].log], min(rests[-1], capacity - count))
     return queue.take_again(again) + new
 
 

@@ -30,7 +30,7 @@ def waiting_runs(
                 kept.add(offset, offset + 1)
             elif offset < end:
                 waiting.add(offset, offset + 1)
-        for first, stop in (*progress.shelved, *kept.gaps(progress.position, end)):
+        for first, stop in (*progress.spilled, *kept.gaps(progress.position, end)):
             waiting.add(first, stop)
         runs += [Run(log, first, stop) for first, stop in waiting]
     return runs

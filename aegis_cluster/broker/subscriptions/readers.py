@@ -97,10 +97,10 @@ class Readers:
             earlier.exchange.refuse(NotReady("A newer report has taken this one's place."))
         self._reports[report.request.consumer] = report
 
-    def next_report(self, now_ms: int, *, has_room: bool) -> Report | None:
+    def next_report(self, now_ms: int, *, has_capacity: bool) -> Report | None:
         """Remove the oldest report if there is room for it, or its time is over."""
         report = next(iter(self._reports.values()), None)
-        if report is None or not (has_room or report.until_ms <= now_ms):
+        if report is None or not (has_capacity or report.until_ms <= now_ms):
             return None
         return self._reports.pop(report.request.consumer)
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster import versions
 from aegis_cluster.broker.subscriptions import purging
 from aegis_cluster.broker.subscriptions.commands import (
-    ClearShelves,
+    ClearSpillSets,
     Reopened,
     Replay,
     Run,
@@ -67,12 +67,12 @@ class Repairs:
         starts = {start.log: start.offset for start in request.starts}
         count = sum(max(0, end - max(first, starts.get(log, 0))) for log, first, end in runs)
         commands: list[SubscriptionCommand] = [Settle(live.state.key, done=tuple(runs))]
-        if shelved := sum(progress.shelf.messages for progress in live.state.progress.values()):
+        if spilled := sum(progress.spill_set.messages for progress in live.state.progress.values()):
             if not versions.may_write(versions.PURGES, coordinator.release()):
                 what = "Purges of queues with many postponed messages"
                 raise versions.not_finalized(what, coordinator.release())
-            count += shelved
-            commands.append(ClearShelves(live.state.key, f"{live.state.token}/{live.log_ms}"))
+            count += spilled
+            commands.append(ClearSpillSets(live.state.key, f"{live.state.token}/{live.log_ms}"))
         if live.manager is None:
             live.append(commands)
         else:

@@ -204,7 +204,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             limits.append("consumers")
         if live.tasks is not None:
             limits += live.tasks.limits()
-        delayed = known.delayed + state.shelved
+        delayed = known.delayed + state.spilled
         return messages.SubscriptionState(
             token=state.token,
             rules=messages.Rules(*state.rules),
@@ -240,12 +240,12 @@ def _progress(
 ) -> Iterator[messages.PartitionProgress]:
     for log, partition in live.logs.items():
         progress = committed.progress.get(log) or LogProgress()
-        # To clients, a shelved message is one that is open again.
-        shelved = progress.shelf.messages
+        # To clients, a spilled message is one that is open again.
+        spilled = progress.spill_set.messages
         position = progress.settled_below
         ahead = progress.ahead.count + progress.position - position
-        unsettled = len(progress.open) + shelved + progress.shelved.count
-        replayed = progress.replayed + shelved + progress.shelved.count_in(0, progress.position)
+        unsettled = len(progress.open) + spilled + progress.spilled.count
+        replayed = progress.replayed + spilled + progress.spilled.count_in(0, progress.position)
         counts = unsettled, len(progress.parked), replayed
         losses = losses_below(
             live.state.of(log), starts.get(partition, 0), partial(live.is_held, log)
@@ -282,7 +282,7 @@ def _unwritten(live: LiveSubscription, request: messages.ListParked) -> Iterator
 def _list(coordinator: SubscriptionCoordinator, _: messages.ListSubscriptions) -> list[list[Any]]:
     consumers = {key: len(live.consumers) for key, live in coordinator.live.items()}
     rows = [
-        [*key, consumers.get(key, 0), state.unsettled + state.shelved, state.parked]
+        [*key, consumers.get(key, 0), state.unsettled + state.spilled, state.parked]
         for key, state in sorted(coordinator.state_machine.table.subscriptions.items())
         if not coordinator.is_orphan(state)
     ]

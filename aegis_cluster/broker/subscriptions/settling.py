@@ -101,9 +101,9 @@ def _held(dispatcher: Dispatcher, mark: Mark, outcome: SettleResult) -> list[int
     if dispatcher.dead_letters:
         held = [offset for offset in held if _may_say(dispatcher, mark.kind, log, offset)]
     if mark.kind == PARK:
-        room = max(0, SUBSCRIPTION_PARKED_MAX - dispatcher.state.parked - len(outcome.parked))
-        add_runs(outcome.crowded, log, held[room:])
-        del held[room:]
+        capacity = max(0, SUBSCRIPTION_PARKED_MAX - dispatcher.state.parked - len(outcome.parked))
+        add_runs(outcome.crowded, log, held[capacity:])
+        del held[capacity:]
     if len(held) != end - first:
         kept = set(held)
         add_runs(outcome.refused, log, [o for o in range(first, end) if o not in kept])

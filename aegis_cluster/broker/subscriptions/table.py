@@ -27,7 +27,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     TRACKED,
     AssignKeys,
     Change,
-    ClearShelves,
+    ClearSpillSets,
     Configure,
     Create,
     Drop,
@@ -51,7 +51,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     Run,
     Settle,
     SettleOnCommit,
-    Shelve,
+    Spill,
     Started,
     Starts,
     SubscriptionCommand,
@@ -72,7 +72,7 @@ from aegis_cluster.wire.messages.subscriptions import Period
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.state_machine import Restore
-    from aegis_cluster.broker.subscriptions.commands import Shelved
+    from aegis_cluster.broker.subscriptions.commands import SpilledMessage
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.messages.subscriptions import Letter
@@ -86,8 +86,8 @@ AHEAD: Final = "ahead"
 TRANSACTIONS: Final = "burials"  # as snapshots have it since release 0.1
 FAILURES: Final = "failures"
 TAKEN_BACK: Final = "taken back"
-SHELF: Final = "shelf"
-SHELVED: Final = "shelved"
+SPILL_SET: Final = "shelf"  # as snapshots have this and the next name since release 0.3
+SPILLED: Final = "shelved"
 RETURNED: Final = "returned"
 OUTBOX: Final = "outbox"
 REMEMBERED: Final = "remembered"
@@ -122,10 +122,10 @@ FIRST: Final = Delivery(1)
 """The first delivery of a message when keys do not matter."""
 
 
-class Shelf(NamedTuple):
-    """The shelved messages of one log; see `shelving`.
+class SpillSet(NamedTuple):
+    """The spilled messages of one log; see `spilling`.
 
-    name: the subscription's token when the first one was shelved.
+    name: the subscription's token when the first one was spilled.
     lowest: none has a lower offset.
     """
 
@@ -134,7 +134,7 @@ class Shelf(NamedTuple):
     lowest: int = 0
 
 
-class Parcel(NamedTuple):
+class OutboxBatch(NamedTuple):
     """The batch of a `Post`, with the term and index of its frame."""
 
     term: int
@@ -178,12 +178,12 @@ class Transaction:
 class LogProgress:
     """The progress in one log.
 
-    position: everything below is settled, except for shelved messages and those that are open
+    position: everything below is settled, except for spilled messages and those that are open
         again.
     failures: those of open messages that wait for their dead letters.
-    returned: the open messages that were shelved, and never replayed.
-    shelved: the offsets of shelved messages that are tracked. These are neither open nor settled,
-        and `shelf` does not count them.
+    returned: the open messages that were spilled, and never replayed.
+    spilled: the offsets of spilled messages that are tracked. These are neither open nor settled,
+        and `spill_set` does not count them.
     """
 
     position: int = 0
@@ -191,9 +191,9 @@ class LogProgress:
     open: dict[int, Delivery] = field(default_factory=dict)
     parked: Parking = field(default_factory=Parking)
     failures: dict[int, Failure] = field(default_factory=dict)
-    shelf: Shelf = field(default_factory=Shelf)
+    spill_set: SpillSet = field(default_factory=SpillSet)
     returned: dict[int, None] = field(default_factory=dict)
-    shelved: Ranges = field(default_factory=Ranges)
+    spilled: Ranges = field(default_factory=Ranges)
 
     def copy(self) -> LogProgress:
         parked = self.parked.copy()
@@ -201,15 +201,15 @@ class LogProgress:
         ahead = self.ahead.copy()
         opened = dict(self.open)
         returned = dict(self.returned)
-        shelved = self.shelved.copy()
+        spilled = self.spilled.copy()
         return LogProgress(
-            self.position, ahead, opened, parked, failures, self.shelf, returned, shelved
+            self.position, ahead, opened, parked, failures, self.spill_set, returned, spilled
         )
 
     def is_settled(self, offset: int) -> bool:
         """Whether an offset was acknowledged, parked or skipped, and is not open again."""
         was_settled = offset < self.position or offset in self.ahead
-        return was_settled and offset not in self.open and offset not in self.shelved
+        return was_settled and offset not in self.open and offset not in self.spilled
 
     def unsettled_in(self, first: int, end: int) -> int:
         """Return the number of offsets in [first, end) that were never settled."""
@@ -233,27 +233,27 @@ class LogProgress:
 
     @property
     def settled_below(self) -> int:
-        """Like `position`, but not above a message that was shelved and is still unsettled."""
-        lowest = self.shelf.lowest if self.shelf.messages else self.position
+        """Like `position`, but not above a message that was spilled and is still unsettled."""
+        lowest = self.spill_set.lowest if self.spill_set.messages else self.position
         return min(self.position, lowest, *self.returned)
 
     def last_unsettled(self, count: int) -> list[int]:
-        """Return the highest offsets that are open or shelved and tracked, in rising order."""
-        spans = (reversed(range(first, end)) for first, end in list(self.shelved)[::-1])
-        shelved = islice(chain.from_iterable(spans), count)
-        return nlargest(count, chain(self.open, shelved))[::-1]
+        """Return the highest offsets that are open or spilled and tracked, in rising order."""
+        spans = (reversed(range(first, end)) for first, end in list(self.spilled)[::-1])
+        spilled = islice(chain.from_iterable(spans), count)
+        return nlargest(count, chain(self.open, spilled))[::-1]
 
     @property
     def lowest_needed(self) -> int:
         """The lowest offset whose message is unfinished or parked, or has yet to come."""
         parked = next((offset for offset, _ in self.parked.after(-1)), None)
-        lowest = (self.settled_below, min(self.open, default=None), self.shelved.first, parked)
+        lowest = (self.settled_below, min(self.open, default=None), self.spilled.first, parked)
         return min(offset for offset in lowest if offset is not None)
 
     @property
     def seen_end(self) -> int:
         """The lowest offset above everything that was ever delivered or settled."""
-        return max(self.position, self.ahead.end, self.shelved.end, max(self.open, default=-1) + 1)
+        return max(self.position, self.ahead.end, self.spilled.end, max(self.open, default=-1) + 1)
 
     @property
     def replayed(self) -> int:
@@ -301,47 +301,47 @@ class LogProgress:
             _remove(self.failures, first, end)
         if self.returned:
             _remove(self.returned, first, end)
-        if self.shelved:
-            self.shelved.remove(first, end)
+        if self.spilled:
+            self.spilled.remove(first, end)
         if end > self.position:
             self.ahead.add(max(first, self.position), end)
             self.position = self.ahead.take_prefix(self.position)
 
-    def shelve(self, offsets: Sequence[int], token: str) -> None:
+    def spill(self, offsets: Sequence[int], token: str) -> None:
         """Move delayed messages out of memory.
 
         offsets: in order.
         """
-        name, messages, lowest = self.shelf
+        name, messages, lowest = self.spill_set
         lowest = min(lowest, offsets[0]) if messages else offsets[0]
-        self.shelf = Shelf(name or token, messages + len(offsets), lowest)
+        self.spill_set = SpillSet(name or token, messages + len(offsets), lowest)
         for offset in offsets:
             self.finish(offset, offset + 1)
 
-    def shelve_tracked(self, offsets: Sequence[int], token: str) -> None:
+    def spill_tracked(self, offsets: Sequence[int], token: str) -> None:
         """Move delayed messages out of memory, except for their offsets."""
-        self.shelf = self.shelf._replace(name=self.shelf.name or token)
+        self.spill_set = self.spill_set._replace(name=self.spill_set.name or token)
         for offset in offsets:
             if self.open.pop(offset, None) is not None:
-                self.shelved.add(offset, offset + 1)
+                self.spilled.add(offset, offset + 1)
 
-    def returning(self, command: Return) -> list[Shelved]:
+    def returning(self, command: Return) -> list[SpilledMessage]:
         """Return the messages that a command opens."""
-        if command.shelf == self.shelf.name + TRACKED:
-            return [message for message in command.messages if message.offset in self.shelved]
-        is_ours = command.shelf == self.shelf.name
+        if command.spill_set == self.spill_set.name + TRACKED:
+            return [message for message in command.messages if message.offset in self.spilled]
+        is_ours = command.spill_set == self.spill_set.name
         return [m for m in command.messages if is_ours and self.is_settled(m.offset)]
 
     def take_return(self, command: Return, time_ms: int) -> None:
         for offset, count, not_counted, key, is_replayed in self.returning(command):
             self.open[offset] = Delivery(count, not_counted, time_ms, key)
-            if offset in self.shelved:
-                self.shelved.remove(offset, offset + 1)
+            if offset in self.spilled:
+                self.spilled.remove(offset, offset + 1)
             elif not is_replayed:
                 self.returned[offset] = None
-        if command.shelf == self.shelf.name:
-            left = max(0, self.shelf.messages - len(command.messages))
-            self.shelf = self.shelf._replace(messages=left)
+        if command.spill_set == self.spill_set.name:
+            left = max(0, self.spill_set.messages - len(command.messages))
+            self.spill_set = self.spill_set._replace(messages=left)
 
 
 def _remove(by_offset: dict[int, Any], first: int, end: int) -> None:
@@ -422,9 +422,9 @@ class Subscription:
         return sum(len(progress.open) for progress in self.progress.values())
 
     @property
-    def shelved(self) -> int:
+    def spilled(self) -> int:
         """The number of further unsettled messages, which wait on disk."""
-        return sum(log.shelf.messages + log.shelved.count for log in self.progress.values())
+        return sum(log.spill_set.messages + log.spilled.count for log in self.progress.values())
 
     @property
     def is_any_delayed(self) -> bool:
@@ -437,7 +437,7 @@ class Subscription:
         runs = []
         for log, progress in sorted(self.progress.items()):
             unsettled = Ranges(progress.ahead.gaps(progress.position, progress.seen_end))
-            for first, end in (*progress.shelved, *((at, at + 1) for at in progress.open)):
+            for first, end in (*progress.spilled, *((at, at + 1) for at in progress.open)):
                 unsettled.add(first, end)
             runs += [Run(log, *span) for span in unsettled.gaps(0, progress.seen_end)]
         return runs
@@ -501,16 +501,16 @@ class Subscription:
                 progress = self.of(command.log)
                 failed = filter(progress.open.__contains__, command.offsets)
                 progress.failures.update(dict.fromkeys(failed, command.failure))
-            case Shelve(is_tracked=True):
-                self.of(command.log).shelve_tracked(command.offsets, self.token)
-            case Shelve():
-                self.of(command.log).shelve(command.offsets, self.token)
+            case Spill(is_tracked=True):
+                self.of(command.log).spill_tracked(command.offsets, self.token)
+            case Spill():
+                self.of(command.log).spill(command.offsets, self.token)
             case Return() if command.log in self.progress:
                 self.of(command.log).take_return(command, time_ms)
-            case ClearShelves():
+            case ClearSpillSets():
                 for progress in self.progress.values():
-                    if progress.shelf.messages:
-                        progress.shelf = Shelf(command.name)
+                    if progress.spill_set.messages:
+                        progress.spill_set = SpillSet(command.name)
             case Started():
                 recent = self.starts[command.is_by_key]
                 for starts in command.starts:
@@ -623,7 +623,7 @@ class SubscriptionTable:
         self.subscriptions: dict[Key, Subscription] = {}
         self._written_by: dict[ProducerId, Key] = {}
         """The subscription whose dead letters each producer writes."""
-        self.outbox: list[Parcel] = []
+        self.outbox: list[OutboxBatch] = []
         self.left: dict[Key, Remember] = {}
         """What deleted subscriptions have left, the oldest first."""
         self.task_tables: dict[Key, TaskTable] = {}
@@ -647,9 +647,9 @@ class SubscriptionTable:
             case Ownership() | TaskChanges() | Flushed() | Succession():
                 self._change_task_table(command)
             case Post():  # the state machine adds the frame's term and index
-                self.outbox.append(Parcel(0, 0, command.batch, command.target))
+                self.outbox.append(OutboxBatch(0, 0, command.batch, command.target))
             case Posted():
-                self.outbox = [parcel for parcel in self.outbox if parcel.index > command.index]
+                self.outbox = [posted for posted in self.outbox if posted.index > command.index]
             case _:
                 subscription = self.subscriptions.get(command.key)
                 if subscription is not None:
@@ -692,7 +692,7 @@ class SubscriptionTable:
         """Yield the table as it is at the time of the call, in pieces for `add`."""
         states = [state.copy() for _, state in sorted(self.subscriptions.items())]
         left = [[REMEMBERED, key, old.periods, old.replayed] for key, old in self.left.items()]
-        outbox = [[OUTBOX, *(parcel if parcel.target else parcel[:3])] for parcel in self.outbox]
+        outbox = [[OUTBOX, *(posted if posted.target else posted[:3])] for posted in self.outbox]
         task_tables = [task_table.copy() for _, task_table in sorted(self.task_tables.items())]
         commands = (command for it in task_tables for command in chain([it.ownership], it.pages()))
         of_tables = ([TASK_TABLE, CODEC.encode(command)] for command in commands)
@@ -703,7 +703,7 @@ class SubscriptionTable:
         kind, key, *values = piece
         if kind == OUTBOX:
             index, batch, *target = values
-            self.outbox.append(Parcel(key, index, batch, *map(tuple, target)))
+            self.outbox.append(OutboxBatch(key, index, batch, *map(tuple, target)))
             return
         if kind == TASK_TABLE:
             self._change_task_table(CODEC.decode(key))
@@ -739,14 +739,14 @@ class SubscriptionTable:
         if kind == AHEAD:
             for first, end in rows:
                 progress.ahead.add(first, end)
-        elif kind == SHELVED:
+        elif kind == SPILLED:
             for first, end in rows:
-                progress.shelved.add(first, end)
+                progress.spilled.add(first, end)
         elif kind == OPEN:
             for offset, *delivery in rows:
                 progress.open[offset] = Delivery(*delivery)
-        elif kind == SHELF:
-            progress.shelf = Shelf(*rows)
+        elif kind == SPILL_SET:
+            progress.spill_set = SpillSet(*rows)
         elif kind == RETURNED:
             progress.returned.update(dict.fromkeys(rows))
         elif kind == FAILURES:
@@ -831,13 +831,13 @@ def _slices(subscriptions: list[Subscription]) -> Iterator[list[Any]]:
             opened = [[offset, *message] for offset, message in sorted(progress.open.items())]
             parked = [[offset, *message] for offset, message in sorted(progress.parked.items())]
             ahead = [list(span) for span in progress.ahead]
-            shelved = [list(span) for span in progress.shelved]
-            kinds = ((AHEAD, ahead), (OPEN, opened), (PARKED, parked), (SHELVED, shelved))
+            spilled = [list(span) for span in progress.spilled]
+            kinds = ((AHEAD, ahead), (OPEN, opened), (PARKED, parked), (SPILLED, spilled))
             for kind, rows in kinds:
                 for start in range(0, len(rows), SLICE_ROWS):
                     yield [kind, subscription.key, log, rows[start : start + SLICE_ROWS]]
-            if progress.shelf.name:
-                yield [SHELF, subscription.key, log, list(progress.shelf)]
+            if progress.spill_set.name:
+                yield [SPILL_SET, subscription.key, log, list(progress.spill_set)]
             returned = sorted(progress.returned)
             for start in range(0, len(returned), SLICE_ROWS):
                 yield [RETURNED, subscription.key, log, returned[start : start + SLICE_ROWS]]

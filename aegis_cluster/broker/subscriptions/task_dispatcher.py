@@ -26,7 +26,7 @@ from aegis_cluster.limits import (
 from aegis_cluster.wire.task_header import HIGH, LOW, key_in, max_deliveries_in
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.subscriptions.lines import Waiting
+    from aegis_cluster.broker.subscriptions.packed_queue import Waiting
     from aegis_cluster.broker.subscriptions.table import Delivery, Subscription
     from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
     from aegis_cluster.ids import LogId
@@ -96,7 +96,7 @@ class TaskDispatcher(Dispatcher):
         """The tasks whose locks were lost, with the time until which they may still begin."""
         self._ends: dict[LogId, int] = {}
         self._catch_up_ms = 0 if task_table is None else now_ms + CATCH_UP_MS
-        self._turns = TurnQueue(rules, self._has_room_for, self._admits)
+        self._turns = TurnQueue(rules, self._has_capacity_for, self._admits)
         self._turns.lowest = LOW if task_table is None else HIGH
         super().__init__(
             state, now_ms=now_ms, log_ms=log_ms, locked_until_ms=locked_until_ms, queue=self._turns
@@ -138,11 +138,11 @@ class TaskDispatcher(Dispatcher):
         ):
             self._turns.lowest = LOW
 
-    def troubles(self, *, is_starved: bool) -> list[str]:
+    def problems(self, *, is_starved: bool) -> list[str]:
         """Return the limits of its memory that hold messages back."""
         if self._has_many_results:
             return ["results"]
-        if is_starved and self.is_full and self.whole.room(WHOLE) > 0:
+        if is_starved and self.is_full and self.whole.capacity(WHOLE) > 0:
             return ["backlog" if self._turns.is_full else "look_ahead"]
         return []
 
@@ -153,7 +153,7 @@ class TaskDispatcher(Dispatcher):
     @property
     def can_deliver(self) -> bool:
         """Whether a waiting consumer may get a message, now or once the backlog has been read."""
-        return self._turns.has_turns and self.whole.room(WHOLE) > 0
+        return self._turns.has_turns and self.whole.capacity(WHOLE) > 0
 
     def idle_in_ms(self, now_ms: int) -> float:
         """Also until a rate limit allows more."""
@@ -165,7 +165,7 @@ class TaskDispatcher(Dispatcher):
         rules = self.state.rules
         if not self.ready or not self._is_limited:
             return []
-        if self.whole.room(WHOLE) <= 0:
+        if self.whole.capacity(WHOLE) <= 0:
             return ["rate_limit" if self.whole.is_rate_used(WHOLE) else "limit"]
         if len(self.by_key.recent) >= SUBSCRIPTION_STARTS_MAX:
             return ["rate_limit_per_key"]
@@ -178,10 +178,10 @@ class TaskDispatcher(Dispatcher):
         if self._has_many_results:
             return []
         starts = SUBSCRIPTION_STARTS_MAX - len(self.by_key.recent)
-        return super().take(consumer, max(0, min(count, self.whole.room(WHOLE), starts)))
+        return super().take(consumer, max(0, min(count, self.whole.capacity(WHOLE), starts)))
 
-    def _has_room_for(self, key: int) -> bool:
-        return self.by_key.room(key) > 0
+    def _has_capacity_for(self, key: int) -> bool:
+        return self.by_key.capacity(key) > 0
 
     def _admits(self, message: Waiting) -> bool:
         log, offset, label = message

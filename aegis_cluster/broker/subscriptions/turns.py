@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.subscriptions.commands import PINNED
-from aegis_cluster.broker.subscriptions.lines import Line, Waiting
+from aegis_cluster.broker.subscriptions.packed_queue import PackedQueue, Waiting
 from aegis_cluster.broker.subscriptions.queues import ANYBODY, BUCKETS, Owners, runs_of
 from aegis_cluster.limits import SUBSCRIPTION_BACKLOG_BYTES_MAX, SUBSCRIPTION_LANES_MAX
 from aegis_cluster.wire.task_header import (
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
 
 
-class _Lane(Line):
+class _Lane(PackedQueue):
     """The waiting messages of one key and priority.
 
     again: those that were delivered before, which go first, the highest offset first.
@@ -50,16 +50,16 @@ class _Lane(Line):
 class TurnQueue:
     """A `ReadyQueue` whose keys are labels.
 
-    has_room: whether the limits allow another message with this key.
+    has_capacity: whether the limits allow another message with this key.
     admits: called for each message whose turn it is. If it returns False, the message is dropped.
     """
 
     def __init__(
-        self, rules: Rules, has_room: Callable[[int], bool], admits: Callable[[Waiting], bool]
+        self, rules: Rules, has_capacity: Callable[[int], bool], admits: Callable[[Waiting], bool]
     ) -> None:
         self._is_ordered = rules.ordered
         self._is_pinned = rules.strategy == PINNED
-        self._has_room = has_room
+        self._has_capacity = has_capacity
         self._admits = admits
         self._lanes: dict[int, _Lane] = {}
         self._rings: list[defaultdict[int, deque[_Lane]]] = [defaultdict(deque) for _ in PRIORITIES]
@@ -152,7 +152,7 @@ class TurnQueue:
         return lane
 
     def _may_deliver(self, key: int | None) -> bool:
-        return key is None or (key not in self._out and self._has_room(key))
+        return key is None or (key not in self._out and self._has_capacity(key))
 
     def _offer(self, lane: _Lane) -> None:
         if not lane.is_in_ring and self._may_deliver(lane.key):

@@ -311,7 +311,7 @@ class AheadReader:
         self._keyed = reply.keyed
         self._needs_digests = reply.needs_digests
         self._has_tasks = reply.has_tasks
-        return reply.next_offset, reply.room
+        return reply.next_offset, reply.has_capacity
 
     def _deadline(self) -> float:
         return self._loop.time() + COORDINATOR_TIMEOUT_S

@@ -546,9 +546,9 @@ class SubscriptionSession:
         self._heard_over = self.calls.connection
         self._answered = self._polls
         self._answered_at = self._loop.time()
-        is_new = reply.era != self._epoch
+        is_new = reply.delivery_epoch != self._epoch
         if is_new:
-            self._epoch = reply.era
+            self._epoch = reply.delivery_epoch
             self.opened.rules = reply.rules
             if reply.rules.keep_unfinished and reply.rules.dead_letter:
                 self._tasks.once("letters", self._release_letters)

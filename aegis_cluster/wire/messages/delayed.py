@@ -153,7 +153,7 @@ class CountLater(ListRequest[Counts]):
 
 
 class Shipped(Message):
-    """Where a shipment is. Nodes before release 0.6 do not say.
+    """Where an outbox batch is. Nodes before release 0.6 do not say.
 
     offset: that of its first message; for a repeat, only one that none of its messages exceeds.
     """

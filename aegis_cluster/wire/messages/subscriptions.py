@@ -266,7 +266,7 @@ class Polled(Message):
     """The reply to `PollSubscription`.
 
     reading: partitions that this consumer reads ahead for all consumers.
-    era: changes when the coordinator or the rules change.
+    delivery_epoch: changes when the coordinator or the rules change.
     limits: the names of those that hold messages back.
     digest: stands for `reading`, which is left empty if the poll had this digest; 0: there is none.
     scans: for each offer of the poll, where the next one begins, and whether it is needed now.
@@ -279,7 +279,7 @@ class Polled(Message):
     reading: tuple[Number, ...]
     runs: tuple[Run, ...]
     dead_letters: tuple[DeadLetter, ...]
-    era: Text
+    delivery_epoch: Text
     rules: Rules
     limits: tuple[Token, ...] = ()
     digest: Number = 0
@@ -324,7 +324,7 @@ class PollSubscription(ConsumerRequest[Polled]):
     number: Number
     want: Wanted
     reading: tuple[Number, ...]
-    era: Token
+    delivery_epoch: Token
     asked: Annotated[int, Meta(ge=-1)] = -1
     at_once: bool = False
     digest: Number = 0
@@ -341,7 +341,7 @@ class Reported(Message):
 
     next_offset: where the next report begins.
     is_reader: whether this consumer should continue to read ahead.
-    room: whether the coordinator accepts more.
+    has_capacity: whether the coordinator accepts more.
     keyed: whether it needs the keys of messages.
     has_tasks: see `Polled`.
     needs_digests: whether it needs the digests of keys, too.
@@ -349,7 +349,7 @@ class Reported(Message):
 
     next_offset: Number
     is_reader: bool
-    room: bool
+    has_capacity: bool
     keyed: bool
     has_tasks: bool = False
     needs_digests: bool = False

@@ -141,52 +141,52 @@ class Model:
 
     # ---- one round
 
-    def plan(self, facts, targets):
+    def plan(self, inputs, targets):
         """targets: as the timetable has them, for the partitions of topics that are gone."""
         plan = planning.Plan(targets, self.needed_from, [], [], [], 0, 2**63 - 1)
         old = self.having(WAITING, SENDING, CANCELLED)
-        old = [e for e in old if self.positions[e.id] < facts.horizon]
+        old = [e for e in old if self.positions[e.id] < inputs.horizon]
         old.sort(key=lambda e: self.positions[e.id])
         plan.commands += map(Keep, fitting(old, planning.KEEP_BYTES, 64))
         cancelled = set()
-        for cancel in facts.cancels:
+        for cancel in inputs.cancels:
             name = {"id": cancel.offset, "topic": cancel.topic, "stored_ms": cancel.stored_ms}
             plan.in_time.append(bool(self.having(OPEN, WAITING, CANCELLED, **name)))
             cancelled |= {e.id for e in self.having(OPEN, WAITING, **name)}
         plan.commands += [Cancel(sorted(cancelled))] if cancelled else []
-        self._ship(facts, plan)
-        self._send(facts, plan, cancelled)
+        self._ship(inputs, plan)
+        self._send(inputs, plan, cancelled)
         return plan
 
-    def _ship(self, facts, plan):
+    def _ship(self, inputs, plan):
         room = planning.ROUND_BYTES
         for log in sorted({e.log for e in self.having(SENDING)}):
             entries = self.having(SENDING, log=log)
-            route = facts.routes.get(entries[0].target)
-            if log in facts.arrived:
+            route = inputs.routes.get(entries[0].target)
+            if log in inputs.arrived:
                 plan.commands.append(Sent(log))
-            elif route is None or log in facts.held:
+            elif route is None or log in inputs.held:
                 continue
             elif not route.logs:
                 _drop(plan, entries)
             elif room <= 0:
                 plan.next_ms = 0
             else:
-                rows = [_row(SCHEDULE.decode(e.schedule), facts.now) for e in entries]
+                rows = [_row(SCHEDULE.decode(e.schedule), inputs.now) for e in entries]
                 batch = encode_batch(rows, compression=route.compression)
-                plan.shipments.append(planning.Shipment(entries[0], batch))
+                plan.due_batches.append(planning.DueBatch(entries[0], batch))
                 room -= len(batch) + planning.ROUND_BYTES // planning.ROUND_MESSAGES * len(rows)
 
-    def _send(self, facts, plan, cancelled):
+    def _send(self, inputs, plan, cancelled):
         queues, sent = {}, 0
         for e in self.having(WAITING):
-            if e.target in facts.routes:
-                count = len(facts.routes[e.target].logs) or plan.targets[e.target].partitions
+            if e.target in inputs.routes:
+                count = len(inputs.routes[e.target].logs) or plan.targets[e.target].partitions
                 queues.setdefault((e.target, e.spread % count), []).append(e)
-        busy = {e.log for e in self.having(SENDING)} - facts.arrived
+        busy = {e.log for e in self.having(SENDING)} - inputs.arrived
         for target, partition in sorted(queues, key=lambda key: (queues[key][0].due_ms, key)):
-            queue, logs = queues[target, partition], facts.routes[target].logs
-            due = [e for e in queue if e.due_ms <= facts.now.lived_ms][: planning.SHIPMENT_MESSAGES]
+            queue, logs = queues[target, partition], inputs.routes[target].logs
+            due = [e for e in queue if e.due_ms <= inputs.now.lived_ms][: planning.BATCH_MESSAGES]
             if not logs:
                 doomed = queue[: max(0, planning.ROUND_MESSAGES - plan.dropped)]
                 _drop(plan, [e for e in doomed if e.id not in cancelled])
@@ -195,7 +195,7 @@ class Model:
             elif not due or sent >= planning.ROUND_MESSAGES:
                 plan.next_ms = min(plan.next_ms, queue[0].due_ms)
             elif due := [e for e in due if e.id not in cancelled]:
-                due = fitting(due, planning.SHIPMENT_BYTES, 0)
+                due = fitting(due, planning.BATCH_BYTES, 0)
                 plan.commands.append(Send(logs[partition], [e.id for e in due]))
                 sent += len(due)
 

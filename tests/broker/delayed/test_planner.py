@@ -15,7 +15,7 @@ from msgspec import DecodeError
 
 from aegis_cluster.broker.delayed import ordering, planning
 from aegis_cluster.broker.delayed.commands import Moment
-from aegis_cluster.broker.delayed.planning import Facts, Route, plan_round
+from aegis_cluster.broker.delayed.planning import RoundInputs, Route, plan_round
 from aegis_cluster.broker.delayed.timetable import SENDING, WAITING, Timetable
 from aegis_cluster.broker.index_file import IndexDamaged
 from aegis_cluster.errors import OffsetOutOfRange
@@ -24,8 +24,8 @@ from tests.broker.delayed.model import DAY_MS, Model, fitting, message
 
 SIZE = len(SCHEDULE.encode(message()))
 LIMITS = {
-    "SHIPMENT_MESSAGES": (2, 3, 1_000),
-    "SHIPMENT_BYTES": (1, 2 * SIZE, 2 * SIZE + 1, 10_000),
+    "BATCH_MESSAGES": (2, 3, 1_000),
+    "BATCH_BYTES": (1, 2 * SIZE, 2 * SIZE + 1, 10_000),
     "ROUND_MESSAGES": (1, 3, 4_000),
     "ROUND_BYTES": (68, 150, 300, 100_000),
     "KEEP_BYTES": (1, 128, 2 * (SIZE + 64), 100_000),
@@ -105,9 +105,9 @@ class Play:
         arrived, held = {*self.some(logs, 0.4)}, {*self.some(logs, 0.3)}
         routes = dict(self.some(self.routes.items(), 0.9))
         horizon = self.rng.choice((0, model.needed_from + 2, model.log.ends[-1]))
-        facts = Facts(self.now, routes, list(self.cancels()), arrived, held, horizon)
-        wanted = model.plan(facts, self.timetable.targets())
-        assert plan_round(self.timetable, facts) == wanted
+        inputs = RoundInputs(self.now, routes, list(self.cancels()), arrived, held, horizon)
+        wanted = model.plan(inputs, self.timetable.targets())
+        assert plan_round(self.timetable, inputs) == wanted
         if self.rng.random() < 0.3:  # while the helper thread has planned
             self.rng.choice((self.publish, self.end_transaction, self.wait))()
         if wanted.commands and self.rng.random() < 0.9:  # or the frame is lost with its leader

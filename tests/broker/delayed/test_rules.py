@@ -1,4 +1,5 @@
-"""The clock of delayed messages, the arrival of shipments and the space of logs, each alone."""
+"""The clock of delayed messages, the arrival of outbox batches and the space of logs, each
+alone."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from aegis_cluster.broker.delayed.arrivals import Shipper, append_to_topic
 from aegis_cluster.broker.delayed.commands import Note
 from aegis_cluster.broker.delayed.follower import Follower
 from aegis_cluster.broker.index_file import IndexDamaged, IndexUnavailable
-from aegis_cluster.broker.subscriptions import dispatcher, shelving
+from aegis_cluster.broker.subscriptions import dispatcher, spilling
 from aegis_cluster.limits import RECORD_EXTRA_BYTES_MAX
 from aegis_cluster.wire.batch import batch_header, encode_batch
 from aegis_cluster.wire.messages.delayed import SCHEDULE, CancelLater, Ship
@@ -89,7 +89,7 @@ def test_an_idle_scheduler_only_notes_the_time_and_an_empty_one_does_nothing(sit
 
 
 def test_a_backlog_goes_out_at_its_time_without_waiting_for_ticks(site, monkeypatch):
-    monkeypatch.setattr(planning, "SHIPMENT_MESSAGES", 1)
+    monkeypatch.setattr(planning, "BATCH_MESSAGES", 1)
     monkeypatch.setattr(timetable, "PIECE_BYTES", 1)
     site.scheduler._shipper = shipper = Mock(wraps=site.scheduler._shipper)
 
@@ -187,7 +187,7 @@ def test_the_log_shrinks_although_its_first_message_still_waits(site, monkeypatc
     assert [w.id for w in site.do(lambda engine: engine.list_waiting("mail"))] == [site.distant.id]
 
 
-# ---- shipments
+# ---- outbox batches
 
 
 def test_a_shipment_without_a_reply_arrives_once_and_holds_up_no_other(
@@ -266,7 +266,7 @@ def test_a_topic_that_this_node_does_not_know_yet_is_not_taken_for_deleted(site)
 @pytest.mark.parametrize("lost", [0, 3])
 def test_long_delays_of_a_queue_wait_here_unseen_and_return_once(lost, monkeypatch):
     monkeypatch.setattr(dispatcher, "SUBSCRIPTION_UNSETTLED_MAX", 12)
-    monkeypatch.setattr(shelving, "LONG_MS", 500)
+    monkeypatch.setattr(spilling, "LONG_MS", 500)
     send, tries = Shipper.send, []
 
     def lossy(shipper, ship, batch, done):
@@ -340,9 +340,9 @@ def test_a_timetable_that_cannot_be_written_is_reported_and_throttles_writers(si
             site.publish("refused", 0, timeout=1)
         with pytest.raises(errors.AegisError, match="no room"):
             site.do(lambda engine: engine.count_waiting(timeout=1))
-        (trouble,) = site.shard.later._report()
-        assert "__later+/0 cannot be written: no room" in trouble.pop("why")
-        assert trouble == {"group": site.scheduler.partition.log_id, "topic": "", "about": "disk"}
+        (problem,) = site.shard.later._report()
+        assert "__later+/0 cannot be written: no room" in problem.pop("why")
+        assert problem == {"group": site.scheduler.partition.log_id, "topic": "", "about": "disk"}
     site.publish(3, 0)
     site.wait(0.5)
     assert (site.arrived(), site.shard.later._report()) == ([1, 2, 3], [])

@@ -236,7 +236,7 @@ class Model:
         consumer: str,
         want: int = 10,
         number: int | None = None,
-        era: str = "",
+        delivery_epoch: str = "",
         asked: int | None = None,
         at_once: bool = False,
     ) -> Exchange:
@@ -246,7 +246,7 @@ class Model:
             number = self.polls
         exchange = Exchange(SimpleNamespace(key=consumer), SimpleNamespace(ms_left=200))
         asked = want if asked is None else asked
-        more = number, want, (0,), era, asked, at_once
+        more = number, want, (0,), delivery_epoch, asked, at_once
         poll = messages.PollSubscription(*KEY, TOKEN, consumer, "client", *more)
         self.coordinator.known(KEY, TOKEN).poll(exchange, poll)
         return exchange

@@ -24,7 +24,7 @@ KEEP_MS = RETENTION_MS + TASK_RESULT_MS_DEFAULT
 UNFINISHED = ("waiting", "running", "retrying")
 HELD = ("prefetched", "running")
 OPTIONS = ("id", "unique", "sole", "alias", "expires", "one attempt", "old client", "resent")
-"""`resent`: its shipment is repeated. A delay is the time for which a name has not arrived."""
+"""`resent`: its outbox batch is repeated. A delay is the time for which a name has not arrived."""
 
 
 @dataclass(eq=False)

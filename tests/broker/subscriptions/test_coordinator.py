@@ -722,9 +722,9 @@ def test_a_waiting_consumer_is_answered_when_the_coordinator_or_the_rules_change
     model.partition.commit()
     assert first.answer is not None
     model.fail_over()
-    second = model.poll("a", era=first.answer[3])
+    second = model.poll("a", delivery_epoch=first.answer[3])
     assert second.answer is not None
-    third = model.poll("a", era=second.answer[3])
+    third = model.poll("a", delivery_epoch=second.answer[3])
     assert third.answer is None
     model.coordinator.configure(Exchange(), KEY, ORDERED)
     model.partition.commit()

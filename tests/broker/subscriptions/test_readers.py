@@ -38,7 +38,7 @@ def test_a_report_waits_until_there_is_room(full):
 
 def test_a_report_without_room_is_answered_in_time(full):
     exchange = report(full)
-    full.pass_time(live.ROOM_WAIT_MS)
+    full.pass_time(live.CAPACITY_WAIT_MS)
     assert exchange.answer[:3] == [2, True, False]
 
 

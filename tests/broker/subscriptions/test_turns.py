@@ -11,7 +11,7 @@ from aegis_cluster.broker.subscriptions import turns
 from aegis_cluster.broker.subscriptions.allowance import MARGIN_MS, Allowance
 from aegis_cluster.broker.subscriptions.commands import HandOut, Key, Rules, Run, Settle
 from aegis_cluster.broker.subscriptions.consumers import Consumers
-from aegis_cluster.broker.subscriptions.lines import Line
+from aegis_cluster.broker.subscriptions.packed_queue import PackedQueue
 from aegis_cluster.broker.subscriptions.table import Subscription
 from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
 from aegis_cluster.wire.task_header import NO_KEY, OPTIONS_SHIFT, TaskHeader, key_in, priority_in
@@ -56,7 +56,7 @@ class Queue:
 def test_a_line_gives_back_what_was_added(seed):
     rng = random.Random(seed)
     message, words = (1, 0, None), 0
-    line, model = Line(*message), deque()
+    line, model = PackedQueue(*message), deque()
     for _ in range(60):
         step = rng.choice((1, 1, 2, 0x7FFF, 0x8000, -5, 2**40))
         for _ in range(rng.choice((1, 3, 40_000 if step == 1 and rng.random() < 0.1 else 2))):
@@ -129,7 +129,7 @@ def test_a_backlog_is_known_up_to_a_number_of_keys(monkeypatch):
     monkeypatch.setattr(turns, "SUBSCRIPTION_LANES_MAX", 3)
     queue = Queue(limit_per_key=1)
     queue.add([label(key) for key in (0, 0, 1, 1, 2)])
-    assert queue.dispatcher.troubles(is_starved=True) == ["backlog"]
+    assert queue.dispatcher.problems(is_starved=True) == ["backlog"]
     assert len(queue.take(3)) == 3
     assert not queue.dispatcher.is_full
 
@@ -139,11 +139,11 @@ def test_a_start_counts_from_its_delivery_until_a_period_after_its_announcement(
     for _ in range(2):
         allowance.take(5)
         allowance.release(5)
-    assert (allowance.expire(10_000), allowance.room(5), allowance.room(6)) == ([], 0, 2)
+    assert (allowance.expire(10_000), allowance.capacity(5), allowance.capacity(6)) == ([], 0, 2)
     allowance.started(5, 10_000)
     allowance.never_started(5)
-    assert (allowance.expire(10_999 + MARGIN_MS), allowance.room(5)) == ([], 1)
-    assert (allowance.expire(11_000 + MARGIN_MS), allowance.room(5)) == ([5], 2)
+    assert (allowance.expire(10_999 + MARGIN_MS), allowance.capacity(5)) == ([], 1)
+    assert (allowance.expire(11_000 + MARGIN_MS), allowance.capacity(5)) == ([5], 2)
 
 
 def lines_run(work):

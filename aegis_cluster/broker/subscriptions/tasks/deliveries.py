@@ -57,7 +57,7 @@ class Deliveries:
         if offset not in progress.open:
             if offset in progress.parked:
                 return Status(State.FAILED, progress.parked[offset].count)
-            if offset in progress.shelved:
+            if offset in progress.spilled:
                 return Status(State.RETRYING, is_replay=progress.is_replayed(offset))
             return SETTLED if progress.is_settled(offset) else NOT_DELIVERED
         dispatcher = self.dispatcher

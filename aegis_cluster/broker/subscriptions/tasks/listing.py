@@ -62,7 +62,7 @@ def _in_queue(queue: Deliveries | None, log: LogId, state: str, below: int) -> I
     elif state not in (State.RUNNING, State.RETRYING):
         return
     if state in (State.RETRYING, UNFINISHED):
-        yield from progress.shelved
+        yield from progress.spilled
     for offset in progress.open:
         if offset < below and state in (UNFINISHED, queue.status_of((log, offset)).state):
             yield offset, offset + 1

@@ -38,7 +38,7 @@ from aegis_cluster.wire.protocol import take_part
 from aegis_cluster.wire.task_records import TaskRecords
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.delayed.shelves import Shelves
+    from aegis_cluster.broker.delayed.outbox import OutboxSender
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
@@ -51,7 +51,7 @@ SWEEP_MS: Final = 2_000
 REPLY_BYTES: Final = 12 * MIB
 """The data in one reply, which is more than one task can have."""
 OPEN_LISTED: Final = 16_000
-OUTBOX_PARCELS_MAX: Final = 256
+OUTBOX_BATCHES_MAX: Final = 256
 OUTBOX_BYTES_MAX: Final = 16 * MIB
 
 logger = logging.getLogger(__name__)
@@ -61,12 +61,12 @@ class TaskRequests:
     """Handles the task requests of one shard."""
 
     def __init__(
-        self, env: Environment, subscriptions: SubscriptionRequests, shelves: Shelves
+        self, env: Environment, subscriptions: SubscriptionRequests, outbox_sender: OutboxSender
     ) -> None:
         self._env = env
         self._subscriptions = subscriptions
         self._rows = subscriptions.store
-        self._shelves = shelves
+        self._outbox_sender = outbox_sender
         env.parts.register(
             jobs=[(EVERY_MS, self.tick)],
             handlers={
@@ -190,8 +190,8 @@ class TaskRequests:
         coordinator, manager = self._manager(request)
         schedules = self._blobs(exchange, len(request.tasks))
         outbox = coordinator.state_machine.table.outbox
-        size = sum(len(parcel.batch) for parcel in outbox)
-        if len(outbox) >= OUTBOX_PARCELS_MAX or size >= OUTBOX_BYTES_MAX:
+        size = sum(len(posted.batch) for posted in outbox)
+        if len(outbox) >= OUTBOX_BATCHES_MAX or size >= OUTBOX_BYTES_MAX:
             raise Throttled("Tasks come faster than they reach their topics.")
 
         def enqueue(lookup: Lookup) -> None:
@@ -201,7 +201,7 @@ class TaskRequests:
             manager.answer(exchange, [answers])
             if machine.effects.claims.entries:
                 coordinator.serve_tasks(manager)
-            send = partial(self._shelves.send, coordinator)
+            send = partial(self._outbox_sender.send, coordinator)
             coordinator.partition.on_commit(manager.index, send, lambda _: None)
 
         keys = keys_for_enqueue(manager.table, request.tasks)

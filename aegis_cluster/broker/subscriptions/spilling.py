@@ -1,15 +1,16 @@
 """Moves messages with long delays out of a subscription's memory, and back when they are due.
 
-The idea: such a message is *shelved*. It counts as settled, and only its offset and its counts
+The idea: such a message is *spilled*. It counts as settled, and only its offset and its counts
 wait, as a delayed message (`broker.delayed`) whose topic is this log. When that arrives, the
 message is open again, so no other reader of its topic notices anything.
 
-    open ──Shelve, Post──▶ outbox ──shipment──▶ `__later+` ──shipment──▶ Return ──▶ open
+    open ──Spill, Post──▶ outbox ──batch──▶ `__later+` ──batch──▶ Return ──▶ open
 
 A task must not count as settled, nor a message that retention has to spare. So their queues *track*
-the shelved offsets, as ranges.
+the spilled offsets, as ranges.
 
-The rule it protects: each step is one frame or one shipment, so a message returns exactly once.
+The rule it protects: each step is one frame or one shipped batch, so a message returns exactly
+once.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ from aegis_cluster.broker.subscriptions.commands import (
     Post,
     Posted,
     Return,
-    Shelve,
-    Shelved,
+    Spill,
+    SpilledMessage,
 )
 from aegis_cluster.errors import Throttled
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex
@@ -45,18 +46,18 @@ AT_ONCE: Final = 10_000
 STEP_MS: Final = 200
 """Delays are rounded up to this, so that the messages of one moment wait as one."""
 RETURNED_AT_ONCE = 1_000
-OUTBOX_PARCELS_MAX: Final = 4
+OUTBOX_BATCHES_MAX: Final = 4
 AGAIN_MS: Final = 1_000
 RETURNS_PER_MS: Final = (5, 50)
 """How fast messages that are due try to return to a subscription that has no room for them,
 without consumers and with some."""
 
 Group = tuple[int, "Key", LogId, str]
-"""A delay, and the subscription, log and shelf of its messages."""
+"""A delay, and the subscription, log and spill set of its messages."""
 
 
 class LongDelays:
-    """Shelves the messages of one coordinator, and takes them back."""
+    """Spills the messages of one coordinator, and takes them back."""
 
     def __init__(self, coordinator: LiveSubscriptions) -> None:
         self._coordinator = coordinator
@@ -66,12 +67,12 @@ class LongDelays:
         """The subscriptions that had many delayed messages at their last tick."""
 
     def note(self, live: LiveSubscription) -> None:
-        """Remember a subscription that may have messages to shelve."""
+        """Remember a subscription that may have messages to spill."""
         if live.dispatcher.has_many_delayed:
             self._with_many[live.state.key] = None
 
-    def crowded(self) -> list[LiveSubscription]:
-        """Return the subscriptions that have messages to shelve."""
+    def overloaded(self) -> list[LiveSubscription]:
+        """Return the subscriptions that have messages to spill."""
         if not self._with_many:
             return []
         lives = filter(None, map(self._coordinator.live.get, self._with_many))
@@ -84,25 +85,25 @@ class LongDelays:
     @property
     def _may_post(self) -> bool:
         is_applied = self._post_index <= self._coordinator.partition.applied
-        return is_applied and len(self._coordinator.state_machine.table.outbox) < OUTBOX_PARCELS_MAX
+        return is_applied and len(self._coordinator.state_machine.table.outbox) < OUTBOX_BATCHES_MAX
 
-    def shelve(self) -> None:
-        """Shelve some messages of the subscription that has most delayed. Raises `Refused`."""
-        if self._may_post and (crowded := self.crowded()):
-            live = max(crowded, key=lambda live: live.dispatcher.delayed)
+    def spill(self) -> None:
+        """Spill some messages of the subscription that has most delayed. Raises `Refused`."""
+        if self._may_post and (overloaded := self.overloaded()):
+            live = max(overloaded, key=lambda live: live.dispatcher.delayed)
             delayed = live.dispatcher.take_delayed(LONG_MS, AT_ONCE, live.now_ms)
-            live.append(shelve(live.state, delayed, is_tracked=_needs_tracking(live)))
+            live.append(spill(live.state, delayed, is_tracked=_needs_tracking(live)))
             self._post_index = live.index
             self._coordinator.wake(live.state.key)
             live.serve()
 
     def posted(self, index: int, then: Callable[[], None]) -> None:
-        """Remove a parcel from the outbox, and call `then` after the commit. Raises `Refused`."""
+        """Remove a batch from the outbox, and call `then` after the commit. Raises `Refused`."""
         stamp = self._coordinator.write([Posted(index)])
         self._coordinator.partition.on_commit(stamp.index, then, lambda _: None)
 
     def take_returns(self, returns: Sequence[Return], annotation: bytes) -> LogIndex:
-        """Append shelved messages that are due, in one frame with this annotation. Those that would
+        """Append spilled messages that are due, in one frame with this annotation. Those that would
         take too much memory wait again, and so hold up no other subscription. Raises `Refused`."""
         lives = {command.key: self._coordinator.find(command.key) for command in returns}
         applied = self._coordinator.partition.applied
@@ -134,44 +135,44 @@ def _needs_tracking(live: LiveSubscription) -> bool:
     return live.manager is not None or live.state.rules.keep_unfinished
 
 
-def shelve(
+def spill(
     state: Subscription, delayed: Iterable[tuple[int, LogId, int]], *, is_tracked: bool = False
-) -> list[Shelve | Post]:
+) -> list[Spill | Post]:
     """Return the commands for these messages, each with its remaining delay, log and offset."""
-    groups: defaultdict[Group, list[Shelved]] = defaultdict(list)
+    groups: defaultdict[Group, list[SpilledMessage]] = defaultdict(list)
     offsets: defaultdict[LogId, list[int]] = defaultdict(list)
     for delay_ms, log, offset in sorted(delayed):
         progress = state.of(log)
         count, not_counted, _, key = progress.open[offset]
-        shelf = (progress.shelf.name or state.token) + (TRACKED if is_tracked else "")
-        message = Shelved(offset, count, not_counted, key, progress.is_replayed(offset))
-        groups[-(-delay_ms // STEP_MS) * STEP_MS, state.key, log, shelf].append(message)
+        spill_set = (progress.spill_set.name or state.token) + (TRACKED if is_tracked else "")
+        message = SpilledMessage(offset, count, not_counted, key, progress.is_replayed(offset))
+        groups[-(-delay_ms // STEP_MS) * STEP_MS, state.key, log, spill_set].append(message)
         offsets[log].append(offset)
-    shelves = [
-        Shelve(state.key, log, tuple(sorted(of_log)), is_tracked) for log, of_log in offsets.items()
+    spills = [
+        Spill(state.key, log, tuple(sorted(of_log)), is_tracked) for log, of_log in offsets.items()
     ]
-    return [*shelves, _post(groups)]
+    return [*spills, _post(groups)]
 
 
 def wait_ms(state: Subscription, number: int, *, has_consumers: bool) -> int:
     """Return for how long messages wait again. Each number gives another time, so that they come
     as a steady stream, and a consumer that has made room does not wait for the next wave."""
-    return AGAIN_MS + number * 7_919 % (1 + state.shelved // RETURNS_PER_MS[has_consumers])
+    return AGAIN_MS + number * 7_919 % (1 + state.spilled // RETURNS_PER_MS[has_consumers])
 
 
 def put_off(returns: Iterable[tuple[int, Return]]) -> Post:
     """Return the command that has these messages wait again, each for its delay."""
-    groups: defaultdict[Group, list[Shelved]] = defaultdict(list)
+    groups: defaultdict[Group, list[SpilledMessage]] = defaultdict(list)
     for delay_ms, command in returns:
-        groups[delay_ms, command.key, command.log, command.shelf] += command.messages
+        groups[delay_ms, command.key, command.log, command.spill_set] += command.messages
     return _post(groups)
 
 
-def _post(groups: dict[Group, list[Shelved]]) -> Post:
+def _post(groups: dict[Group, list[SpilledMessage]]) -> Post:
     rows: list[Row] = []
-    for (delay_ms, key, log, shelf), messages in groups.items():
+    for (delay_ms, key, log, spill_set), messages in groups.items():
         for start in range(0, len(messages), RETURNED_AT_ONCE):
-            command = Return(key, log, shelf, tuple(messages[start : start + RETURNED_AT_ONCE]))
+            command = Return(key, log, spill_set, tuple(messages[start : start + RETURNED_AT_ONCE]))
             schedule = Schedule(LogId(0), delay_ms, None, 0, None, CODEC.encode(command), [])
             rows.append((0, None, SCHEDULE.encode(schedule), []))
     return Post(encode_batch(rows))

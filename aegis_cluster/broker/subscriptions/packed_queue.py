@@ -21,7 +21,7 @@ _PLACE_WORDS: Final = _PLACE.size // 2
 _NO_LABEL: Final = -1
 
 
-class Line:
+class PackedQueue:
     """Messages in the order in which they were added. It is true while it has any."""
 
     __slots__ = (

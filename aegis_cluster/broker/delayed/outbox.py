@@ -1,6 +1,6 @@
-"""Carries shelved messages, and tasks with names, from `__subscriptions` to `__later+`.
+"""Carries spilled messages, and tasks with names, from `__subscriptions` to `__later+`.
 
-`broker.subscriptions.shelving` describes their whole way.
+`broker.subscriptions.spilling` describes their whole way.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ EVERY_MS: Final = 100
 CREATE_MS: Final = 1_000
 
 
-class Shelves:
+class OutboxSender:
     """Empties the outboxes of the coordinators of one shard."""
 
     def __init__(
@@ -50,8 +50,8 @@ class Shelves:
             if later is not None:
                 self.send(coordinator)
                 with suppress(Refused):  # the next look tries again
-                    coordinator.long_delays.shelve()
-            elif coordinator.long_delays.crowded():
+                    coordinator.long_delays.spill()
+            elif coordinator.long_delays.overloaded():
                 self._create()
 
     def _create(self) -> None:
@@ -61,7 +61,7 @@ class Shelves:
             env.call_controller(HaveInternalTopic(LATER_TOPIC), lambda _: None, wait_ms=CREATE_MS)
 
     def send(self, coordinator: SubscriptionCoordinator) -> None:
-        """Send the oldest parcel, and only then the next: their numbers have to arrive in order."""
+        """Send the oldest batch, and only then the next: their numbers have to arrive in order."""
         source = coordinator.partition
         outbox = coordinator.state_machine.table.outbox
         later = self._env.table.topics.get(LATER_TOPIC)
