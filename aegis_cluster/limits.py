@@ -22,7 +22,7 @@ RECORD_EXTRA_BYTES_MAX: Final = 4 * KIB
 """The most that the key, headers and framing of a record may add to the largest message."""
 BATCH_BYTES_DEFAULT: Final = 1 * MIB
 BATCH_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 64 * KIB
-"""A batch has room for one record of the largest size and the batch header."""
+"""A batch has space for one record of the largest size and the batch header."""
 BATCH_RECORDS_MAX: Final = 100_000
 """Records that our own producers put into one batch, and that release 0.2 reads in one."""
 RECORD_HEADERS_MAX: Final = 1_000

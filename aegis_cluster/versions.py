@@ -98,7 +98,7 @@ MANIFEST: Final = Format("`manifest`", {1: 1})
 MARKER: Final = Format("marker of a damaged replica", {1: 1})
 SNAPSHOT_FILES: Final = Format("`snapshot`", {2: 1}, oldest=2)
 SNAPSHOT_BODIES: Final = Format("the body of a snapshot", {3: 1}, oldest=3)
-SNAPSHOT_BLOCKS: Final = Format("the pieces that a snapshot is cut into", {1: 1})
+SNAPSHOT_BLOCKS: Final = Format("the chunks that a snapshot is cut into", {1: 1})
 SNAPSHOT_STATES: Final = Format("the state in a snapshot", {4: 1}, oldest=4)
 CHECKPOINTS: Final = Format("checkpoints of a shard", {1: 1})
 JOURNALS: Final = Format("journals", {1: 1})
@@ -210,7 +210,7 @@ LARGE_BATCHES: Final = Addition(
 )
 LONG_CONFIGS: Final = Addition(
     "topics in `__cluster` and its snapshots",
-    "a config of Kafka with more than 100 characters, in pieces",
+    "a config of Kafka with more than 100 characters, in chunks",
     3,
     True,
 )

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from aegis_cluster.errors import StorageFailed
 from aegis_cluster.host import owners, system
-from aegis_cluster.storage.files.reserve import NO_ROOM
+from aegis_cluster.storage.files.reserve import NO_SPACE
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -132,7 +132,7 @@ class Directory:
         try:
             yield
         except OSError as error:
-            advice = MAKE_ROOM if error.errno in NO_ROOM else "Fix that, and try again."
+            advice = MAKE_ROOM if error.errno in NO_SPACE else "Fix that, and try again."
             raise StorageFailed(
                 f"The backups in {self} cannot be {verb}: {error.strerror or error}. Finished"
                 f" backups are not affected. {advice}"

@@ -42,7 +42,7 @@ from aegis_cluster.errors import (
     TopicNotFound,
     UnsupportedVersion,
 )
-from aegis_cluster.wire.messages.backups import CutFrames, ReadFrames, ReadState, StatePiece
+from aegis_cluster.wire.messages.backups import CutFrames, ReadFrames, ReadState, StateChunk
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.protocol import take_part
 
@@ -279,7 +279,7 @@ class _Copying:
                     raise
                 raise CutLost("its leader did not keep its state") from error
             slices = decode_part(reply, list[bytes])
-            is_last = read(StatePiece, reply.fields).is_last
+            is_last = read(StateChunk, reply.fields).is_last
             if number == 0:
                 package, *slices = slices
             if slices:

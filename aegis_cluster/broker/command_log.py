@@ -45,9 +45,9 @@ class CommandTable(Protocol):
         """
 
     def slices(self) -> Iterator[list[Any]]:
-        """Yield the table as it is at the time of the call, in pieces for `add`."""
+        """Yield the table as it is at the time of the call, in chunks for `add`."""
 
-    def add(self, piece: list[Any]) -> None: ...
+    def add(self, chunk: list[Any]) -> None: ...
 
 
 class TableAhead(CommandTable, Protocol):
@@ -190,8 +190,8 @@ class Coordinator(Generic[F]):
             (now_ms, None, self.state_machine.encode(command), []) for command in commands
         ]
         batch = encode_batch(rows, compression=compression)
-        frees = any(command.frees_room for command in commands)
-        return self.partition.append(batch, batch_header(batch), annotation, frees_room=frees)
+        frees = any(command.frees_space for command in commands)
+        return self.partition.append(batch, batch_header(batch), annotation, frees_space=frees)
 
     def answer_at(
         self, index: LogIndex, exchange: Exchange, fields: Iterable[Any], *, own: bool = True

@@ -122,7 +122,7 @@ class Environment:
     # ---- other shards
 
     def unfit_nodes(self) -> frozenset[NodeId]:
-        """Return the nodes that get new replicas last: those without a link, or without room."""
+        """Return the nodes that get new replicas last: those without a link, or without space."""
         fit = {key.node for key in self.links.ups()} | {self.here.node}
         full = self.full_nodes | ({self.here.node} if self.store.space.is_full else set())
         return frozenset(self.table.nodes.keys() - (fit - full))

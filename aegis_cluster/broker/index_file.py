@@ -22,7 +22,7 @@ _PRAGMAS: Final = f"""
 PRAGMA auto_vacuum = INCREMENTAL; PRAGMA secure_delete = FAST;
 PRAGMA journal_mode = WAL; PRAGMA journal_size_limit = {MIB};
 """
-"""With these, a deletion does not write the pages that it frees, so it needs hardly any room."""
+"""With these, a deletion does not write the pages that it frees, so it needs hardly any space."""
 SHRINK_PAGES: Final = 64
 CHECKPOINT_PAGES: Final = 512
 """Only a checkpoint shortens the file, and SQLite counts written pages, not freed ones."""
@@ -69,7 +69,7 @@ class IndexFile:
             raise IndexDamaged(str(error)) from error
 
     def shrink(self, *, at_once: bool) -> None:
-        """Give free pages back to the disk, in transactions that need little room themselves.
+        """Give free pages back to the disk, in transactions that need little space themselves.
 
         at_once: shorten the file now, however little was freed.
         """

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 UNSEEN_TERMS: Final = 1_000
 """The allowance for elections that the controller has not seen, having no replica of the log."""
 BASE_MAX: Final = 2**30
-"""The base begins again here, after a million generations of topics, to leave room for terms."""
+"""The base begins again here, after a million generations of topics, to leave space for terms."""
 
 
 def base_after(table: MetadataTable, deleted: TopicInfo, seen_term: int) -> int:

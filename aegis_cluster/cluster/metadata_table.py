@@ -407,26 +407,26 @@ class MetadataTable:
         return MetadataTable(**{name: copy(getattr(self, name)) for name in names})
 
     def slices(self) -> Iterator[list[Any]]:
-        """Return the table's current state in pieces of bounded size that msgpack can encode.
+        """Return the table's current state in chunks of bounded size that msgpack can encode.
 
-        A topic with many partitions is split over several pieces. `TableLoader` reads them.
+        A topic with many partitions is split over several chunks. `TableLoader` reads them.
         """
         now = self.copy()
         topics = now.topic_slices()
-        acls = _acls_to_pieces(now.acls)
+        acls = _acls_to_chunks(now.acls)
         return write_slices(now, SLICE_ENTRIES, topics=topics, rights=acls)
 
     def topic_slices(self) -> Iterator[list[Any]]:
         run: list[TopicInfo] = []
         size = 0
         for _, topic in sorted(self.topics.items()):
-            for piece in _topic_pieces(topic):
-                if run and size + len(piece.partitions) > SLICE_ENTRIES:
+            for chunk in _topic_chunks(topic):
+                if run and size + len(chunk.partitions) > SLICE_ENTRIES:
                     yield ["topics", *map(topic_to_fields, run)]
                     run = []
                     size = 0
-                run.append(piece)
-                size += len(piece.partitions)
+                run.append(chunk)
+                size += len(chunk.partitions)
         yield ["topics", *map(topic_to_fields, run)]
 
 
@@ -436,9 +436,9 @@ class TableLoader:
     def __init__(self) -> None:
         self.table = MetadataTable()
 
-    def add(self, piece: list[Any]) -> None:
+    def add(self, chunk: list[Any]) -> None:
         """Add a slice. Raises `PeerViolation`, `TypeError` or `ValueError` if it is malformed."""
-        kind, *values = piece
+        kind, *values = chunk
         table = self.table
         match kind:
             case "topics":
@@ -461,8 +461,8 @@ def _add(counts: Counter[K], key: K, step: int) -> None:
         del counts[key]
 
 
-def _acls_to_pieces(acls: Acls) -> Iterator[list[Any]]:
-    if acls.version:  # older releases do not know these pieces
+def _acls_to_chunks(acls: Acls) -> Iterator[list[Any]]:
+    if acls.version:  # older releases do not know these chunks
         yield ["rights", acls.version, acls.mode.value]
     rules = list(acls.rules)
     for start in range(0, len(rules), RULES_AT_ONCE_MAX):
@@ -470,13 +470,13 @@ def _acls_to_pieces(acls: Acls) -> Iterator[list[Any]]:
         yield ["rules", *(list(map(str, rule)) for rule in some)]
 
 
-def _topic_pieces(topic: TopicInfo) -> Iterator[TopicInfo]:
+def _topic_chunks(topic: TopicInfo) -> Iterator[TopicInfo]:
     for start in range(0, len(topic.partitions), SLICE_ENTRIES):
         yield replace(topic, partitions=topic.partitions[start : start + SLICE_ENTRIES])
 
 
 def _joined(first: TopicInfo | None, rest: TopicInfo) -> TopicInfo:
-    """Join a topic and a later piece of it, whose partitions are numbered from 0."""
+    """Join a topic and a later chunk of it, whose partitions are numbered from 0."""
     if first is None:
         return rest
     count = len(first.partitions)

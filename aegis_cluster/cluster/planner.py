@@ -7,7 +7,7 @@ No stage undoes an earlier one, and totals count as even within a tenth of the m
 plan is empty.
 
 The rule it protects: no move puts a partition on fewer racks for the sake of balance, and no move
-goes to a node that is down or lacks the room.
+goes to a node that is down or lacks the space.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ class Facts(NamedTuple):
     """What the metadata does not know.
 
     sizes: of the logs that have a leader.
-    room: the bytes that each node which answers can still take.
+    free_bytes: the bytes that each node which answers can still take.
     """
 
     sizes: Mapping[LogId, int]
-    room: Mapping[NodeId, int]
+    free_bytes: Mapping[NodeId, int]
 
 
 class Step(NamedTuple):
@@ -78,12 +78,12 @@ def plan(table: MetadataTable, facts: Facts) -> Plan:
     """Return the moves that the states of the nodes, and a rebalance, ask for."""
     steps: list[Step] = []
     blocked: dict[LogId, str] = {}
-    room = dict(facts.room)
+    free_bytes = dict(facts.free_bytes)
     # Apart, or a node could get its share from the cluster's own partitions alone.
     for are_own in (False, True):
         topics = [t for t in table.topics.values() if (t.role.replicas != "user") == are_own]
         logs = {p.log_id: p.replicas for topic in topics for p in topic.partitions}
-        layout = _Layout(table, topics, facts.sizes, room)
+        layout = _Layout(table, topics, facts.sizes, free_bytes)
         blocked |= layout.evacuate(may_shrink=are_own)
         if table.is_rebalancing:
             layout.rebalance()
@@ -111,7 +111,7 @@ class _Layout:
         table: MetadataTable,
         topics: list[TopicInfo],
         sizes: Mapping[LogId, int],
-        room: dict[NodeId, int],
+        free_bytes: dict[NodeId, int],
     ) -> None:
         logs = {p.log_id: p.replicas for topic in topics for p in topic.partitions}
         self._topics = [
@@ -122,10 +122,10 @@ class _Layout:
         self.replicas = {log_id: list(members) for log_id, members in logs.items()}
         self._table = table
         self._sizes = sizes
-        self._room = room
+        self._free_bytes = free_bytes
         self._racks = {node: rack_of(table, node) for node in table.nodes}
         self._members = {info.node: info.member for info in table.holders()}
-        self._even = [node for node in self._members if node in room and table.may_lead(node)]
+        self._even = [node for node in self._members if node in free_bytes and table.may_lead(node)]
         """The nodes that take part in a rebalance."""
         mean = sum(sizes.get(log_id, 0) for log_id in logs) / max(1, len(logs))
         small = max(SMALL_BYTES, SMALL_SHARE * mean)
@@ -173,7 +173,7 @@ class _Layout:
         self._moved[log_id] += 1
         if target is not None:
             self._count(log_id, target, 1)
-            self._room[target] -= self._sizes[log_id]
+            self._free_bytes[target] -= self._sizes[log_id]
 
     def _prefer(self, log_id: LogId, node: NodeId) -> None:
         members = self.replicas[log_id]
@@ -187,7 +187,9 @@ class _Layout:
         return [member.node for member in self.replicas[log_id]]
 
     def _fits(self, log_id: LogId, node: NodeId) -> bool:
-        return log_id not in self._held[node] and self._room.get(node, 0) > self._sizes[log_id]
+        return (
+            log_id not in self._held[node] and self._free_bytes.get(node, 0) > self._sizes[log_id]
+        )
 
     def _crowd(self, log_id: LogId, source: NodeId, node: NodeId) -> int:
         """Count the replicas in the rack of `node`, apart from the one on `source`."""
@@ -269,7 +271,7 @@ class _Layout:
     def _why_not(self, free: list[NodeId]) -> str:
         reasons = [
             f"{self._table.nodes[node].name} "
-            + ("lacks the room" if node in self._room else "does not answer")
+            + ("lacks the room" if node in self._free_bytes else "does not answer")
             for node in free[:5]
         ]
         return f"no node can take it: {', '.join(reasons) or 'all others have it already'}"

@@ -65,7 +65,7 @@ def issue_key(table: MetadataTable, user: str, public: str) -> IssueKey | None:
 
 
 def add_token(table: MetadataTable, token: Token) -> ChangeTokens | None:
-    """Add a token. Expired ones make room for it. Returns None for a repeated request. Raises
+    """Add a token. Expired ones are removed first. Returns None for a repeated request. Raises
     `Refused`."""
     if not versions.may_write(versions.TOKENS, table.release):
         raise versions.not_finalized("Tokens", table.release)

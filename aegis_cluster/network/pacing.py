@@ -117,7 +117,7 @@ class _Account:
         return max(1, self.rate * SHARE_MS // 1_000)
 
     @property
-    def room(self) -> int:
+    def capacity(self) -> int:
         return self.credit + self.share
 
 
@@ -142,7 +142,7 @@ class Pacer(Generic[B]):
 
     def take(self, budget: B, size: int, now_ms: int) -> bool:
         """Count bytes if they may pass now. Otherwise the caller goes on with `wait`."""
-        if size > self.room(budget, now_ms):
+        if size > self.capacity(budget, now_ms):
             return False
         self.spend(budget, size, now_ms)
         return True
@@ -159,21 +159,21 @@ class Pacer(Generic[B]):
         account.after_all.append(turn)
         self._ask(budget, account, 1, now_ms)
 
-    def room(self, budget: B, now_ms: int) -> int:
+    def capacity(self, budget: B, now_ms: int) -> int:
         """Return how many bytes may pass now."""
         account = self._account(budget, now_ms)
-        return 0 if account.turns else max(0, account.room)
+        return 0 if account.turns else max(0, account.capacity)
 
     def want(self, budget: B, size: int, wake: Callable[[], None], now_ms: int) -> None:
-        """Call `wake` in a later tick, when there is room for so many bytes. Of several calls, the
-        largest size and the last `wake` count."""
+        """Call `wake` in a later tick, when there is capacity for so many bytes. Of several calls,
+        the largest size and the last `wake` count."""
         account = self._account(budget, now_ms)
         account.wanted = max(account.wanted, size)
         account.wake = wake
         self._book_more(budget, account, now_ms)
 
     def spend(self, budget: B, size: int, now_ms: int) -> None:
-        """Count bytes that have passed, whether there was room or not."""
+        """Count bytes that have passed, whether there was capacity or not."""
         account = self._account(budget, now_ms)
         account.credit -= size
         self._book_more(budget, account, now_ms)
@@ -199,7 +199,11 @@ class Pacer(Generic[B]):
             if account.turns and any(turn.until_ms <= now_ms for turn in account.turns):
                 self._release_late(budget, account, now_ms)
             self._step(budget, account, now_ms)
-            if account.wake is not None and not account.turns and account.wanted <= account.room:
+            if (
+                account.wake is not None
+                and not account.turns
+                and account.wanted <= account.capacity
+            ):
                 self._wake(account)
             elif not account.booked and now_ms >= account.used_ms + UNUSED_MS:
                 del self._accounts[budget]
@@ -248,7 +252,7 @@ class Pacer(Generic[B]):
 
     def _step(self, budget: B, account: _Account, now_ms: int) -> None:
         self._collect(account, now_ms)
-        while account.turns and account.turns[0].size <= account.room:
+        while account.turns and account.turns[0].size <= account.capacity:
             turn = account.turns.popleft()
             account.credit -= turn.size
             turn.go(0)

@@ -198,11 +198,11 @@ class PlainConnection:
             self._end(LOST if self._zmtp.is_ready else ENDED)
         return data
 
-    def _receive_into(self, room: memoryview) -> int:
+    def _receive_into(self, buffer: memoryview) -> int:
         """The same into memory that is there; returns the number of bytes."""
         size = 0
         try:
-            size = self._handle.recv_into(room)
+            size = self._handle.recv_into(buffer)
         except BlockingIOError:
             return size
         except OSError:

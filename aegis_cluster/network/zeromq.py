@@ -48,7 +48,8 @@ _SEND: Final[Any] = zmq.backend.Socket.send
 
 
 def new_context() -> zmq.Context[zmq.Socket[bytes]]:
-    """Create a context with room for all links. The default limit of libzmq is 1,023 sockets."""
+    """Create a context with capacity for all links. The default limit of libzmq is 1,023
+    sockets."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     context.set(zmq.MAX_SOCKETS, _SOCKETS_PER_LINK * LINKS_PER_CLIENT_MAX)
     return context

@@ -52,8 +52,8 @@ _MORE_HEADERS: Final = [bytes((_MORE, size)) for size in range(_SHORT_BYTES_MAX 
 COMMAND_BYTES_MAX: Final = 64 * KIB
 """A READY may carry any properties of an application."""
 LARGE_BYTES: Final = 64 * KIB
-"""A part from this size on is gathered in pieces, and not copied with each piece."""
-_PIECES_MAX: Final = 1_024
+"""A part from this size on is gathered in chunks, and not copied with each chunk."""
+_CHUNKS_MAX: Final = 1_024
 PART_OVERHEAD_BYTES: Final = 100
 """The memory that a part takes besides its bytes. It matters for messages with many small parts."""
 _TTL_BYTES: Final = 2
@@ -127,11 +127,11 @@ class Zmtp:
         self._parts: list[Part] = []
         self._parts_counted = 0
         self._parts_held = 0
-        self._pieces: list[bytes] = []
+        self._chunks: list[bytes] = []
         """The beginning of a large part."""
         self._trusts_sizes = trusts_sizes
         self.large: memoryview | None = None
-        """The memory of a large part, in place of its pieces. The owner may write the `missing`
+        """The memory of a large part, in place of its chunks. The owner may write the `missing`
         bytes at its end, and calls `filled` then."""
         self._large_bytes = 0
         self._large_flags = 0
@@ -200,20 +200,20 @@ class Zmtp:
             self.large = codec.new_buffer(size)
             self.large[: len(first)] = first
         else:
-            self._pieces = [first]
+            self._chunks = [first]
 
     def _fill(self, data: bytes, messages: list[list[Part]]) -> bytes:
         """Add bytes to a large part. Returns those that come after it."""
-        piece = data[: self.missing]
+        chunk = data[: self.missing]
         if self.large is not None:
             at = self._large_bytes - self.missing
-            self.large[at : at + len(piece)] = piece
+            self.large[at : at + len(chunk)] = chunk
         else:
-            self._pieces.append(piece)
-            if len(self._pieces) > _PIECES_MAX:  # many tiny ones would take far more memory
-                self._pieces = [b"".join(self._pieces)]
-        messages += self.filled(len(piece))
-        return data[len(piece) :]
+            self._chunks.append(chunk)
+            if len(self._chunks) > _CHUNKS_MAX:  # many tiny ones would take far more memory
+                self._chunks = [b"".join(self._chunks)]
+        messages += self.filled(len(chunk))
+        return data[len(chunk) :]
 
     def filled(self, size: int) -> list[list[Part]]:
         """Note further bytes of a large part, and return its message if that is whole now."""
@@ -221,8 +221,8 @@ class Zmtp:
         messages: list[list[Part]] = []
         if not self.missing:
             large = self.large
-            self._parts.append(b"".join(self._pieces) if large is None else large.toreadonly())
-            self._pieces = []
+            self._parts.append(b"".join(self._chunks) if large is None else large.toreadonly())
+            self._chunks = []
             self.large = None
             if not self._large_flags & _MORE:
                 messages.append(self._parts)

@@ -24,7 +24,7 @@ from aegis_cluster.security.keys import (
 )
 from aegis_cluster.security.secret import SecretKeys, admin_links, derive, read_secrets
 from aegis_cluster.storage.files.disk import RealDisk
-from aegis_cluster.storage.files.reserve import NO_ROOM, with_room
+from aegis_cluster.storage.files.reserve import NO_SPACE, with_space
 
 if TYPE_CHECKING:
     from aegis_cluster.node_config import NodeConfig
@@ -71,10 +71,10 @@ def new_operator(config: NodeConfig) -> PublicKey | None:
     pair = new_pair("operator")
     file = config.data / OPERATOR_NAME
     try:
-        with_room(RealDisk(), str(config.data), lambda: replace_pair(pair, file))
+        with_space(RealDisk(), str(config.data), lambda: replace_pair(pair, file))
         owners.give(file)
     except OSError as error:
-        if error.errno not in NO_ROOM or not file.exists():
+        if error.errno not in NO_SPACE or not file.exists():
             raise
         pair = load_pair(file)  # that of the last start
     return pair.public

@@ -60,7 +60,7 @@ from aegis_cluster.node.supervisor import Supervisor
 from aegis_cluster.node.view_process import VIEW_MODULE, ViewProcess
 from aegis_cluster.node_config import own_node_config
 from aegis_cluster.storage.files.disk import RealDisk
-from aegis_cluster.storage.files.reserve import NO_ROOM, with_room
+from aegis_cluster.storage.files.reserve import NO_SPACE, with_space
 from aegis_cluster.storage.node_dir import prepare_node_dir
 
 if TYPE_CHECKING:
@@ -179,7 +179,7 @@ def run_node(
             holds_files=lock.holds,
             look=announce,
             deaths=deaths,
-            renew=partial(with_room, disk, directory, partial(renew_incarnation, disk, directory)),
+            renew=partial(with_space, disk, directory, partial(renew_incarnation, disk, directory)),
         )
         was_asked = supervisor.run()
         if lock.holds():
@@ -251,10 +251,10 @@ class _Announcer:
             return
         write = partial(write_run_file, self.config.data, self.mark, boot_id=self.boot_id)
         try:
-            with_room(RealDisk(), str(self.config.data), write)
+            with_space(RealDisk(), str(self.config.data), write)
             self.is_done = True
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in NO_SPACE:
                 raise
 
 

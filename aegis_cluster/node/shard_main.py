@@ -57,7 +57,7 @@ from aegis_cluster.node.supervision import (
 from aegis_cluster.node_config import NodeConfig, own_node_config
 from aegis_cluster.security.keys import PublicKey
 from aegis_cluster.storage.files.disk import RealDisk
-from aegis_cluster.storage.files.reserve import NO_ROOM
+from aegis_cluster.storage.files.reserve import NO_SPACE
 from aegis_cluster.storage.files.shard_disk import NO_DESCRIPTOR
 from aegis_cluster.storage.store import ShardStore
 from aegis_cluster.storage.types import StoreLimits
@@ -279,7 +279,7 @@ def _storage_code(error: StorageFailed) -> int:
     number = error.details.get("errno")
     if number in NO_DESCRIPTOR:
         return EXIT_NO_DESCRIPTORS
-    return EXIT_NO_SPACE if number in NO_ROOM else EXIT_STORAGE
+    return EXIT_NO_SPACE if number in NO_SPACE else EXIT_STORAGE
 
 
 if __name__ == "__main__":

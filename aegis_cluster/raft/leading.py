@@ -212,12 +212,12 @@ class Leadership:
             upto = log.fit(progress.next_index, config.append_bytes_max)
             upto = max(upto, progress.next_index)
             # An entry above the limit is sent alone.
-            if progress.in_flight and not self._has_room(progress, upto):
+            if progress.in_flight and not self._has_capacity(progress, upto):
                 return
             self._send_append(progress, upto)
         progress.had_all = True
 
-    def _has_room(self, progress: MemberProgress, upto: LogIndex) -> bool:
+    def _has_capacity(self, progress: MemberProgress, upto: LogIndex) -> bool:
         """Whether flow control allows one more append, up to `upto`."""
         if len(progress.in_flight) >= self._config.in_flight_appends_max:
             return False

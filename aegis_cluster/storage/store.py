@@ -26,7 +26,7 @@ from aegis_cluster.storage.files.manifest import (
     write_manifests,
 )
 from aegis_cluster.storage.files.marker import Marker, write_marker
-from aegis_cluster.storage.files.reserve import NO_ROOM
+from aegis_cluster.storage.files.reserve import NO_SPACE
 from aegis_cluster.storage.files.shard_disk import ShardDisk
 from aegis_cluster.storage.layout import read_layout, shard_dir
 from aegis_cluster.storage.log.partition_log import PartitionLog
@@ -86,7 +86,7 @@ class ShardStore:
             logs=lambda: len(logs.all),
             on_failed_sync=lambda error: health.fail("sync a file to close it", error),
         )
-        """The disk, also for other small files of the process, which then need no room either."""
+        """The disk, also for other small files of the process, which then need no space either."""
         self.space = space = Space(own, f"{node_dir}/{PARTITIONS_DIR}", limits)
         self.rounds = rounds = Rounds(own, health, logs, space, self.cache, limits)
         self.checkpoints = Checkpoints(
@@ -155,7 +155,7 @@ class ShardStore:
         self.health.failure = self.health.failure or StorageFailed("the store is closed")
 
     def _failed(self, error: OSError, reason: str) -> None:
-        if error.errno in NO_ROOM:
+        if error.errno in NO_SPACE:
             self.disk.reserve.release_slack()
         if self.rounds.opened_journal is not None:  # until then, an earlier marker remains valid
             self._leave_marker(reason)
@@ -235,12 +235,12 @@ class ShardStore:
         self.rounds.removed(log_id)
 
     def _mark_manifest(self, entry: ManifestEntry) -> None:
-        """Tell release 0.2 of a removal, if there is room. A node may go back to it after a crash,
+        """Tell release 0.2 of a removal, if there is space. A node may go back to it after a crash,
         and it cannot start with a log that has an unmarked manifest and no directory."""
         try:
             write_manifest(self.disk, self.node_dir, entry._replace(removing=True))
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in NO_SPACE:
                 raise
 
     # ---- staging

@@ -35,7 +35,7 @@ class Command(msgspec.Struct, frozen=True, array_like=True):
     """Whether the last field is left out while it is empty, as by the releases that lack it."""
 
     @property
-    def frees_room(self) -> bool:
+    def frees_space(self) -> bool:
         """Whether it deletes state, and so is accepted on a full disk."""
         return False
 

@@ -167,13 +167,13 @@ def test_a_new_client_finds_its_share_however_many_others_use_up_theirs(count: i
     clients = Clients(transport)  # type: ignore[arg-type]
     for number in range(count):
         client = Standing(Listener.DATA, b"%d" % number)
-        while (room := clients.room(client)) > 0:
+        while (capacity := clients.capacity(client)) > 0:
             place = (client.listener, client.origin)
-            transport.waiting[place] = transport.waiting.get(place, 0) + room
+            transport.waiting[place] = transport.waiting.get(place, 0) + capacity
     assert transport.unsent_total <= SHARD_ANSWER_BYTES_MAX + SHARD_ANSWER_BYTES_OWN
     honest = Standing(Listener.DATA, b"honest")
-    assert clients.room(honest) >= CLIENT_ANSWER_BYTES_OWN
-    clients.check_room(honest)
+    assert clients.capacity(honest) >= CLIENT_ANSWER_BYTES_OWN
+    clients.check_capacity(honest)
 
 
 def test_waiting_fetches_leave_room_for_the_next_client() -> None:

@@ -124,10 +124,10 @@ def test_a_full_cluster_can_still_delete_a_topic_and_then_continues() -> None:
         host.start()
     assert Client(cluster, cluster.elect(0)).ask(Api.DELETE_TOPIC, ["old"]).code == 0
 
-    def has_room() -> bool:
+    def has_space() -> bool:
         return not any(host.store is None or host.store.space.is_full for host in cluster.alive)
 
-    cluster.until(has_room, "the topic's files are gone", 2_000)
+    cluster.until(has_space, "the topic's files are gone", 2_000)
     cluster.until(
         lambda: not cluster.elect(log_id).partition(log_id).admission.others_are_full,
         "it has heard",

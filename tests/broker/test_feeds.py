@@ -142,8 +142,8 @@ def test_a_snapshot_holds_the_feed_position(point: FeedPoint) -> None:
             SimpleNamespace(index=4, term=1), None, memoryview(point.encode())
         )
     loader = copy.loader()
-    for piece in state.slices():
-        loader.add(piece)
+    for chunk in state.slices():
+        loader.add(chunk)
     loader.finish()
     assert copy.of(FeedTable).committed == point
 

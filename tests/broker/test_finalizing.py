@@ -143,8 +143,8 @@ def test_a_snapshot_of_the_metadata_keeps_the_release() -> None:
     state = cluster.elect().partition(0).state
     again = type(state)(type(state.state_machine)())
     loader = again.loader()
-    for piece in state.slices():
-        loader.add(piece)
+    for chunk in state.slices():
+        loader.add(chunk)
     loader.finish()
     assert again.state_machine.table.release == versions.NEWEST
     assert list(again.slices()) == list(state.slices())

@@ -28,7 +28,7 @@ from tests.broker.harness import batch
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-ROOM = 6
+CAPACITY = 6
 """Each table has room for this many entries, and three times as many arrive."""
 STEPS = 150
 
@@ -49,7 +49,7 @@ class Producers:
     """The table of producers. Those with an open transaction are never forgotten."""
 
     def __init__(self) -> None:
-        self.table = ProducerTable(ROOM)
+        self.table = ProducerTable(CAPACITY)
 
     def apply(self, step: int, chosen: int) -> None:
         place = {"index": LogIndex(step), "offset": RecordOffset(step)}
@@ -64,12 +64,12 @@ class Producers:
 
     def restarted(self) -> Producers:
         found = Producers()
-        pieces = ProducerTable()
-        for piece in self.table.slices():
-            pieces.add(piece)
-        for piece in self.table.aborted_slices():
-            pieces.add_aborted(piece)
-        found.table.take_over(pieces)
+        chunks = ProducerTable()
+        for chunk in self.table.slices():
+            chunks.add(chunk)
+        for chunk in self.table.aborted_slices():
+            chunks.add_aborted(chunk)
+        found.table.take_over(chunks)
         return found
 
     def body(self) -> Any:
@@ -78,7 +78,7 @@ class Producers:
 
 class EventIds:
     def __init__(self) -> None:
-        self.state_machine = EventStateMachine(remembered=ROOM)
+        self.state_machine = EventStateMachine(remembered=CAPACITY)
 
     def apply(self, step: int, chosen: int) -> None:
         name = f"stream {chosen % 4}"
@@ -91,8 +91,8 @@ class EventIds:
     def restarted(self) -> EventIds:
         found = EventIds()
         loader = found.state_machine.loader()
-        for piece in self.state_machine.slices():
-            loader.add(piece)
+        for chunk in self.state_machine.slices():
+            loader.add(chunk)
         loader.finish()
         return found
 
@@ -117,8 +117,8 @@ class Settlements:
     def restarted(self) -> Settlements:
         found = Settlements()
         found.table = SubscriptionTable()
-        for piece in self.table.slices():
-            found.table.add(piece)
+        for chunk in self.table.slices():
+            found.table.add(chunk)
         return found
 
     def body(self) -> Any:
@@ -130,14 +130,14 @@ TABLES = [Producers, EventIds, Settlements]
 
 @pytest.fixture(autouse=True)
 def _small(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subscription_table, "SUBSCRIPTION_SESSIONS_KEPT", ROOM)
+    monkeypatch.setattr(subscription_table, "SUBSCRIPTION_SESSIONS_KEPT", CAPACITY)
 
 
 def check(make: Callable[[], Table], seed: int) -> None:
     rng = random.Random(seed)
     whole, other = make(), make()
     for step in range(1, STEPS):
-        chosen = rng.randrange(3 * ROOM)
+        chosen = rng.randrange(3 * CAPACITY)
         whole.apply(step, chosen)
         other.apply(step, chosen)
         if rng.random() < 0.1:
@@ -158,7 +158,7 @@ def snapshots_sort_producers(patch: pytest.MonkeyPatch) -> None:
     right = ProducerTable.slices
 
     def slices(self: ProducerTable) -> Any:
-        return iter([sorted(row for piece in right(self) for row in piece)])
+        return iter([sorted(row for chunk in right(self) for row in chunk)])
 
     patch.setattr(ProducerTable, "slices", slices)
 

@@ -36,8 +36,8 @@ def header(producer, epoch=0, sequence=0, attributes=0):
 
 def restarted(table, limit):
     loaded = ProducerTable(memory=table.memory)
-    for piece in table.slices():
-        loaded.add(piece)
+    for chunk in table.slices():
+        loaded.add(chunk)
     fresh = ProducerTable(limit, table.memory)
     fresh.take_over(loaded)
     return fresh

@@ -181,8 +181,8 @@ def test_each_sequence_is_stored_once_and_in_order(seed: int) -> None:
             leader.commit_all()
         if rng.random() < 0.1:
             leader.commit_all()
-            pieces = list(leader.table.slices())
+            chunks = list(leader.table.slices())
             leader.table.clear()
-            for piece in pieces:
-                leader.table.add(piece)
+            for chunk in chunks:
+                leader.table.add(chunk)
     assert stored == list(range(len(stored)))

@@ -1,4 +1,4 @@
-"""Snapshots are written, sent and loaded in pieces, and applied logs are cut to them."""
+"""Snapshots are written, sent and loaded in chunks, and applied logs are cut to them."""
 
 from __future__ import annotations
 
@@ -55,10 +55,10 @@ def apply(table: ProducerTable, producer: int, sequence: int, index: int) -> Non
     table.apply(header, index=LogIndex(index), offset=RecordOffset(index), time_ms=index)
 
 
-def loaded(pieces: list[list[Any]]) -> ProducerTable:
+def loaded(chunks: list[list[Any]]) -> ProducerTable:
     table = ProducerTable()
-    for piece in pieces:
-        table.add(piece)
+    for chunk in chunks:
+        table.add(chunk)
     return table
 
 
@@ -66,12 +66,12 @@ def test_slices_show_one_moment_whatever_is_applied_meanwhile() -> None:
     count = 2 * SLICE_PRODUCERS + 7
     table = a_table(count)
     before = list(table.slices())
-    pieces = table.slices()
-    first = next(pieces)
+    chunks = table.slices()
+    first = next(chunks)
     for number in range(count + 5):  # all of them move on, some are new
         apply(table, number, int(number < count), count + number + 1)
-    rest = list(pieces)
-    assert [len(piece) for piece in (first, *rest)] == [SLICE_PRODUCERS, SLICE_PRODUCERS, 7]
+    rest = list(chunks)
+    assert [len(chunk) for chunk in (first, *rest)] == [SLICE_PRODUCERS, SLICE_PRODUCERS, 7]
     assert list(loaded([first, *rest]).slices()) == before
     assert list(table.slices()) != before
     again = loaded(list(table.slices()))
@@ -89,15 +89,15 @@ def test_a_table_of_any_size_is_split_into_bounded_slices() -> None:
         table._add_topic(TopicInfo(f"topic-{number}", TopicSettings(), placed, "token"))
         table._founders[LogId(log_id - 1)] = (Member(NodeId(9), "nine"),)
     table.index = LogIndex(77)
-    pieces = table.slices()
+    chunks = table.slices()
     loader = TableLoader()
-    loader.add(next(pieces))
+    loader.add(next(chunks))
     before = list(table.slices())
     table._drop_topic("topic-1")
-    for piece in pieces:
-        size = sum(len(topic[2]) for topic in piece[1:]) if piece[0] == "topics" else len(piece)
+    for chunk in chunks:
+        size = sum(len(topic[2]) for topic in chunk[1:]) if chunk[0] == "topics" else len(chunk)
         assert size <= SLICE_ENTRIES + 1
-        loader.add(piece)
+        loader.add(chunk)
     assert list(loader.table.slices()) == before
     for earlier in range(1, log_id):
         found = loader.table.partition_of(LogId(earlier))
@@ -124,9 +124,9 @@ def test_malformed_slices_are_refused_and_change_nothing() -> None:
         loader = state.loader()
         with pytest.raises(CorruptLog):
             loader.add(bad)
-    for piece in (["table", 1], ["nodes", 1], ["?"], [], 7):
+    for chunk in (["table", 1], ["nodes", 1], ["?"], [], 7):
         with pytest.raises(CorruptLog):
-            state.loader().add(pack_body([2, "fold", piece]))
+            state.loader().add(pack_body([2, "fold", chunk]))
     assert list(state.slices()) == before
 
 
@@ -255,8 +255,8 @@ def test_readers_behind_the_start_of_the_metadata_log_get_a_snapshot() -> None:
 # ---- sending snapshots
 
 
-def pieces_of(cluster: Cluster, host: Host, log_id: int) -> list[bytes]:
-    """Returns all pieces of a snapshot. All but the first are requested twice."""
+def chunks_of(cluster: Cluster, host: Host, log_id: int) -> list[bytes]:
+    """Returns all chunks of a snapshot. All but the first are requested twice."""
     server = host.alive.snapshot_server
     found: list[bytes] = []
     capture = 0
@@ -268,8 +268,8 @@ def pieces_of(cluster: Cluster, host: Host, log_id: int) -> list[bytes]:
         assert all(answer == answers[0] for answer in answers), (
             "a repeated request gets the same piece"
         )
-        (capture, is_last, _), (piece,) = answers[0]
-        found.append(piece)
+        (capture, is_last, _), (chunk,) = answers[0]
+        found.append(chunk)
         if is_last:
             return found
 
@@ -288,19 +288,19 @@ def test_a_sender_repeats_a_piece_and_refuses_to_skip_one() -> None:
     log_id = cluster.topic(replicas=1).partitions[0].log_id
     fill_producers(cluster, log_id, 2 * SLICE_PRODUCERS + 1)
     host = cluster.elect(log_id)
-    found = pieces_of(cluster, host, log_id)
+    found = chunks_of(cluster, host, log_id)
     assert len(found) == 1 + 3
     state = PartitionState()
     loader = state.loader()
-    for number, piece in enumerate(found[1:]):
-        loader.add(decode_slice(piece, LogId(log_id), number))
+    for number, chunk in enumerate(found[1:]):
+        loader.add(decode_slice(chunk, LogId(log_id), number))
     loader.finish()
     assert list(state.slices()) == list(host.partition(log_id).state.slices())
     server = host.alive.snapshot_server
     number = server._count
-    for piece_number in (0, 1, 2, 4, 99):
+    for chunk_number in (0, 1, 2, 4, 99):
         with pytest.raises(NotReady, match="Another piece"):
-            server.handle(Asked(), CopySnapshot(log_id, number, piece_number, False))
+            server.handle(Asked(), CopySnapshot(log_id, number, chunk_number, False))
     cluster.tick(250)
     with pytest.raises(NotReady, match="forgotten"):
         server.handle(Asked(), CopySnapshot(log_id, number, 3, False))
@@ -313,8 +313,8 @@ def check_a_giver_that_starts_anew() -> None:
     fill_producers(cluster, log_id, 2 * SLICE_PRODUCERS + 1)
     host = cluster.elect(log_id)
 
-    def ask(capture: int, piece: int) -> int:
-        asked: Any = Asked(log_id, capture, piece, False)
+    def ask(capture: int, chunk: int) -> int:
+        asked: Any = Asked(log_id, capture, chunk, False)
         host.alive.snapshot_server.handle(asked, CopySnapshot(*asked.fields))
         return int(asked.answers[0][0][0])
 
@@ -355,7 +355,7 @@ def test_the_number_of_snapshots_sent_at_once_is_limited() -> None:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_a_follower_behind_the_log_gets_a_snapshot_despite_faults(seed: int) -> None:
-    """Links break and processes die between any two pieces, while others continue to write."""
+    """Links break and processes die between any two chunks, while others continue to write."""
     rng = random.Random(seed)
     cluster = Cluster(limits=replace(SMALL, segment_bytes=16 * KIB))
     settings = TopicSettings(retention_bytes=20_000)
@@ -413,14 +413,14 @@ def test_a_snapshot_piece_that_was_damaged_in_transit_is_refused(
     right = server._answer
     harmed: list[int] = []
 
-    def wrong(number: Any, capture: int, piece: int, exchange: Any) -> None:
+    def wrong(number: Any, capture: int, chunk: int, exchange: Any) -> None:
         def spoil(fields: list[Any], parts: list[Any]) -> None:
-            if piece == 1 and not harmed:
-                harmed.append(piece)
+            if chunk == 1 and not harmed:
+                harmed.append(chunk)
                 parts = [parts[0][:-1] + bytes([parts[0][-1] ^ 1])]
             exchange.reply(fields, parts)
 
-        right(number, capture, piece, SimpleNamespace(reply=spoil))
+        right(number, capture, chunk, SimpleNamespace(reply=spoil))
 
     monkeypatch.setattr(server, "_answer", wrong)
     host.start()

@@ -237,8 +237,8 @@ def test_any_history_agrees_with_a_slow_model_also_after_a_snapshot() -> None:
         log.commit()
         copy = PartitionState()
         loader = copy.loader()
-        for piece in log.state.slices():
-            loader.add(piece)
+        for chunk in log.state.slices():
+            loader.add(chunk)
         loader.finish()
         assert list(copy.slices()) == list(log.state.slices())
         undecided = [offset for offset, (_, state) in enumerate(twin) if state == "open"]

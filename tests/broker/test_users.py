@@ -56,8 +56,8 @@ def test_a_full_table_takes_no_more_users_and_fits_into_a_snapshot():
     assert users.set_user(table, new_user("u7", b"new"), replace=True) is not None
 
     loader = TableLoader()
-    for piece in table.slices():
-        loader.add(msgpack.unpackb(msgpack.packb(piece)))
+    for chunk in table.slices():
+        loader.add(msgpack.unpackb(msgpack.packb(chunk)))
     assert loader.table.users == table.users
 
 
@@ -77,6 +77,6 @@ def test_expired_tokens_make_room_and_the_others_outlive_a_snapshot():
     assert len(table.tokens) == TOKENS_MAX - 2
 
     loader = TableLoader()
-    for piece in table.slices():
-        loader.add(msgpack.unpackb(msgpack.packb(piece)))
+    for chunk in table.slices():
+        loader.add(msgpack.unpackb(msgpack.packb(chunk)))
     assert loader.table.tokens == table.tokens

@@ -64,8 +64,8 @@ def tables(rng):
                 table.apply(LogIndex(table.index + rng.randint(1, 2)), command)
         if rng.random() < 0.03:
             loader = TableLoader()
-            for piece in table.slices():
-                loader.add(piece)
+            for chunk in table.slices():
+                loader.add(chunk)
             table = loader.table
         yield table
 

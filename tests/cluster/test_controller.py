@@ -417,8 +417,8 @@ def test_a_producer_id_is_granted_only_once() -> None:
 def reloaded(table: MetadataTable) -> MetadataTable:
     """Return the table that is loaded from a snapshot of this one."""
     loader = TableLoader()
-    for piece in table.slices():
-        loader.add(piece)
+    for chunk in table.slices():
+        loader.add(chunk)
     return loader.table
 
 

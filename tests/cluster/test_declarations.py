@@ -24,8 +24,8 @@ def test_a_restore_keeps_the_numbers_and_forgets_the_moves():
         MetadataTable(index=9, next_log_id=7, move_rate=5, factors={"t": 3}),
         TableLoader(),
     )
-    for piece in table.slices():
-        loader.add(msgpack.unpackb(msgpack.packb(piece)))
+    for chunk in table.slices():
+        loader.add(msgpack.unpackb(msgpack.packb(chunk)))
     assert (loader.table.move_rate, loader.table.factors) == (5, {"t": 3})
     restored = loader.table.restored()
     assert (restored.index, restored.next_log_id, restored.move_rate) == (0, 7, 0)

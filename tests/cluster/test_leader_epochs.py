@@ -16,8 +16,8 @@ def stored(table, command):
     """Apply a command as the log has it, and return the table as a snapshot has it."""
     apply(table, CODEC.decode(CODEC.encode(command)))
     loader = TableLoader()
-    for piece in table.slices():
-        loader.add(piece)
+    for chunk in table.slices():
+        loader.add(chunk)
     return loader.table
 
 

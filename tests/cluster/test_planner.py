@@ -39,7 +39,7 @@ class Cluster:
     """A table, and the facts that a survey would give."""
 
     def __init__(self, nodes=3, racks=""):
-        self.table, self.sizes, self.room = MetadataTable(), {}, {}
+        self.table, self.sizes, self.free_bytes = MetadataTable(), {}, {}
         self.apply(Finalize(versions.NEWEST))
         for rack in racks or [""] * nodes:
             self.add(rack)
@@ -51,7 +51,7 @@ class Cluster:
     def add(self, rack=""):
         node = len(self.table.nodes) + len(self.table.removed) + 1
         self.apply(RegisterNode(NodeInfo(node, "i", f"node-{node}", "h", node, 1, "b", (), rack)))
-        self.room[node] = 2**60
+        self.free_bytes[node] = 2**60
 
     def topic(self, name, partitions, replicas=3, size=lambda: 0):
         wanted = {"partitions": partitions, "replicas": replicas, "settings": TopicSettings()}
@@ -59,7 +59,7 @@ class Cluster:
         self.sizes |= {p.log_id: size() for p in self.table.topics[name].partitions}
 
     def plan(self):
-        return plan(self.table, Facts(self.sizes, self.room))
+        return plan(self.table, Facts(self.sizes, self.free_bytes))
 
     def act(self, name, act, **options):
         self.apply(moves.change_node(self.table, name, act, **options))
@@ -81,7 +81,7 @@ class Cluster:
         return [{self.table.nodes[node].rack for node in nodes} for nodes in self.nodes(name)]
 
     def bytes(self):
-        held = Counter(dict.fromkeys(self.room, 0))
+        held = Counter(dict.fromkeys(self.free_bytes, 0))
         for log_id, size in self.sizes.items():
             held.update({m.node: size for m in moves.replicas_of(self.table, log_id)})
         return held
@@ -132,8 +132,8 @@ def test_a_rebalance_leaves_out_nodes_that_are_down_full_or_drained():
     cluster.topic("t", 12, size=lambda: MIB)
     for _ in range(3):
         cluster.add()
-    del cluster.room[4]
-    cluster.room[5] = MIB // 2
+    del cluster.free_bytes[4]
+    cluster.free_bytes[5] = MIB // 2
     cluster.act("node-6", "drain")
     assert not any(step.receivers for step in cluster.rebalance())
 
@@ -176,11 +176,11 @@ def test_moves_begin_a_few_at_a_time_and_end_when_their_leaders_say_so():
     cluster.act("node-1", "decommission")
     table, steps = cluster.table, cluster.plan().steps
     assert moves.advance(table, {}, steps, up={1, 2, 3}) is None
-    cluster.apply(moves.advance(table, {}, steps, cluster.room))
+    cluster.apply(moves.advance(table, {}, steps, cluster.free_bytes))
     assert len(table.moves) == moves.RECEIVED_AT_ONCE
     first, second, *_ = steps
     command = moves.advance(
-        table, {first.log_id: first.after, second.log_id: second.before}, steps, cluster.room
+        table, {first.log_id: first.after, second.log_id: second.before}, steps, cluster.free_bytes
     )
     assert (command.ended, len(command.begun)) == ((first.log_id,), 1)
 
@@ -203,17 +203,17 @@ def test_a_decommission_that_cannot_end_is_refused_with_the_reason():
     cluster.act("node-1", "decommission")
 
     def check():
-        moves.check_can_leave(cluster.table, 1, cluster.plan(), cluster.room)
+        moves.check_can_leave(cluster.table, 1, cluster.plan(), cluster.free_bytes)
 
-    cluster.room[4] = 0
+    cluster.free_bytes[4] = 0
     with pytest.raises(NotEnoughReplicas, match="t/0: no node can take it: node-4 lacks the room"):
         check()
-    del cluster.room[4]
+    del cluster.free_bytes[4]
     with pytest.raises(NotEnoughReplicas, match="node-4 does not answer"):
         check()
     cluster.sizes.clear()
     check()  # they only elect their leaders
-    del cluster.room[1], cluster.room[2]
+    del cluster.free_bytes[1], cluster.free_bytes[2]
     with pytest.raises(NotEnoughReplicas, match=r"no majority without node-1, node-2.*recover"):
         check()
 
@@ -284,8 +284,8 @@ def test_the_intent_is_in_snapshots_and_the_limit_ends_with_the_last_move():
     for nodes in ([3, 4], [4, 2]):
         cluster.apply(moves.reassign(table, [Assignment("t", 0, nodes)]).command)
     loader = TableLoader()
-    for piece in table.slices():
-        loader.add(piece)
+    for chunk in table.slices():
+        loader.add(chunk)
     for name in ("states", "removed", "moves", "move_rate"):
         assert getattr(loader.table, name) == getattr(table, name)
     assert moves.take_back(table, away_from=2) is None

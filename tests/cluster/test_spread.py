@@ -24,7 +24,7 @@ def lopsided(rng, nodes=None, racks="", shards=1):
     for info in list(cluster.table.nodes.values()):
         cluster.apply(RegisterNode(replace(info, shards=shards)))
     for number in range(rng.randint(0, 4)):
-        busy = rng.sample(list(cluster.room), rng.randint(1, 2))
+        busy = rng.sample(list(cluster.free_bytes), rng.randint(1, 2))
         crowd(cluster, f"other-{number}", rng.randint(1, 12), busy, rng.choice([0, MIB, 9 * MIB]))
     return cluster
 
@@ -90,8 +90,8 @@ def test_a_node_whose_topics_were_deleted_gets_only_its_share_of_the_next(replic
 @for_seeds
 def test_a_new_topic_is_even_on_the_nodes_that_are_up(rng):
     cluster = lopsided(rng)
-    down = rng.sample(list(cluster.room), rng.randint(0, 1))
-    up = [node for node in cluster.room if node not in down]
+    down = rng.sample(list(cluster.free_bytes), rng.randint(0, 1))
+    up = [node for node in cluster.free_bytes if node not in down]
     create(cluster, rng.randint(1, 30), rng.randint(1, len(up)), down)
     assert max(differences(cluster, up)) <= 1
     assert {node for nodes in cluster.nodes() for node in nodes} <= {*up}
@@ -100,7 +100,7 @@ def test_a_new_topic_is_even_on_the_nodes_that_are_up(rng):
 @for_seeds
 def test_small_topics_even_out_the_cluster(rng):
     cluster = Cluster(rng.randint(2, 7))
-    replicas = rng.randint(1, len(cluster.room))
+    replicas = rng.randint(1, len(cluster.free_bytes))
     for number in range(rng.randint(1, 20)):
         cluster.topic(str(number), rng.randint(1, 2), replicas)
     members = [info.member for info in cluster.table.nodes.values()]
@@ -117,7 +117,7 @@ def test_racks_come_first_and_their_nodes_are_even(rng):
     cluster, replicas = lopsided(rng, racks=racks), rng.randint(1, min(4, len(racks)))
     create(cluster, rng.randint(1, 30), replicas)
     assert {len(found) for found in cluster.racks()} == {min(replicas, len(names))}
-    leaders, held = differences(cluster, cluster.room)
+    leaders, held = differences(cluster, cluster.free_bytes)
     assert leaders <= 1
     assert held <= 1 or not is_regular
     for name in names:
@@ -131,8 +131,8 @@ def test_racks_come_first_and_their_nodes_are_even(rng):
 def test_the_shards_of_each_node_share_its_leaders_and_replicas(rng):
     shards = rng.randint(2, 4)
     cluster = lopsided(rng, shards=shards)
-    create(cluster, rng.randint(1, 50), rng.randint(1, min(3, len(cluster.room))))
-    assert max(differences(cluster, cluster.room)) <= 1
+    create(cluster, rng.randint(1, 50), rng.randint(1, min(3, len(cluster.free_bytes))))
+    assert max(differences(cluster, cluster.free_bytes)) <= 1
     partitions = cluster.table.topics["t"].partitions
     for info in cluster.table.nodes.values():
         led = [info.shard_of(p.log_id) for p in partitions if p.replicas[0] == info.member]
@@ -144,10 +144,10 @@ def test_the_shards_of_each_node_share_its_leaders_and_replicas(rng):
 @for_seeds
 def test_the_partitions_of_a_drained_or_dead_leader_go_to_all_others(rng):
     cluster = lopsided(rng, nodes=rng.randint(3, 5))
-    create(cluster, rng.randint(1, 40), len(cluster.room))
-    for node in cluster.room:
+    create(cluster, rng.randint(1, 40), len(cluster.free_bytes))
+    for node in cluster.free_bytes:
         heirs = [nodes[1] for nodes in cluster.nodes() if nodes[0] == node]
-        assert difference(heirs, cluster.room.keys() - {node}) <= 1
+        assert difference(heirs, cluster.free_bytes.keys() - {node}) <= 1
 
 
 @for_seeds
@@ -156,18 +156,18 @@ def test_a_drained_node_leads_nothing_new(rng):
     cluster.act("node-2", "drain", force=True)
     create(cluster, rng.randint(1, 30), rng.randint(1, 3))
     assert all(nodes[0] != 2 for nodes in cluster.nodes())
-    assert differences(cluster, cluster.room.keys() - {2})[0] <= 1
+    assert differences(cluster, cluster.free_bytes.keys() - {2})[0] <= 1
 
 
 @for_seeds
 def test_added_partitions_fill_up_the_topic(rng):
     cluster, count = lopsided(rng), rng.randint(1, 10)
-    create(cluster, count, rng.randint(1, len(cluster.room)))
+    create(cluster, count, rng.randint(1, len(cluster.free_bytes)))
     for _ in range(4):
         before = cluster.nodes()
         alter(cluster, partitions=(count := count + rng.randint(1, 5)))
         assert cluster.nodes()[: len(before)] == before
-        leaders, replicas = differences(cluster, cluster.room)
+        leaders, replicas = differences(cluster, cluster.free_bytes)
         assert (leaders <= 1, replicas <= 2) == (True, True)
 
 
@@ -176,41 +176,41 @@ def test_added_partitions_go_to_the_nodes_that_the_topic_lacks():
     crowd(cluster, "t", 3, [1])
     crowd(cluster, "other", 20, [2, 3])
     alter(cluster, partitions=9)
-    assert differences(cluster, cluster.room) == (0, 0)
+    assert differences(cluster, cluster.free_bytes) == (0, 0)
 
 
 @for_seeds
 def test_more_or_fewer_replicas_stay_even_and_move_nothing(rng):
     cluster = lopsided(rng)
-    count, wanted = rng.sample(range(1, len(cluster.room) + 1), 2)
+    count, wanted = rng.sample(range(1, len(cluster.free_bytes) + 1), 2)
     create(cluster, rng.randint(1, 30), count)
     before = cluster.nodes()
     alter(cluster, replicas=wanted)
     for old, new in zip(before, cluster.nodes(), strict=True):
         assert (len(new), new[0], len({*old} & {*new})) == (wanted, old[0], min(count, wanted))
-    assert max(differences(cluster, cluster.room)) <= 1
+    assert max(differences(cluster, cluster.free_bytes)) <= 1
 
 
 @for_seeds
 def test_a_rebalance_spreads_every_topic_and_comes_to_rest(rng):
     cluster = lopsided(rng)
-    replicas = rng.randint(1, min(3, len(cluster.room)))
+    replicas = rng.randint(1, min(3, len(cluster.free_bytes)))
     cluster.topic("t", rng.randint(1, 30), replicas, lambda: int(rng.lognormvariate(13, 2)))
     for _ in range(rng.randint(0, 2)):
         cluster.add()
     cluster.rebalance()
     for name in cluster.table.topics:
-        assert max(differences(cluster, cluster.room, name)) <= 1
+        assert max(differences(cluster, cluster.free_bytes, name)) <= 1
     assert cluster.plan().steps == []
 
 
 @pytest.mark.parametrize("size", [0, MIB])
 def test_a_rebalance_spreads_topics_whose_totals_are_even(size):
     cluster = Cluster()
-    for node in cluster.room:
+    for node in cluster.free_bytes:
         crowd(cluster, str(node), 6, [node], size)
     assert len(cluster.rebalance()) == 12
-    assert {differences(cluster, cluster.room, name) for name in "123"} == {(0, 0)}
+    assert {differences(cluster, cluster.free_bytes, name) for name in "123"} == {(0, 0)}
 
 
 def test_a_rebalance_exchanges_partitions_to_even_out_bytes():
@@ -228,4 +228,4 @@ def test_the_share_of_a_leaving_node_is_spread_over_the_others(rng):
     steps = cluster.carry_out()
     assert all(1 in [member.node for member in step.before] for step in steps)
     assert all(1 not in nodes for nodes in cluster.nodes())
-    assert max(differences(cluster, cluster.room.keys() - {1})) <= 2
+    assert max(differences(cluster, cluster.free_bytes.keys() - {1})) <= 2

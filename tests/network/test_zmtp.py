@@ -61,9 +61,9 @@ def heard_from(kind: int, message: list[bytes], size: int) -> bytes:
                 one.send_multipart(message)
                 heard = b""
                 while len(heard) < size:
-                    piece = raw.recv(65_536)
-                    assert piece
-                    heard += piece
+                    chunk = raw.recv(65_536)
+                    assert chunk
+                    heard += chunk
                 return heard
     finally:
         context.destroy(linger=0)

@@ -201,13 +201,13 @@ class PowerCuts(Machine):
         store = self.rng.choice(self.stores)
         rounds, staged = store.rounds, store.logs.staged
         work = {log_id: _work_of(rounds, stored) for log_id, stored in staged.items()}
-        journal_size = rounds.journal.used + rounds.journal.room
+        journal_size = rounds.journal.used + rounds.journal.free_bytes
         current = rounds.begin()
         if current is None:
             self.paths["nothing fits"] += bool(work)
             return
         self.rounds.append((current, self.staging, frozenset(staged)))
-        has_grown = rounds.journal.used + rounds.journal.room > journal_size
+        has_grown = rounds.journal.used + rounds.journal.free_bytes > journal_size
         for log_id in work.keys() & {*current.ends, *current.hard_states}:
             stored = store.logs.get(log_id)
             if log_id in current.direct:

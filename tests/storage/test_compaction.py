@@ -182,7 +182,7 @@ def job_of(
     records_max: int = 1_000,
     memory_bytes: int = 300,
     tombstones_to: int = 0,
-    room_bytes: int = 1_000_000,
+    disk_bytes: int = 1_000_000,
     shrinking: Shrinking | None = None,
 ) -> CompactionJob:
     below = stable_offset(log)
@@ -198,7 +198,7 @@ def job_of(
         records_max=records_max,
         memory_bytes=memory_bytes,
         index_interval_bytes=512,
-        room_bytes=room_bytes,
+        disk_bytes=disk_bytes,
         shrinking=shrinking,
     )
 
@@ -430,7 +430,7 @@ def test_compaction_on_a_full_disk_leaves_the_log_unchanged() -> None:
     before = visible(log, writer.aborted)
     disk.fail_next("write", ".compact", errno.ENOSPC)
     result = store.compactions.run(job_of(log))
-    assert not result.has_room
+    assert not result.has_space
     assert not result.rewritten
     assert not [name for name in disk.list_dir(DIRECTORY) if name.endswith(".compact")]
     assert visible(log, writer.aborted) == before
@@ -442,12 +442,12 @@ def test_compaction_with_little_space_takes_several_passes() -> None:
     _, store, writer = written(1)
     _, other, _ = written(1)
     log, whole = store.logs.get(LOG_ID).log, other.logs.get(LOG_ID).log
-    assert not store.compactions.run(job_of(log, room_bytes=100)).has_room
+    assert not store.compactions.run(job_of(log, disk_bytes=100)).has_space
     before = visible(log, writer.aborted)
     clean_to, passes = RecordOffset(0), 0
     while clean_to < log.segments[-1].header.before.offset:
         reached = one_pass(
-            store, job_of(log, clean_to=clean_to, room_bytes=4_000, memory_bytes=10**6)
+            store, job_of(log, clean_to=clean_to, disk_bytes=4_000, memory_bytes=10**6)
         )
         assert reached > clean_to
         clean_to, passes = reached, passes + 1
@@ -561,7 +561,7 @@ def test_a_large_table_is_compacted_on_a_disk_without_room_for_its_keys_or_a_cop
     more_keyed(writer, range(0, 1_000, 20), keys=1_000)  # these change every old segment
     passes = 0
     while clean_to < 1_050:
-        clean_to = one_pass(store, job_of(writer.log, clean_to=clean_to, room_bytes=8_000))
+        clean_to = one_pass(store, job_of(writer.log, clean_to=clean_to, disk_bytes=8_000))
         passes += 1
         assert passes < 20
     assert passes > 1

@@ -102,10 +102,10 @@ def test_connections_get_what_the_logs_leave_and_at_least_half(logs, connections
 
 def test_new_logs_are_counted_with_the_connections():
     _, disk = limited(400, 1_000 + SPARE)
-    assert disk.count.has_room_for_logs(584)
-    assert not disk.count.has_room_for_logs(585)
+    assert disk.count.can_open_logs(584)
+    assert not disk.count.can_open_logs(585)
     disk.count.connections = 1
-    assert not disk.count.has_room_for_logs(584)
+    assert not disk.count.can_open_logs(584)
 
 
 @pytest.mark.sampled

@@ -111,7 +111,7 @@ def written(seed: int, steps: int = 150) -> tuple[ShardStore, Writer]:
         writer.step()
         commit_round(store)
         if number % 20 == 0:
-            run_checkpoint(store)  # makes room in the journal
+            run_checkpoint(store)  # frees space in the journal
     run_checkpoint(store)
     return store, writer
 
@@ -187,7 +187,7 @@ def test_scavenging_with_little_space_continues_in_the_next_pass() -> None:
     left = len(store.compactions.run(whole).rewritten)
     store.compactions.discard(whole)
     for number in range(100):
-        job = replace(job_of(log, room_bytes=4_000), hidden=hidden, token=f"pass-{number}")
+        job = replace(job_of(log, disk_bytes=4_000), hidden=hidden, token=f"pass-{number}")
         result = store.compactions.run(job)
         store.compactions.discard(job)
         if not result.rewritten:

@@ -94,12 +94,12 @@ def test_both_releases_build_the_same_state_from_every_log(old, logs) -> None:
         theirs = state_after(partial(load, old.version), make, topic, frames)
         ours = state_after(today, by_a_later_release, topic, frames)
         knows_stamps = versions.release_of(old.version) >= versions.EVENT_STAMPS.since
-        known = [piece for piece in ours if knows_stamps or STAMP_ROW.encode() not in piece]
+        known = [chunk for chunk in ours if knows_stamps or STAMP_ROW.encode() not in chunk]
         assert theirs == known, topic
         if known != ours:  # it has to load the slice that it does not write
             loader = make(partial(load, old.version), topic)[0].loader()
-            for piece in ours:
-                loader.add(piece)
+            for chunk in ours:
+                loader.add(chunk)
             loader.finish()
 
 

@@ -19,7 +19,7 @@ from aegis_cluster.wire.messages.acls import (
     Grants,
     KnownAcls,
     SetMode,
-    in_pieces,
+    in_chunks,
 )
 
 if TYPE_CHECKING:
@@ -99,8 +99,8 @@ class AclRequests:
             raise NotReady("This node has not caught up with the cluster's metadata.")
         changed = None if request.version is None else acls.changes.since(request.version)
         listed = list(acls.rules) if changed is None else changed
-        added = in_pieces([rule for rule in listed if rule in acls.rules])
-        removed = in_pieces([rule for rule in listed if rule not in acls.rules])
+        added = in_chunks([rule for rule in listed if rule in acls.rules])
+        removed = in_chunks([rule for rule in listed if rule not in acls.rules])
         has_keys = exchange.client.key_owner is not None
         exchange.reply(
             KnownAcls(acls.version, acls.mode, has_keys, changed is None, added, removed)
@@ -123,4 +123,4 @@ class AclRequests:
     def _ask_grants(self, exchange: Exchange, request: AskGrants) -> None:
         self._env.leader(METADATA_LOG)
         grants = [grant for grant in self._metadata.table().grants if grant.user == request.user]
-        exchange.reply(Grants(in_pieces(grants)))
+        exchange.reply(Grants(in_chunks(grants)))

@@ -161,7 +161,7 @@ class ClientListeners(_Listeners):
             self._delays.arrive(api, exchange)
         if api not in HAVE_CREDITS:
             size = WAITING_BYTES + WAITING_GROWTH * size
-            self._clients.check_room(exchange.client)
+            self._clients.check_capacity(exchange.client)
             self._clients.take_waiting(exchange.client, size)
             exchange.on_answer(partial(self._clients.give_back_waiting, exchange.client, size))
 

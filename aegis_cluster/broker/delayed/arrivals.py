@@ -78,13 +78,13 @@ class Arrivals(StateMachine):
         return iter([[source, *last] for source, last in sorted(self._last.items())])
 
     def loader(self) -> SliceLoader:
-        pieces: list[list[Any]] = []
+        chunks: list[list[Any]] = []
 
         def finish() -> None:
-            self._last = {source: (term, index) for source, term, index in pieces}
+            self._last = {source: (term, index) for source, term, index in chunks}
             self._ahead.clear()
 
-        return SliceLoader(pieces.append, finish)
+        return SliceLoader(chunks.append, finish)
 
 
 def receive(

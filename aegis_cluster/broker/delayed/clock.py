@@ -62,8 +62,8 @@ class DelayStateMachine(StateMachine):
     def loader(self) -> SliceLoader:
         loaded = DelayStateMachine()
 
-        def add(piece: list[Any]) -> None:
-            moment, loaded.time_ms, loaded.dropped = piece
+        def add(chunk: list[Any]) -> None:
+            moment, loaded.time_ms, loaded.dropped = chunk
             loaded.moment = Moment(*moment)
 
         return SliceLoader(add, lambda: vars(self).update(vars(loaded)))

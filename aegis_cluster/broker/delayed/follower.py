@@ -122,7 +122,7 @@ class Follower:
             return error
 
     def _follow(self, upto: LogIndex) -> int:
-        """Read a piece of the log, with room from the reserve if need be: it may have cancels."""
+        """Read a chunk of the log, with space from the reserve if need be: it may have cancels."""
         space = self._env.store.space
         while True:
             try:

@@ -115,7 +115,7 @@ class DelayRequests(Coordinators[Scheduler]):
     def take(self, partition: Partition, batch: bytes, header: BatchHeader) -> Stamp:
         """Append a client's batch to a partition that this shard leads. Raises `Refused`."""
         scheduler = self.leading(partition)
-        scheduler.check_room()
+        scheduler.check_capacity()
         return scheduler.take(batch, header, checks.admit(self._env, partition, batch))
 
     def _receive(self, exchange: Exchange, ship: messages.Ship) -> None:
@@ -148,7 +148,7 @@ class DelayRequests(Coordinators[Scheduler]):
         batch = bytes(take_part(exchange.parts, 0, "batch"))
         if self._env.store.space.is_full:  # the reserve is for delivering and cancelling
             raise DiskFull(f"The disk of the node that leads {partition.name} is full.")
-        scheduler.check_room()
+        scheduler.check_capacity()
         note = Note(target=request.target, topic=request.topic, has_task_rows=True)
         scheduler.answer_at(scheduler.take(batch, batch_header(batch), note).index, exchange, [])
 

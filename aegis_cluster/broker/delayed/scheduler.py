@@ -103,7 +103,7 @@ class Scheduler(Coordinator[Any]):
 
     # ---- new messages and cancels
 
-    def check_room(self) -> None:
+    def check_capacity(self) -> None:
         """Raise `Throttled` if new messages have to wait."""
         unread = self._unread
         while unread and unread[0][0] <= self.follower.reached:
@@ -279,7 +279,7 @@ class Scheduler(Coordinator[Any]):
                 self._note_departures(target, tasks, None)
             note = Note(self.clock.note(), dropped=plan.dropped)
             stamp = self.partition.append(
-                batch, batch_header(batch), note.encode(), frees_room=True
+                batch, batch_header(batch), note.encode(), frees_space=True
             )
         except AegisError as error:
             failed(error)
@@ -347,7 +347,7 @@ class Scheduler(Coordinator[Any]):
             moment = self.clock.note()
             batch = departures.batch_for(tasks, topic, moment, arrival)
             note = Note(moment, target=target, topic=topic.name, has_task_rows=True)
-            self.partition.append(batch, batch_header(batch), note.encode(), frees_room=True)
+            self.partition.append(batch, batch_header(batch), note.encode(), frees_space=True)
 
 
 def _need(request: CancelLater) -> Need:

@@ -18,7 +18,7 @@ from aegis_cluster.broker.transactions.leaders import Leaders
 from aegis_cluster.errors import AegisError, NotReady, SubscriptionNotFound
 from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC
 from aegis_cluster.wire.messages.delayed import SCHEDULE
-from aegis_cluster.wire.messages.tasks import EnqueueTasks, NamedTask, in_pieces
+from aegis_cluster.wire.messages.tasks import EnqueueTasks, NamedTask, in_chunks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -103,7 +103,7 @@ class Forwarder:
                 self._wake()
 
         messages = [SCHEDULE.encode(replace(schedule, staged_task=b"")) for schedule in schedules]
-        parts = in_pieces(msgspec.msgpack.encode(messages))
+        parts = in_chunks(msgspec.msgpack.encode(messages))
         self._in_flight.add(target)
         self._env.call(leader, request, answered, wait_ms=CALL_MS, parts=parts)
 

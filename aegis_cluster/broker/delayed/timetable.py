@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.tasks import TaskRow
 
 OPEN, WAITING, SENDING, CANCELLED, FILED, STAGED = range(6)
-PIECE_BYTES: Final = 128 * KIB
+CHUNK_BYTES: Final = 128 * KIB
 """The bytes of a log in one read. The helper thread serves readers in between."""
 ENTRY_BYTES: Final = 64
 """About what a `Keep` takes in the log beside its `Schedule` and the name of its topic."""
@@ -167,7 +167,7 @@ class Timetable:
     # ---- following the log
 
     def follow(self, log: PartitionLog, upto: LogIndex) -> int:
-        """Read the next piece of the log, and return the last frame that was read. Raises
+        """Read the next chunk of the log, and return the last frame that was read. Raises
         `Corruption` for a damaged log."""
         done = self.progress()
         if done.frame > log.last_index or 0 < done.frame < log.first_index - 1:
@@ -175,36 +175,36 @@ class Timetable:
         if done.frame >= upto:
             return done.frame
         try:
-            piece = log.read_range(
-                LogIndex(max(done.frame + 1, log.first_index)), upto, PIECE_BYTES
+            chunk = log.read_range(
+                LogIndex(max(done.frame + 1, log.first_index)), upto, CHUNK_BYTES
             )
         except OffsetOutOfRange:
             return done.frame  # just deleted, which the next call sees
         if done.frame:
             try:
-                check_frame(log.log_id, piece.data, previous_chain=done.chain)
+                check_frame(log.log_id, chunk.data, previous_chain=done.chain)
             except CorruptRecord as error:
                 raise IndexDamaged("it was made from other frames") from error
         with self._changing() as db:
             offset = done.offset
-            for position, header in iter_frames(piece.data):
-                payload = frame_payload(piece.data, header, position)
+            for position, header in iter_frames(chunk.data):
+                payload = frame_payload(chunk.data, header, position)
                 if header.kind is FrameKind.DATA:
-                    self._apply(db, header, payload, frame_annotation(piece.data, header, position))
+                    self._apply(db, header, payload, frame_annotation(chunk.data, header, position))
                     batch = batch_header(payload)
                     offset = batch.base_offset + batch.last_offset_delta + 1
                 elif header.kind is FrameKind.POSITION:
                     self._time_is(db, decode_note(payload))
             self._drop_replaced(db)
-            progress = (piece.last, header.chain, offset)
+            progress = (chunk.last, header.chain, offset)
             db.execute("UPDATE progress SET frame = ?, chain = ?, offset = ?", progress)
-        return piece.last
+        return chunk.last
 
     def leave_out(self, is_deleted: Callable[[LogId], bool]) -> None:
         """Store no more messages for these targets. Raises `HoldsDeleted`.
 
         This is for a full disk: cancelling them writes to the log and to this file, but deleting
-        the file needs no room, and neither does a log start past messages that it never had.
+        the file needs no space, and neither does a log start past messages that it never had.
         """
         self._is_deleted = is_deleted
         try:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import limits
 from aegis_cluster.errors import Corruption, CorruptLog
-from aegis_cluster.storage.files.reserve import NO_ROOM
+from aegis_cluster.storage.files.reserve import NO_SPACE
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
@@ -110,4 +110,4 @@ class Backing:
 
 
 def is_disk_full(error: Exception) -> bool:
-    return isinstance(error, OSError) and error.errno in NO_ROOM
+    return isinstance(error, OSError) and error.errno in NO_SPACE

@@ -1,6 +1,6 @@
 """Updates a shard's stream index from its logs, and reads streams through it.
 
-The idea: the index is only updated from the log, never from memory. A helper thread reads a piece
+The idea: the index is only updated from the log, never from memory. A helper thread reads a chunk
 of the log, turns its annotations into rows, and writes these together with its progress. This also
 covers restarts, new replicas and a lost index file.
 
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.log.partition_log import PartitionLog
 
 INDEX_BYTES: Final = 1 * MIB
-"""The size of the piece of a log that is read and indexed at once."""
+"""The size of the chunk of a log that is read and indexed at once."""
 INDEX_EVERY_TICKS: Final = 20
 """Without a reader, new frames wait up to this long. A transaction of the index writes each of its
 pages once, so a few large ones cost less than many small ones."""
@@ -112,7 +112,7 @@ class Indexer:
         self._behind: dict[LogId, Partition] = {}
         """Partitions with new frames that the index may lack."""
         self._catching_up: set[LogId] = set()
-        """Partitions whose last piece ended before their last applied frame."""
+        """Partitions whose last chunk ended before their last applied frame."""
         self._starts: dict[LogId, int] = {}
         """The first frame of each log when the entries before it were last deleted."""
         self._ticks = 0
@@ -224,7 +224,7 @@ class Indexer:
     # ---- indexing
 
     def _follow(self, partition: Partition) -> None:
-        """Index the next piece of a log, and continue up to its last applied frame."""
+        """Index the next chunk of a log, and continue up to its last applied frame."""
         log_id = partition.log_id
         log = partition.log
         if log_id in self._running:
@@ -253,7 +253,7 @@ class Indexer:
             else:
                 self._answer(log_id, _failed(partition, result))
 
-        self._later(partial(_index_piece, self._index, log, log_id, applied), done)
+        self._later(partial(_index_chunk, self._index, log, log_id, applied), done)
 
     def _reached(self, partition: Partition, index: int) -> None:
         log_id = partition.log_id
@@ -281,7 +281,7 @@ class Indexer:
         self._read_later(partial(_guarded, work), done)
 
     def _free(self, delete: Callable[[], None]) -> None:
-        """Delete entries, or the whole index if the disk has no room even for that."""
+        """Delete entries, or the whole index if the disk has no space even for that."""
 
         def done(lost: int, error: Exception | None) -> None:
             if error is not None:
@@ -320,7 +320,7 @@ def _failed(partition: Partition, error: Exception) -> AegisError:
     return NotReady(f"The index of streams cannot be used now: {error}. Try again.")
 
 
-def _index_piece(index: StreamIndex, log: PartitionLog, log_id: LogId, applied: LogIndex) -> int:
+def _index_chunk(index: StreamIndex, log: PartitionLog, log_id: LogId, applied: LogIndex) -> int:
     """Index the next frames of a log, and return the last indexed one."""
     done = index.progress(log_id)
     if _is_replaced(log, done, index.chain(log_id, done)):
@@ -330,16 +330,16 @@ def _index_piece(index: StreamIndex, log: PartitionLog, log_id: LogId, applied: 
         return done
     first = LogIndex(max(done + 1, log.first_index))
     try:
-        piece = log.read_range(first, applied, INDEX_BYTES)
+        chunk = log.read_range(first, applied, INDEX_BYTES)
     except OffsetOutOfRange:
         return done  # just deleted; the next tick tries again
     spans, chain = [], b""
-    for position, header in iter_frames(piece.data):
+    for position, header in iter_frames(chunk.data):
         chain = header.chain
         if header.kind is FrameKind.DATA and header.annotation_size:
-            spans += _indexed(log, piece.data, header, position)
-    index.add(log_id, spans, upto=piece.last, chain=chain)
-    return piece.last
+            spans += _indexed(log, chunk.data, header, position)
+    index.add(log_id, spans, upto=chunk.last, chain=chain)
+    return chunk.last
 
 
 def _is_replaced(log: PartitionLog, done: int, chain: bytes | None) -> bool:

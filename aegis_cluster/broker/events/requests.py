@@ -294,7 +294,7 @@ class EventRequests:
                 at_most=ANNOTATION_BYTES_MAX,
             )
         hides = all(events.marks for events in decision.numbered if events.ids)
-        stored = append.partition.append(append.batch, append.header, annotation, frees_room=hides)
+        stored = append.partition.append(append.batch, append.header, annotation, frees_space=hides)
         index = stored.index
         offset = stored.base_offset
         time_ms = stored.time_ms

@@ -150,8 +150,8 @@ class FeedTable(StateMachine):
     def slices(self) -> Iterator[list[Any]]:
         """Yield the committed position, or nothing if there was never a fence."""
         point = self.committed
-        pieces = [] if point == FeedPoint() else [list(point)]
-        return iter(pieces)
+        chunks = [] if point == FeedPoint() else [list(point)]
+        return iter(chunks)
 
     def loader(self) -> SliceLoader:
         loaded = [FeedPoint()]
@@ -160,7 +160,7 @@ class FeedTable(StateMachine):
             self.committed = loaded[-1]
             self._ahead = None
 
-        return SliceLoader(lambda piece: loaded.append(_point_from(piece)), finish)
+        return SliceLoader(lambda chunk: loaded.append(_point_from(chunk)), finish)
 
 
 def _point_from(values: Any) -> FeedPoint:

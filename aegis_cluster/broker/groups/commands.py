@@ -89,7 +89,7 @@ class PutMember(Command, frozen=True, tag="put_member"):
 class DropMember(Command, frozen=True, tag="drop_member"):
     group: str
     name: str
-    frees_room = True  # only an empty group can be deleted
+    frees_space = True  # only an empty group can be deleted
 
 
 class SetTarget(Command, frozen=True, tag="set_target"):
@@ -141,7 +141,7 @@ class PendOffsets(Command, frozen=True, tag="pend_offsets"):
 
 class DropGroup(Command, frozen=True, tag="drop_group"):
     group: str
-    frees_room = True
+    frees_space = True
 
 
 class ChangeMembers(Command, frozen=True, tag="change_roster"):
@@ -155,7 +155,7 @@ class ChangeMembers(Command, frozen=True, tag="change_roster"):
     change: Change
 
     @property
-    def frees_room(self) -> bool:
+    def frees_space(self) -> bool:
         return not self.change.put  # members only leave
 
 
@@ -195,7 +195,7 @@ class KeepReport(Command, frozen=True, tag="keep_report"):
 
 class DropReport(Command, frozen=True, tag="drop_report"):
     subject: Subject
-    frees_room = True
+    frees_space = True
 
 
 GroupChange = PutMember | DropMember | SetTarget | ChangeMembers | ForgetTopics

@@ -47,8 +47,8 @@ class ReportRequests:
         self, coordinator: GroupCoordinator, exchange: Exchange, request: messages.SendReport
     ) -> None:
         info = self._env.table.topics.get(request.subject.topic)
-        room = REPORT_BYTES_MAX + OFFSET_BYTES * len(info.partitions if info else ())
-        if len(msgspec.msgpack.encode(request)) > room:
+        bytes_max = REPORT_BYTES_MAX + OFFSET_BYTES * len(info.partitions if info else ())
+        if len(msgspec.msgpack.encode(request)) > bytes_max:
             raise Refused("Its report is too large. Use shorter names for its topics.")
         coordinator.reports.hear(exchange.client.key, *request)
         if (index := self._store(coordinator, request.subject)) is None:

@@ -100,9 +100,9 @@ class Reports:
         fault: Fault | None,
         outputs: Sequence[str] = (),
     ) -> None:
-        """Note a report. Raises `Refused` if there is no room for another consumer."""
+        """Note a report. Raises `Refused` if there is no capacity for another consumer."""
         if subject not in self._consumers:
-            self._check_room(subject)
+            self._check_capacity(subject)
             self._anchors[subject.anchor] += 1
         self._active[subject] = None
         consumer = self._consumers.setdefault(subject, _Consumer())
@@ -126,7 +126,7 @@ class Reports:
         if report.state not in ENDED:
             consumer.processes[origin] = consumer.last
 
-    def _check_room(self, subject: Subject) -> None:
+    def _check_capacity(self, subject: Subject) -> None:
         beside = self._anchors[subject.anchor]
         if beside >= REPORTS_OF_ANCHOR_MAX or len(self._consumers) >= REPORTS_OF_COORDINATOR_MAX:
             raise Refused(

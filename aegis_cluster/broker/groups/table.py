@@ -320,7 +320,7 @@ class GroupTable:
     # ---- snapshots
 
     def slices(self) -> Iterator[list[Any]]:
-        """Yield the table as it is at the time of the call, in pieces for `add`."""
+        """Yield the table as it is at the time of the call, in chunks for `add`."""
         groups = [group.copy() for _, group in sorted(self.groups.items())]
         positions = [(name, rows.capture()) for name, rows in sorted(self._positions.items())]
         pending = [
@@ -335,9 +335,9 @@ class GroupTable:
             ([REPORTS, msgspec.to_builtins(kept)] for kept in reports),
         )
 
-    def add(self, piece: list[Any]) -> None:
-        """Add one piece from `slices`."""
-        kind, *values = piece
+    def add(self, chunk: list[Any]) -> None:
+        """Add one chunk from `slices`."""
+        kind, *values = chunk
         if kind == GROUPS:
             for fields in values[0]:
                 group = _group_from_fields(fields)

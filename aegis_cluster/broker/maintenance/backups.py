@@ -53,30 +53,30 @@ CUT_SOON_MS: Final = 3_500
 PINS_MAX: Final = 8
 FRAMES_BYTES = MIB
 """The size of one read, so that clients' reads do not wait long for the helper thread."""
-PIECE_BYTES: Final = MIB // 8
+CHUNK_BYTES: Final = MIB // 8
 """The bytes of a state that are encoded in one turn of the loop."""
 
 
 @dataclass(slots=True)
 class _State:
-    """A captured state, and the last piece of it that was sent."""
+    """A captured state, and the last chunk of it that was sent."""
 
     package: Package
     slices: Iterator[bytes]
     number: int = -1
-    piece: bytes = b""
+    chunk: bytes = b""
     is_last: bool = False
 
     def move_to(self, number: int) -> None:
         if number == self.number + 1 and not self.is_last:
             parts = [] if number else [encode_package(self.package)]
             size = 0
-            while size < PIECE_BYTES and (data := next(self.slices, None)) is not None:
+            while size < CHUNK_BYTES and (data := next(self.slices, None)) is not None:
                 parts.append(data)
                 size += len(data)
             self.number = number
-            self.is_last = size < PIECE_BYTES
-            self.piece = msgspec.msgpack.encode(parts)
+            self.is_last = size < CHUNK_BYTES
+            self.chunk = msgspec.msgpack.encode(parts)
         if number != self.number:
             raise NotReady("Another piece of the state is due.", have=self.number, want=number)
 
@@ -226,20 +226,20 @@ class Backups:
     # ---- what the client copies
 
     def _read_state(self, exchange: Exchange, request: ReadState) -> None:
-        self._clients.check_room(exchange.client)
+        self._clients.check_capacity(exchange.client)
         pin = self._of_cut(request.token, request.cut)
         state = None if pin is None else pin.states.get(request.log)
         if pin is None or state is None:
             raise NotReady("The node has forgotten the backup's cut.")
         try:
-            state.move_to(request.piece)
+            state.move_to(request.chunk)
         except (Corruption, StorageFailed) as error:
             del pin.states[request.log]  # a repeat would take the failed read for the end
             raise NotReady(f"The node cannot read the state: {error}") from error
-        exchange.reply([state.is_last], [state.piece])
+        exchange.reply([state.is_last], [state.chunk])
 
     def _read_frames(self, exchange: Exchange, request: ReadFrames) -> None:
-        self._clients.check_room(exchange.client)
+        self._clients.check_capacity(exchange.client)
         partition = self._env.leader(request.log)
         first = LogIndex(request.first)
         last = LogIndex(request.last)

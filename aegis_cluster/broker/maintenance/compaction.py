@@ -189,7 +189,9 @@ class Compaction:
         self._is_full = self._env.store.space.is_full
         if self._is_full and not was_full:
             for state in self._states.values():
-                state.not_before_ms = 0  # a pass that lacked room gets more now; see `_room`
+                state.not_before_ms = (
+                    0  # a pass that lacked space gets more now; see `_usable_space`
+                )
         for partition in self._rotation.due(everyone=self._is_full, also=self._watched):
             rests = self._resting.get(partition.log_id) == partition.applied
             if not rests and self._settings(partition) is not None:
@@ -238,7 +240,7 @@ class Compaction:
         if partition is None or settings is None or not self._shrinks or self._env.is_pinned:
             return False
         state = self._state(partition)
-        if self._env.now_ms < state.not_before_ms or self._room(partition) <= 0:
+        if self._env.now_ms < state.not_before_ms or self._usable_space(partition) <= 0:
             return False
         if self._is_complete(partition, state, settings):
             self._env.store.compactions.roll(log_id)
@@ -375,7 +377,7 @@ class Compaction:
 
     def _begin(self, partition: Partition, settings: TopicSettings) -> bool:
         state = self._state(partition)
-        if self._env.now_ms < state.not_before_ms or self._room(partition) <= 0:
+        if self._env.now_ms < state.not_before_ms or self._usable_space(partition) <= 0:
             return False
         if self._is_complete(partition, state, settings):
             self._env.store.compactions.roll(partition.log_id)
@@ -431,12 +433,12 @@ class Compaction:
             aborted=partition.state.producers.aborted,
             clean_to=RecordOffset(0) if scavenges else self._state(partition).clean_to,
             tombstones_to=settled.expired_to,
-            records_max=max(COMPACTION_MEMORY_BYTES, self._room(partition))
+            records_max=max(COMPACTION_MEMORY_BYTES, self._usable_space(partition))
             // 2
             // BYTES_OF_A_RECORD,
             memory_bytes=int(COMPACTION_MEMORY_BYTES * max(self._env.context.memory_share, 1 / 8)),
             index_interval_bytes=INDEX_INTERVAL_BYTES,
-            room_bytes=self._room(partition),
+            disk_bytes=self._usable_space(partition),
             hidden=partition.state.of(EventStateMachine).hidden(partition.time.ago)
             if scavenges
             else None,
@@ -539,7 +541,7 @@ class Compaction:
             and not has_old_terms(partition)
         )
 
-    def _room(self, partition: Partition) -> int:
+    def _usable_space(self, partition: Partition) -> int:
         """Return the number of bytes that a pass may write without filling the disk.
 
         If that is full already, a pass may be what frees it. It then tries a segment that would not
@@ -554,7 +556,7 @@ class Compaction:
     # ---- installing the result
 
     def _built(self, under_way: _Pass, result: CompactionResult | None) -> None:
-        if result is not None and (result.rewritten or (result.has_room and not result.is_void)):
+        if result is not None and (result.rewritten or (result.has_space and not result.is_void)):
             self._put(under_way, result, iter(result.rewritten))
             return
         partition = under_way.partition
@@ -570,7 +572,7 @@ class Compaction:
         job = under_way.job
         rewritten = next(left, None)
         if rewritten is None:
-            if result.has_room:
+            if result.has_space:
                 self._end(under_way, result)
             self._idle(None)
             return

@@ -7,7 +7,7 @@ full, and leadership moves to nodes with enough space and fast disks (`leadershi
 While a disk is full, users' batches are refused (`DiskFull`, which a client may retry), and
 followers do not accept them either. Metadata, membership changes and log starts continue. If a
 log has no majority without the full disks, its leader refuses batches too, and sends what it has
-accepted before. Otherwise no log start behind those could be committed to make room.
+accepted before. Otherwise no log start behind those could be committed to free space.
 
 The rule it protects: this is only advice. Wrong or old information costs time, but never an
 acknowledged record.
@@ -113,7 +113,7 @@ class Disks:
     def _why_full(self) -> str:
         store = self._env.store
         has_free = store.space.free_bytes >= max(
-            2 * store.limits.reserve_bytes, store.space.snapshot_room
+            2 * store.limits.reserve_bytes, store.space.snapshot_space
         )
         left = "free, and refused: a quota?" if has_free else "left"
         return (
@@ -192,14 +192,14 @@ class Disks:
         full = [member for member in replica.progress if self.is_full(member, partition)]
         lost = [member for member, progress in replica.progress.items() if progress.link_lost]
         voters = replica.membership.voters
-        with_room = [member for member in voters if member not in full and member not in lost]
-        are_needed = 2 * len(with_room) <= len(voters) and any(voter in full for voter in voters)
+        with_space = [member for member in voters if member not in full and member not in lost]
+        are_needed = 2 * len(with_space) <= len(voters) and any(voter in full for voter in voters)
         partition.admission.others_are_full = are_needed
         # Once all records have expired, a follower needs the next frame to delete its last segment.
         has_records = partition.log.begin.offset < partition.log.end.offset
         for member, progress in replica.progress.items():
-            makes_room = not has_records and progress.matched < partition.log.last_index
-            held = member in full and not (are_needed or makes_room)
+            frees_space = not has_records and progress.matched < partition.log.last_index
+            held = member in full and not (are_needed or frees_space)
             if progress.held != held:
                 replica.hold(member, held=held)
                 partition.due()

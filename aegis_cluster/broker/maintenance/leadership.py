@@ -81,7 +81,7 @@ class Leadership:
         for partition in self._rotation.due(everyone=everyone, also=also):
             if not partition.serving:
                 self._steady_since_ms.pop(partition.log_id, None)
-            elif partition.admission.lacks_room:
+            elif partition.admission.lacks_space:
                 self._leave_full_disk(partition)
             elif left and (successor := self._successor(partition, is_slow=is_slow)) is not None:
                 left -= 1
@@ -101,7 +101,7 @@ class Leadership:
         return "the preferred replica has caught up"
 
     def _leave_full_disk(self, partition: Partition) -> None:
-        """Hand over to a voter with room. Without one, this leader must go on to make room."""
+        """Hand over to a voter with space. Without one, this leader must go on to free space."""
         replica = partition.replica
         able = {
             member: progress.matched

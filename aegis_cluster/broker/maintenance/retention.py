@@ -89,7 +89,7 @@ class Retention:
                 continue  # a follower with nothing to delete
             self._check(partition)
         self._holds.ask()
-        self._keep_room()
+        self._reserve_space()
 
     def _check(self, partition: Partition) -> None:
         if partition.replica.damaged or partition.log.resetting:
@@ -118,15 +118,15 @@ class Retention:
         self._overdue = left
         return bool(left)
 
-    def _keep_room(self) -> None:
-        """Keep room for the next snapshots. One may be half larger, and needs twice its size."""
+    def _reserve_space(self) -> None:
+        """Keep space for the next snapshots. One may be half larger, and needs twice its size."""
         space = self._env.store.space
         partitions = self._env.partitions
         self._large = {log_id for log_id in self._large if log_id in partitions}
-        rooms = {log_id: 3 * partitions[log_id].snapshot.size_bytes for log_id in self._large}
-        space.snapshot_room = max(rooms.values(), default=0)
-        tables = (log for log in rooms if partitions[log].is_table and log != METADATA_LOG)
-        space.coordinator_room = max((rooms[log_id] for log_id in tables), default=0)
+        sizes = {log_id: 3 * partitions[log_id].snapshot.size_bytes for log_id in self._large}
+        space.snapshot_space = max(sizes.values(), default=0)
+        tables = (log for log in sizes if partitions[log].is_table and log != METADATA_LOG)
+        space.coordinator_space = max((sizes[log_id] for log_id in tables), default=0)
 
     def _snapshot_tables(self) -> None:
         self._snapshot_at_ms = self._env.now_ms + FULL_SNAPSHOT_MS
@@ -162,7 +162,7 @@ class Retention:
                 self._decide(partition, settings)
         if len(partition.log.segments) > 1:
             self._carry_out(partition, partition.log_start_offset)
-            if partition.admission.lacks_room and not partition.leads:
+            if partition.admission.lacks_space and not partition.leads:
                 self._ask_leader(partition)
 
     # ---- on the leader
@@ -286,10 +286,10 @@ class Retention:
             partition.drop_before(below[-1].base_index)
 
     def _waits_for_backup(self) -> bool:
-        """Whether a backup may need old segments, and the disk has room to keep them."""
+        """Whether a backup may need old segments, and the disk has space to keep them."""
         store = self._env.store
-        has_room = store.space.free_bytes > PINNED_RESERVES * store.limits.reserve_bytes
-        return self._env.is_pinned and has_room and not store.space.is_full
+        has_space = store.space.free_bytes > PINNED_RESERVES * store.limits.reserve_bytes
+        return self._env.is_pinned and has_space and not store.space.is_full
 
 
 def _start_in(result: Any) -> int:

@@ -292,7 +292,7 @@ class MetadataRequests:
         count = -(-partitions * factor // (nodes * self._env.context.shards))
         pending = self._controller.pending_logs() * factor // (nodes * self._env.context.shards)
         waiting = self._waiting_replicas() + pending
-        if count > 0 and not self._env.store.disk.count.has_room_for_logs(waiting + count):
+        if count > 0 and not self._env.store.disk.count.can_open_logs(waiting + count):
             raise InvalidTopic(
                 f"Topic {topic!r} asks for {partitions} partitions more, each of which keeps a file"
                 " open, and the process may not open that many. Raise its limit (`ulimit -n`, or"

@@ -33,13 +33,13 @@ class Holdings:
         logs = partitions if request.logs is None else request.logs
         asked = (partitions[log_id] for log_id in logs if log_id in partitions)
         led = [self._led(partition) for partition in asked if partition.serving]
-        pieces = [led[start : start + ROWS_MAX] for start in range(0, len(led), ROWS_MAX)]
+        chunks = [led[start : start + ROWS_MAX] for start in range(0, len(led), ROWS_MAX)]
         ties = [*self._members_among(set(request.leaving))]
         if env.context.me.node in request.drained:
             ties += self._leaderships()
-        room = env.store.space.free_bytes - env.store.limits.reserve_bytes
-        room = 0 if env.store.space.is_full else max(0, room)
-        exchange.reply(Held(env.table.index, room, pieces, ties))
+        free_bytes = env.store.space.free_bytes - env.store.limits.reserve_bytes
+        free_bytes = 0 if env.store.space.is_full else max(0, free_bytes)
+        exchange.reply(Held(env.table.index, free_bytes, chunks, ties))
 
     def _led(self, partition: Partition) -> Led:
         replica = partition.replica

@@ -133,7 +133,11 @@ class Mover:
             if survey.is_sure and not self.waits_of(node, survey):
                 self._submit(partial(moves.remove_node, node=node))
         for node, state in sorted(table.states.items()):
-            if state is NodeState.JOINING and node in survey.room and table.nodes[node].boot_id:
+            if (
+                state is NodeState.JOINING
+                and node in survey.free_bytes
+                and table.nodes[node].boot_id
+            ):
                 self._submit(partial(_welcome, node))
 
     def _submit(self, decide: Any) -> None:
@@ -150,7 +154,7 @@ class Mover:
 
     def _advance(self, survey: Survey, table: MetadataTable) -> Command | None:
         settled = {log_id: led.voters for log_id, led in survey.led.items()}
-        command = moves.advance(table, settled, self.plan.steps, survey.room)
+        command = moves.advance(table, settled, self.plan.steps, survey.free_bytes)
         begun = {placement.log_id for placement in command.begun} if command else set()
         steps = [step for step in self.plan.steps if step.log_id not in begun]
         self.plan = self.plan._replace(steps=steps)

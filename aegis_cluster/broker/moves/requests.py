@@ -151,7 +151,7 @@ class MoveRequests:
             facts = survey.facts
             if newcomer is not None:
                 table.nodes[newcomer.node] = newcomer
-                facts = facts._replace(room={**facts.room, newcomer.node: NUMBER_MAX})
+                facts = facts._replace(free_bytes={**facts.free_bytes, newcomer.node: NUMBER_MAX})
             if (command := decide(table)) is not None:
                 table.apply(LogIndex(table.index + 1), command)
             done = _refusing(exchange, partial(planned, table, survey))
@@ -159,13 +159,13 @@ class MoveRequests:
 
         def planned(table: MetadataTable, survey: Survey, plan: planner.Plan) -> None:
             if leaving is not None and leaving in table.nodes:
-                moves.check_can_leave(table, leaving, plan, survey.room)
+                moves.check_can_leave(table, leaving, plan, survey.free_bytes)
             notes = [
-                f"{info.name} {'is drained' if info.node in survey.room else 'does not answer'},"
+                f"{info.name} {'is drained' if info.node in survey.free_bytes else 'does not answer'},"
                 " and is left as it is."
                 for info in (table.holders() if table.is_rebalancing else ())
                 if info != newcomer
-                and (info.node not in survey.room or not table.may_lead(info.node))
+                and (info.node not in survey.free_bytes or not table.may_lead(info.node))
             ]
             decides: list[Decide] = [decide]
             if request.rate:
@@ -237,7 +237,7 @@ class MoveRequests:
                 info.name,
                 info.rack,
                 "removed" if node in table.removed else table.state_of(node).value,
-                node in survey.room,
+                node in survey.free_bytes,
                 sum(count for member, count in table.holds.items() if member.node == node),
                 self._waits(node, survey),
             )
@@ -269,9 +269,9 @@ class MoveRequests:
         state = table.state_of(node)
         if state is NodeState.LEAVING and not moves.is_empty(table, node):
             return []
-        if state is NodeState.DRAINING and node not in survey.room and not survey.is_sure:
+        if state is NodeState.DRAINING and node not in survey.free_bytes and not survey.is_sure:
             return ["it has not answered yet"]
-        if state is NodeState.JOINING and node not in survey.room:
+        if state is NodeState.JOINING and node not in survey.free_bytes:
             return ["it does not answer; start it"]
         return self._mover.waits_of(node, survey)
 

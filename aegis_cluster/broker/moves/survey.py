@@ -33,7 +33,7 @@ class Survey:
     """The answers of all shards.
 
     empty: the leaving nodes that were empty at its beginning, whose ties it has.
-    room: for each node of which all shards answer, the bytes that it can take.
+    free_bytes: for each node of which all shards answer, the bytes that it can take.
     indexes: the oldest metadata of each node that answers.
     ties: what still needs a node that leaves or is drained.
     is_sure: each shard has answered, or is known to be down.
@@ -41,18 +41,18 @@ class Survey:
 
     empty: list[NodeId] = field(default_factory=list)
     led: dict[LogId, Led] = field(default_factory=dict)
-    room: dict[NodeId, int] = field(default_factory=dict)
+    free_bytes: dict[NodeId, int] = field(default_factory=dict)
     indexes: dict[NodeId, LogIndex] = field(default_factory=dict)
     ties: dict[NodeId, list[str]] = field(default_factory=dict)
     is_sure: bool = True
 
     @property
     def facts(self) -> Facts:
-        return Facts({log_id: led.size for log_id, led in self.led.items()}, self.room)
+        return Facts({log_id: led.size for log_id, led in self.led.items()}, self.free_bytes)
 
     def add(self, node: NodeId, held: Held) -> None:
-        self.led |= {led.log: led for piece in held.led for led in piece}
-        self.room[node] = min(held.room, self.room.get(node, held.room))
+        self.led |= {led.log: led for chunk in held.led for led in chunk}
+        self.free_bytes[node] = min(held.free_bytes, self.free_bytes.get(node, held.free_bytes))
         self.indexes[node] = LogIndex(min(held.index, self.indexes.get(node, held.index)))
         for tie in held.ties:
             self.ties.setdefault(tie.node, []).append(tie.what)
@@ -94,7 +94,9 @@ class Surveyor:
                 survey.is_sure &= env.now_ms - since_ms >= DOWN_MS
             waiting.remove(key)
             if not waiting:
-                survey.room = {n: room for n, room in survey.room.items() if n not in silent}
+                survey.free_bytes = {
+                    n: free_bytes for n, free_bytes in survey.free_bytes.items() if n not in silent
+                }
                 done(survey)
 
         if not keys:

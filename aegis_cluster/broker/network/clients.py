@@ -42,7 +42,7 @@ class Share:
     all_own: int
     """… as long as all of these shares together stay within this limit."""
 
-    def room(self, held: int, total: int) -> int:
+    def capacity(self, held: int, total: int) -> int:
         """Return how much more a client can hold if it holds `held` and all hold `total`.
 
         The result can be negative.
@@ -166,8 +166,10 @@ class Clients:
 
     def take(self, client: Client, size: int) -> None:
         """Count a produce request. A client's first one may have any size. Raises `Throttled`."""
-        room = IN_FLIGHT.times(self._share).room(client.in_flight_bytes, self.in_flight_bytes)
-        if room < (size if client.in_flight_bytes else 1):
+        capacity = IN_FLIGHT.times(self._share).capacity(
+            client.in_flight_bytes, self.in_flight_bytes
+        )
+        if capacity < (size if client.in_flight_bytes else 1):
             raise Throttled(
                 f"Too many bytes wait for their commit: {client.in_flight_bytes} of this client,"
                 f" {self.in_flight_bytes} of all. Wait for answers before sending more."
@@ -181,16 +183,16 @@ class Clients:
 
     # ---- unsent answers
 
-    def room(self, client: Client) -> int:
+    def capacity(self, client: Client) -> int:
         """Return how many bytes of answers may be produced for a client now. It can be negative."""
         held = client.reading_bytes + self._transport.unsent(client.listener, client.origin)
-        return ANSWERS.times(self._share).room(
+        return ANSWERS.times(self._share).capacity(
             held, self.reading_bytes + self._transport.unsent_total
         )
 
-    def check_room(self, client: Client) -> None:
+    def check_capacity(self, client: Client) -> None:
         """Raise `Throttled` if the client does not read the answers to its earlier requests."""
-        if self.room(client) <= 0:
+        if self.capacity(client) <= 0:
             raise Throttled(
                 "Too many bytes of answers wait here for their clients, this one's among them."
                 " Read them before asking for more."
@@ -207,7 +209,7 @@ class Clients:
         """Count a waiting fetch. Raises `Throttled`."""
         if (
             client.fetches_waiting >= limits.FETCHES_WAITING_PER_CLIENT_MAX
-            or FETCH_ITEMS.room(client.items_waiting, self.items_waiting) < items
+            or FETCH_ITEMS.capacity(client.items_waiting, self.items_waiting) < items
         ):
             raise Throttled(
                 f"Too many fetches wait here: {client.fetches_waiting} of this client, for"
@@ -227,8 +229,8 @@ class Clients:
 
     def take_waiting(self, client: Client, size: int) -> None:
         """Count a waiting request. A client's first one may have any size. Raises `Throttled`."""
-        room = WAITING.times(self._share).room(client.waiting_bytes, self.waiting_bytes)
-        if room < (size if client.waiting_bytes else 1):
+        capacity = WAITING.times(self._share).capacity(client.waiting_bytes, self.waiting_bytes)
+        if capacity < (size if client.waiting_bytes else 1):
             raise Throttled(
                 "Too many requests wait here for their answers, this client's among them. Wait for"
                 " answers before asking more, or ask another node."

@@ -7,7 +7,7 @@ whole.
 
 The rules it protects:
 - Memory is limited in bytes, whatever others send: the connection that holds the most is cut.
-- Strangers take no room from others: a handshake has a deadline, and if too many are under way,
+- Strangers take no capacity from others: a handshake has a deadline, and if too many are under way,
   the oldest is cut.
 - The other ends hear from a busy shard, too.
 """

@@ -1,8 +1,8 @@
 """Keeps a shard's clients within their quotas.
 
 A write is carried out at once, and its answer waits until its bytes are paid for. So does the
-answer to a single read. A long poll gets no records until there is room for them, so it holds no
-memory, and may end empty. A transaction must end within its timeout and holds up readers, so its
+answer to a single read. A long poll gets no records until there is capacity for them, so it holds
+no memory, and may end empty. A transaction must end within its timeout and holds up readers, so its
 writes do not wait, and the answer to its end waits until they are paid for.
 
 The rule it protects: a quota causes no error. A client is told while its answers wait, and stops

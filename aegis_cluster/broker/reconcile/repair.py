@@ -74,7 +74,7 @@ log = logging.getLogger(__name__)
 def copy_log(
     env: Environment, clients: Clients, pace: Pace, exchange: Exchange, request: CopyLog
 ) -> None:
-    clients.check_room(exchange.client)
+    clients.check_capacity(exchange.client)
     partition = env.leader(request.log)
     first = LogIndex(request.first)
     last = partition.applied
@@ -83,18 +83,18 @@ def copy_log(
     is_paced = first <= last and asker is not None and partition.sending.is_paced(asker, first)
     if is_paced and asker is not None:
         partition.copying[asker] = first
-    piece = pace.take() if is_paced else RAFT_APPEND_BYTES_MAX
-    if first > last or not piece:
+    chunk = pace.take() if is_paced else RAFT_APPEND_BYTES_MAX
+    if first > last or not chunk:
         exchange.reply([last], [b""])
         return
 
     def done(result: ReadResult | None) -> None:
         if is_paced:
-            pace.used(piece, 0 if result is None else len(result.data))
+            pace.used(chunk, 0 if result is None else len(result.data))
         if result is not None:
             exchange.reply([last], [result.data])
 
-    partition.integrity.read_later(partial(partition.log.read_range, first, last, piece), done)
+    partition.integrity.read_later(partial(partition.log.read_range, first, last, chunk), done)
 
 
 # The damaged replica's part
@@ -229,7 +229,7 @@ class Repairs:
         leader = partition.replica.leader
         if repair.busy or partition.integrity.is_alone or leader is None:
             return
-        if self._copies.lacks_room(log_id):
+        if self._copies.lacks_space(log_id):
             return
         if repair.stage in (Stage.ASK, Stage.ASK_AGAIN):
             self._fetch(log_id, partition, repair, leader)
@@ -324,7 +324,7 @@ class Repairs:
         self._env.store.append(log_id, frames)
         self._env.store.note_commit(log_id, partition.log.last_index)
         self._replicas.wait_for_round(partition)
-        self._due_ms = self._env.now_ms  # ask for the next piece at once
+        self._due_ms = self._env.now_ms  # ask for the next chunk at once
 
     def _vote(self, log_id: LogId, partition: Partition) -> None:
         """Give our vote in the current term to the leader if no vote is known."""
@@ -360,10 +360,10 @@ class Repairs:
             repair.stage = Stage.ASK
             return
 
-        def written(has_room: bool) -> None:
+        def written(has_space: bool) -> None:
             repair.busy = False
-            if not has_room:
-                self._copies.note_no_room(log_id, copied)
+            if not has_space:
+                self._copies.note_no_space(log_id, copied)
             elif self._is_current(log_id, repair) and store.snapshots.put(ticket):
                 repair.busy = True
                 self._env.transport.read_later(lambda: store.snapshots.sync(ticket), synced)

@@ -193,7 +193,7 @@ class ReplicaReconciler:
     def tick(self) -> None:
         """Register this node again until the metadata describes it correctly."""
         env = self._env
-        self._prepare()  # new replicas may have waited for room on the disk
+        self._prepare()  # new replicas may have waited for space on the disk
         if env.context.shard != 0 or env.now_ms < self._register_at_ms:
             return
         self._register_at_ms = env.now_ms + REGISTER_EVERY_MS

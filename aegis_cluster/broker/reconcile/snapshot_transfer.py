@@ -1,15 +1,15 @@
-"""Transfers snapshots between shards, in pieces that the receiver requests one by one.
+"""Transfers snapshots between shards, in chunks that the receiver requests one by one.
 
-The idea: the sender captures the state at the first request, and encodes each piece on demand. The
-receiver checks each piece, loads it into a separate state, and uses nothing before it has the last
-one. Each answer belongs to a request, so a lost piece is requested again. If the sender no longer
+The idea: the sender captures the state at the first request, and encodes each chunk on demand. The
+receiver checks each chunk, loads it into a separate state, and uses nothing before it has the last
+one. Each answer belongs to a request, so a lost chunk is requested again. If the sender no longer
 has the capture, the receiver starts over.
 
 Snapshots are requested by followers to which their leader has offered one (Raft §7), or has sent
 a gap, by damaged replicas that are being rebuilt, and by shards that read `__cluster/0` and whose
 offset was deleted.
 
-Piece 0 is a `Package`. The others are the slices of the state, each a block with a checksum.
+Chunk 0 is a `Package`. The others are the slices of the state, each a block with a checksum.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from aegis_cluster.raft.voters import Membership
 from aegis_cluster.storage.files.snapshot import decode_slice, encode_slice
 from aegis_cluster.storage.types import LOG_BEGIN
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.messages.peers import CopySnapshot, SnapshotPiece
+from aegis_cluster.wire.messages.peers import CopySnapshot, SnapshotChunk
 from aegis_cluster.wire.protocol import Reply, take_part
 
 if TYPE_CHECKING:
@@ -63,11 +63,11 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.journal.tickets import SnapshotTicket
 
 CAPTURE_MS: Final = 10_000
-"""A capture is dropped if nobody has requested a piece for this time."""
-PIECE_TIMEOUT_MS: Final = 2_000
+"""A capture is dropped if nobody has requested a chunk for this time."""
+CHUNK_TIMEOUT_MS: Final = 2_000
 AGAIN_MS: Final = 200
 TRIES_MAX: Final = 10
-"""The receiver starts over after this number of attempts for one piece."""
+"""The receiver starts over after this number of attempts for one chunk."""
 
 FULL_DISK_BYTES = 32 * MIB
 """A full disk takes no runs, so a larger state would pile up in memory only to be refused."""
@@ -83,25 +83,25 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _Capture:
-    """A captured state. It only keeps the last piece that was sent."""
+    """A captured state. It only keeps the last chunk that was sent."""
 
     log_id: LogId
-    pieces: Iterator[bytes]
+    chunks: Iterator[bytes]
     last_index: LogIndex
     expires_ms: int
     number: int = -1
-    piece: bytes = b""
+    chunk: bytes = b""
     following: bytes | None = None
 
     def take(self, number: int) -> bytes:
-        """Return the next piece, or the last one again."""
+        """Return the next chunk, or the last one again."""
         if number == self.number + 1 and (number == 0 or self.following is not None):
-            self.piece = next(self.pieces) if self.following is None else self.following
-            self.following = next(self.pieces, None)
+            self.chunk = next(self.chunks) if self.following is None else self.following
+            self.following = next(self.chunks, None)
             self.number = number
         if number != self.number:
             raise NotReady("Another piece of the snapshot is due.", have=self.number, want=number)
-        return self.piece
+        return self.chunk
 
 
 class SnapshotServer:
@@ -122,10 +122,10 @@ class SnapshotServer:
             del self._captures[number]
 
     def handle(self, exchange: Exchange, request: CopySnapshot) -> None:
-        """Send one piece."""
-        self._clients.check_room(exchange.client)
+        """Send one chunk."""
+        self._clients.check_capacity(exchange.client)
         if request.capture:
-            self._answer(request.log, request.capture, request.piece, exchange)
+            self._answer(request.log, request.capture, request.chunk, exchange)
             return
         partition = self._env.replica(request.log)
         if partition.replica.damaged or partition.integrity.damage is not None:
@@ -138,25 +138,25 @@ class SnapshotServer:
             self.begin(partition, exchange)
 
     def begin(self, partition: Partition, exchange: Exchange) -> None:
-        """Capture the current state, and send piece 0."""
+        """Capture the current state, and send chunk 0."""
         package, slices = partition.capture()
         if not versions.may_write(versions.SETTLED, self._env.table.release):
             package = package._replace(marks=None)
         self._count += 1
         self._captures[self._count] = _Capture(
             partition.log_id,
-            _pieces(partition.log_id, package, slices),
+            _chunks(partition.log_id, package, slices),
             partition.replica.log.last_index,
             self._env.now_ms + CAPTURE_MS,
         )
         self._answer(partition.log_id, self._count, 0, exchange)
 
-    def _answer(self, log_id: LogId, number: int, piece: int, exchange: Exchange) -> None:
+    def _answer(self, log_id: LogId, number: int, chunk: int, exchange: Exchange) -> None:
         capture = self._captures.get(number)
         if capture is None or capture.log_id != log_id:
             raise NotReady("The snapshot is forgotten; start over.", have=number)
         try:
-            data = capture.take(piece)
+            data = capture.take(chunk)
         except (Corruption, StorageFailed):
             del self._captures[number]  # a repeat would take the failed read for the end
             raise
@@ -164,7 +164,7 @@ class SnapshotServer:
         exchange.reply([number, capture.following is None, capture.last_index], [data])
 
 
-def _pieces(log_id: LogId, package: Package, slices: Iterator[bytes]) -> Iterator[bytes]:
+def _chunks(log_id: LogId, package: Package, slices: Iterator[bytes]) -> Iterator[bytes]:
     yield encode_slice(log_id, 0, encode_package(package))
     for number, data in enumerate(slices):
         yield encode_slice(log_id, number, data)
@@ -195,13 +195,13 @@ class SnapshotCopy:
     _ask_at_ms: int = 0
 
     def tick(self) -> None:
-        """Request the next piece, unless a request is pending."""
+        """Request the next chunk, unless a request is pending."""
         if self.ended or self._asking or self.env.now_ms < self._ask_at_ms:
             return
         self._asking = True
         self._tries += 1
         request = CopySnapshot(self.log_id, self._capture, self._number, self.confirm)
-        self.env.call(self.key, request, self._answered, wait_ms=PIECE_TIMEOUT_MS)
+        self.env.call(self.key, request, self._answered, wait_ms=CHUNK_TIMEOUT_MS)
 
     @property
     def _number(self) -> int:
@@ -234,8 +234,8 @@ class SnapshotCopy:
         return isinstance(reply, Unavailable | Throttled)
 
     def _take(self, reply: Reply) -> tuple[LogIndex, bool]:
-        """Load the received piece. Raises `Corruption`, `PeerViolation`."""
-        said = read(SnapshotPiece, reply.fields)
+        """Load the received chunk. Raises `Corruption`, `PeerViolation`."""
+        said = read(SnapshotChunk, reply.fields)
         block = bytes(take_part(reply.parts, 0, "piece"))
         if self.package is None:
             self.package = decode_package(decode_slice(block, self.log_id, 0))
@@ -254,7 +254,7 @@ class SnapshotCopy:
         self._received_bytes += size
         space = self.env.store.space
         is_large = self._received_bytes > FULL_DISK_BYTES and self.log_id in self.env.partitions
-        if is_large and space.is_full and not space.has_room_for(self._received_bytes):
+        if is_large and space.is_full and not space.has_space_for(self._received_bytes):
             self.on_disk_full(self.log_id, self._received_bytes)
             raise DiskFull("The disk has too little free space for the snapshot.")
 
@@ -316,23 +316,23 @@ class SnapshotCopies:
         body = package.body(rebuilding=rebuilding).to_values()
         ticket = snapshots.begin_install(log_id, package.point, body, copied.runs)
 
-        def written(has_room: bool) -> None:
-            if not has_room:
-                self.note_no_room(log_id, copied)
-            done(ticket if has_room else None)
+        def written(has_space: bool) -> None:
+            if not has_space:
+                self.note_no_space(log_id, copied)
+            done(ticket if has_space else None)
 
         self._env.transport.read_later(lambda: snapshots.write(ticket, copied.blocks), written)
 
     # ---- snapshots that do not fit on the disk
 
-    def note_no_room(self, log_id: LogId, copied: Copied) -> None:
+    def note_no_space(self, log_id: LogId, copied: Copied) -> None:
         """Record that a snapshot could not be written for lack of space."""
         self._note_size(log_id, sum(map(len, copied.blocks)))
 
     def _note_size(self, log_id: LogId, size: int) -> None:
         self._sizes[log_id] = size
 
-    def lacks_room(self, log_id: LogId) -> bool:
+    def lacks_space(self, log_id: LogId) -> bool:
         """Whether there is still no space for this log's snapshot."""
         return log_id in self._sizes
 
@@ -355,7 +355,7 @@ class SnapshotCopies:
 
     def _still_waits(self, log_id: LogId) -> bool:
         env = self._env
-        return log_id in env.partitions and not env.store.space.has_room_for(self._sizes[log_id])
+        return log_id in env.partitions and not env.store.space.has_space_for(self._sizes[log_id])
 
     # ---- removed replicas
 
@@ -376,11 +376,11 @@ class SnapshotCopies:
         body = Body(end.index, 0, members, rebuilding=True).to_values()
         ticket = env.store.snapshots.begin_install(log_id, end, body)
 
-        def written(has_room: bool) -> None:
+        def written(has_space: bool) -> None:
             self._installing.discard(log_id)
             is_busy = partition.has_unfinished or partition.replica.has_effects
             if (
-                has_room
+                has_space
                 and partition.integrity.is_usable
                 and not is_busy
                 and partition.log.end == end
@@ -410,10 +410,10 @@ class SnapshotCopies:
         slices = enumerate(self._replicas.state_of(partition.name).slices())
         blocks = [encode_slice(log_id, number, data) for number, data in slices]
 
-        def written(has_room: bool) -> None:
+        def written(has_space: bool) -> None:
             self._installing.discard(log_id)
             is_busy = partition.has_unfinished or partition.replica.has_effects
-            if has_room and env.has(partition) and not is_busy:
+            if has_space and env.has(partition) and not is_busy:
                 env.store.snapshots.install(ticket, rebuild=True)
                 self._replicas.wait_for_round(self._replicas.reopen(log_id))
 
@@ -442,7 +442,7 @@ class SnapshotCopies:
     def offered(self, partition: Partition, leader: Member, offer: InstallSnapshot) -> None:
         """Fetch an offered snapshot, write it to disk, and pass it to the replica."""
         log_id = partition.log_id
-        if log_id in self._installing or self.lacks_room(log_id):
+        if log_id in self._installing or self.lacks_space(log_id):
             return
         self._installing.add(log_id)
         log.info("Fetching a snapshot of %s from node %s.", partition.name, leader.node)

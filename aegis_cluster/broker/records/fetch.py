@@ -5,8 +5,8 @@ our high watermark. A leader that was replaced without noticing would deny offse
 already read elsewhere, so it first confirms that it still leads. Recent frames come from memory,
 and a helper thread reads the others.
 
-A client whose unsent answers fill its share (`Clients.room`) gets no more data read. Its fetches
-wait until some of these answers are sent, or until they time out.
+A client whose unsent answers fill its share (`Clients.capacity`) gets no more data read. Its
+fetches wait until some of these answers are sent, or until they time out.
 
 A long poll of a user at its quota waits in the same way; see `quotas.delays`.
 
@@ -80,7 +80,7 @@ class FetchCall:
     """In a session, the results of partitions that stay in it."""
     kept: int = 0
     quota: Budget | None = None
-    """The quota that must have room before the fetch gets records."""
+    """The quota that must have capacity before the fetch gets records."""
     counted: int = 0
     """The bytes that were taken from its quota before its frames were read."""
 
@@ -123,7 +123,7 @@ class Fetches:
         self._rng = rng
         self._over_quota: dict[Budget, dict[int, FetchCall]] = {}
         self._clients = clients
-        self._short_of_room: dict[Client, dict[int, FetchCall]] = {}
+        self._short_of_capacity: dict[Client, dict[int, FetchCall]] = {}
         """Fetches, by number, that wait for earlier answers to be sent."""
         self.woken: dict[int, FetchCall] = {}
         """Fetches, by number, whose partitions have changed."""
@@ -187,7 +187,7 @@ class Fetches:
         earlier = self._in_sessions.get(session.call)
         if earlier is not None:
             self._leave(earlier, session, [], [])
-            session = self._sessions.of(call.client, step)  # the cache may have had no room
+            session = self._sessions.of(call.client, step)  # the cache may have had no capacity
         self._clients.take_fetch(call.client, call.size)
         self._sessions.change(session, step, call.items)
         call.session = session
@@ -210,8 +210,8 @@ class Fetches:
             call.session.call = call.number
             self._in_sessions[call.number] = call
         heapq.heappush(self._deadlines, (call.deadline_ms, call.number, call))
-        if self._clients.room(call.client) <= 0:
-            self._wait_for_room(call)
+        if self._clients.capacity(call.client) <= 0:
+            self._wait_for_capacity(call)
         elif call.quota is not None:
             self.woken[call.number] = call  # it can wait for its quota only with a number
 
@@ -228,13 +228,14 @@ class Fetches:
         for _ in range(min(len(self.woken), FETCHES_PER_TURN)):
             number = next(iter(self.woken))
             call = self.woken.pop(number)
-            waits = number in self._short_of_room.get(call.client, ())
+            waits = number in self._short_of_capacity.get(call.client, ())
             if not waits and (call.done or self._try(call)):
                 self._forget(call)
 
     def tick(self) -> None:
-        """Continue fetches whose clients have room again, and answer those that have timed out."""
-        self.room_made()
+        """Continue fetches whose clients have capacity again, and answer those that have timed
+        out."""
+        self.capacity_freed()
         now_ms = self._env.now_ms
         self._sessions.expire(now_ms)
         while self._deadlines and self._deadlines[0][0] <= now_ms:
@@ -243,21 +244,21 @@ class Fetches:
             if not call.done:
                 self._answer_empty(call)
 
-    def room_made(self) -> None:
-        """Continue fetches, in order, whose clients have room for answers again."""
-        for client, calls in list(self._short_of_room.items()):
-            while calls and self._clients.room(client) > 0:
+    def capacity_freed(self) -> None:
+        """Continue fetches, in order, whose clients have capacity for answers again."""
+        for client, calls in list(self._short_of_capacity.items()):
+            while calls and self._clients.capacity(client) > 0:
                 call = calls.pop(next(iter(calls)))
                 if call.done or self._try(call):
                     self._forget(call)
             if not calls:
-                self._short_of_room.pop(client, None)
+                self._short_of_capacity.pop(client, None)
 
-    def _wait_for_room(self, call: FetchCall) -> None:
-        self._short_of_room.setdefault(call.client, {})[call.number] = call
+    def _wait_for_capacity(self, call: FetchCall) -> None:
+        self._short_of_capacity.setdefault(call.client, {})[call.number] = call
 
     def _forget(self, call: FetchCall) -> None:
-        self._short_of_room.get(call.client, {}).pop(call.number, None)
+        self._short_of_capacity.get(call.client, {}).pop(call.number, None)
         self.woken.pop(call.number, None)
         if call.quota is not None:
             self._over_quota.get(call.quota, {}).pop(call.number, None)
@@ -269,16 +270,17 @@ class Fetches:
                     del self._by_log[item.log_id]
 
     def _try(self, call: FetchCall) -> bool:
-        """Answer if any partition has data or an error and the client has room for the answer."""
-        budget = min(FETCH_BYTES_MAX, call.bytes_max, self._clients.room(call.client))
+        """Answer if any partition has data or an error and the client has capacity for the
+        answer."""
+        budget = min(FETCH_BYTES_MAX, call.bytes_max, self._clients.capacity(call.client))
         if budget <= 0:
             if call.number:
-                self._wait_for_room(call)
+                self._wait_for_capacity(call)
             return False
         if call.quota is not None:
             call.quota = self._delays.budget(call.client, Direction.READ)  # it may have changed
         if call.quota is not None:
-            budget = min(budget, max(1, self._delays.pacer.room(call.quota, self._env.now_ms)))
+            budget = min(budget, max(1, self._delays.pacer.capacity(call.quota, self._env.now_ms)))
         if call.session is not None:
             return self._try_due(call, call.session, budget)
         answers: list[_Answer] = []
@@ -321,7 +323,7 @@ class Fetches:
             return False
         sizes = [self._expected(log_id, answer) for log_id, answer in answers.items()]
         first = next(filter(None, sizes), 0)
-        if first <= pacer.room(quota, now_ms):
+        if first <= pacer.capacity(quota, now_ms):
             call.counted = sum(sizes)
             pacer.spend(quota, call.counted, now_ms)
             return False
@@ -329,7 +331,7 @@ class Fetches:
             self._over_quota.setdefault(quota, {})[call.number] = call
         else:
             self._delays.notify(call.client, [])
-        pacer.want(quota, first, partial(self._quota_has_room, quota), now_ms)
+        pacer.want(quota, first, partial(self._quota_has_capacity, quota), now_ms)
         return True
 
     def _expected(self, log_id: LogId, answer: _Answer) -> int:
@@ -340,7 +342,7 @@ class Fetches:
         frames = log.last_index - log.first_index + 1
         return max(answer.bytes_max, log.size // frames)
 
-    def _quota_has_room(self, quota: Budget) -> None:
+    def _quota_has_capacity(self, quota: Budget) -> None:
         calls = list(self._over_quota.pop(quota, {}).items())
         self._rng.shuffle(calls)  # the first may take all
         self.woken.update(calls)
@@ -461,9 +463,9 @@ class Fetches:
                 if left <= 0:
                     break  # a frame exceeded its share; the next fetch returns the others
                 try:
-                    room = min(answer.bytes_max, left)
-                    # `read_range` would read the next frame, too, and find that it has no room.
-                    result = logs[slot].read(answer.first, answer.last, room)
+                    capacity = min(answer.bytes_max, left)
+                    # `read_range` would read the next frame, too, and find that it has no capacity.
+                    result = logs[slot].read(answer.first, answer.last, capacity)
                     result = _for_clients(logs[slot].log_id, result)
                 except AegisError as error:
                     results[slot] = error
@@ -488,7 +490,7 @@ class Fetches:
                 else:
                     parts[slot] = result.data
             self._reply(call, fields, parts)
-            self.room_made()
+            self.capacity_freed()
 
         self._env.transport.read_later(read, done)
 

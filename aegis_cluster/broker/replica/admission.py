@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     )
     from aegis_cluster.storage.store import ShardStore
 
-_NEED_ROOM: Final = frozenset({DATA, FrameKind.POSITION})
+_NEED_SPACE: Final = frozenset({DATA, FrameKind.POSITION})
 """The frames of users' writes, which are not accepted while the disk is full."""
 
 
@@ -31,14 +31,14 @@ class Admission:
 
     def __init__(self, name: TopicPartition, log_id: LogId, store: ShardStore) -> None:
         self.others_are_full = False
-        """Whether the followers with room on their disks make no majority; see `disks`."""
+        """Whether the followers with space on their disks make no majority; see `disks`."""
         self._name = name
         self._log_id = log_id
         self._is_internal = is_internal_topic(name.topic)
         self._store = store
 
     @property
-    def lacks_room(self) -> bool:
+    def lacks_space(self) -> bool:
         """Whether the disk is too full for this log's data. Offsets and acknowledgements may use
         half of the reserve, and the cluster's metadata all of it."""
         space = self._store.space
@@ -46,11 +46,11 @@ class Admission:
             return False
         return not self._is_internal or (space.is_exhausted and self._log_id != METADATA_LOG)
 
-    def lacks_room_for(self, request: AppendRequest) -> bool:
+    def lacks_space_for(self, request: AppendRequest) -> bool:
         """Whether a request has writes that the full disk can't take."""
-        if not self.lacks_room:
+        if not self.lacks_space:
             return False
-        size = sum(entry.size for entry in request.entries if entry.kind in _NEED_ROOM)
+        size = sum(entry.size for entry in request.entries if entry.kind in _NEED_SPACE)
         if not size:
             return False
         if self._is_internal and not self._store.space.takes_deletions:
@@ -59,8 +59,8 @@ class Admission:
         return not (is_needed and self._store.space.takes_last_frames(size))
 
     def check(self) -> None:
-        """On the leader, raise `DiskFull` or `Throttled` unless there is room for a write."""
-        if self.lacks_room:
+        """On the leader, raise `DiskFull` or `Throttled` unless there is space for a write."""
+        if self.lacks_space:
             # The clients of coordinators retry after `Throttled`.
             kind = Throttled if self._is_internal else DiskFull
             raise kind(

@@ -33,7 +33,7 @@ class Campaigns:
         self._ticks = 0
         self._wanted: dict[LogId, Partition] = {}
         """Replicas that are waiting to start a campaign."""
-        self._room = CAMPAIGNS_PER_TICK
+        self._remaining = CAMPAIGNS_PER_TICK
         """The number of campaigns that may still start before the next tick."""
         self._next = 2 * CAMPAIGNS_PER_TICK * node
         """The position in the rotation. It differs between nodes, so that few of them compete."""
@@ -42,8 +42,8 @@ class Campaigns:
         """Start a campaign now if the limit allows it, or else at a later tick."""
         if self.is_lossy and len(partition.replica.voters) > 1:
             return
-        if self._room:
-            self._room -= 1
+        if self._remaining:
+            self._remaining -= 1
             partition.replica.campaign()
         else:
             self._wanted[partition.log_id] = partition
@@ -53,24 +53,24 @@ class Campaigns:
 
         waiting: all active replicas without a leader.
         """
-        self._room = CAMPAIGNS_PER_TICK
+        self._remaining = CAMPAIGNS_PER_TICK
         self._ticks += 1
         if self.is_lossy and self._ticks % LOSSY_SLOWDOWN:
             return
         yield from self._begin({partition.log_id: partition for partition in waiting})
-        if len(waiting) > self._room:
+        if len(waiting) > self._remaining:
             yield from [partition for partition in waiting if partition.is_internal]
             waiting = [partition for partition in waiting if not partition.is_internal]
-        count = min(self._room, len(waiting))
+        count = min(self._remaining, len(waiting))
         start = self._next
         self._next = self._next + count
         for number in range(start, start + count):
             yield waiting[number % len(waiting)]
 
     def _begin(self, waiting: dict[LogId, Partition]) -> Iterator[Partition]:
-        for log_id, partition in list(self._wanted.items())[: self._room]:
+        for log_id, partition in list(self._wanted.items())[: self._remaining]:
             del self._wanted[log_id]
             if waiting.get(log_id) is partition:  # otherwise it has a leader by now, or is gone
-                self._room -= 1
+                self._remaining -= 1
                 partition.replica.campaign()
                 yield partition

@@ -17,14 +17,14 @@ from aegis_cluster.limits import MIB
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId, Member
 
-PIECE_BYTES_MAX: Final = 2 * MIB
+CHUNK_BYTES_MAX: Final = 2 * MIB
 """Clients' writes share the link and the receiver's journal with the copies."""
 SAVED_MS: Final = 200
 """A shard saves up the bytes of this time at most."""
 
 
 class Pace:
-    """The budget of one shard. A sender gets a piece of it, and gives back what it has not used."""
+    """The budget of one shard. A sender gets a chunk of it, and gives back what it has not used."""
 
     def __init__(self) -> None:
         self.rate = 0
@@ -47,18 +47,18 @@ class Pace:
         """Return the bytes that may be sent now; 0 if it is not the time."""
         if self._balance <= 0:
             return 0
-        piece = max(1, min(self.rate * SAVED_MS // 2_000, PIECE_BYTES_MAX))
-        self._balance -= piece
-        return piece
+        chunk = max(1, min(self.rate * SAVED_MS // 2_000, CHUNK_BYTES_MAX))
+        self._balance -= chunk
+        return chunk
 
     def wait(self, log_id: LogId, to: Member, send: Callable[[int], None]) -> None:
-        """Call `send` with a piece when it is its turn. A later one for the member replaces it."""
+        """Call `send` with a chunk when it is its turn. A later one for the member replaces it."""
         self._waiting[log_id, to] = send
         self._serve()
 
-    def used(self, piece: int, size: int) -> None:
-        """Note what was sent of a piece. A single frame may exceed it."""
-        self._balance += piece - size
+    def used(self, chunk: int, size: int) -> None:
+        """Note what was sent of a chunk. A single frame may exceed it."""
+        self._balance += chunk - size
 
     def _serve(self) -> None:
         while self._waiting and self._balance > 0:

@@ -333,7 +333,9 @@ class Partition:
                 raise PeerViolation(why) from error
         if fork is not None:
             self._leave_fork(leader, request, fork)
-        elif not (self.admission.lacks_room_for(request) or self._lacks_state_for(leader, request)):
+        elif not (
+            self.admission.lacks_space_for(request) or self._lacks_state_for(leader, request)
+        ):
             if self.applier.loaded > self.replica.commit_index and self.replica.predates_recovery:
                 # Its state may come from frames that a recovery has given up.
                 self.integrity.start_over()
@@ -375,7 +377,7 @@ class Partition:
             )
         if isinstance(message, TimeoutNow):
             return (
-                not self.admission.lacks_room
+                not self.admission.lacks_space
             )  # as the leader, it would have to refuse every write
         if self.leads:
             members = self.replica.membership_at(self.applied)
@@ -467,17 +469,17 @@ class Partition:
         header: BatchHeader,
         annotation: bytes = b"",
         *,
-        frees_room: bool = False,
+        frees_space: bool = False,
     ) -> Stamp:
         """Append a checked client batch, and return its index and offset before it is committed.
 
         annotation: data for the state machines, stored in the same frame.
-        frees_room: the batch deletes something, so a full disk takes it from its reserve.
+        frees_space: the batch deletes something, so a full disk takes it from its reserve.
 
         Raises `NotLeader` or `DiskFull` if nothing was written.
         """
-        if not (frees_room and self.serving and self._store.space.takes_deletions):
-            self._check_room()
+        if not (frees_space and self.serving and self._store.space.takes_deletions):
+            self._check_capacity()
         size = FRAME_HEADER_BYTES + len(annotation) + len(batch)
         entry = self._propose(DATA, size)
         stamp = self._frames.propose_batch(entry, batch, header.last_offset_delta + 1, annotation)
@@ -489,13 +491,13 @@ class Partition:
 
     def append_position(self, payload: bytes) -> LogIndex:
         """Append a frame that changes the state without a record. Raises the errors of `append`."""
-        self._check_room()
+        self._check_capacity()
         entry = self._propose(FrameKind.POSITION, FRAME_HEADER_BYTES + len(payload))
         self._frames.proposed[entry.index, entry.term] = payload
         self._manager.due(self)
         return entry.index
 
-    def _check_room(self) -> None:
+    def _check_capacity(self) -> None:
         if not self.serving:
             raise self.integrity.unable()
         self.admission.check()

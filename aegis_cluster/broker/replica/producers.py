@@ -178,7 +178,7 @@ class ProducerTable:
         state = ahead or self.committed(producer)
         decision = APPEND if any_sequence and state is None else _judge(state, batch)
         if batch.attributes & TRANSACTIONAL_BIT and decision is APPEND:
-            decision = self._room_for_another(producer)
+            decision = self._admit_another(producer)
         if decision.error is None or ahead is None:
             return decision
         return decision._replace(wait_for=ahead.index)
@@ -198,7 +198,7 @@ class ProducerTable:
             del self._strangers[next(iter(self._strangers))]
         return False
 
-    def _room_for_another(self, producer: ProducerId) -> Decision:
+    def _admit_another(self, producer: ProducerId) -> Decision:
         full = len(self._open) >= OPEN_TRANSACTIONS_PER_PARTITION_MAX
         if not full or producer in self._open:
             return APPEND
@@ -438,7 +438,7 @@ class ProducerTable:
         self._strangers.clear()
 
     def slices(self) -> Iterator[list[Any]]:
-        """Yield the committed table as it is at the time of the call, in pieces of limited size.
+        """Yield the committed table as it is at the time of the call, in chunks of limited size.
 
         The least recently used producers come first. A producer that changes in the meantime is
         copied.
@@ -460,13 +460,13 @@ class ProducerTable:
         self._open.clear()
         self.aborted_ranges.clear()
 
-    def add(self, piece: list[Any]) -> None:
-        """Add one piece of a snapshot, in order."""
-        is_idle = all(map(_is_idle_row, piece))
+    def add(self, chunk: list[Any]) -> None:
+        """Add one chunk of a snapshot, in order."""
+        is_idle = all(map(_is_idle_row, chunk))
         if self.memory is not None and is_idle and not self.applied_states:
-            self._add_archived(piece)
+            self._add_archived(chunk)
             return
-        for row in piece:
+        for row in chunk:
             producer = ProducerId(row[0])
             state = _state_from(row)
             state.captures = self._captures
@@ -475,9 +475,9 @@ class ProducerTable:
             if state.open_since is not None:
                 self._open[producer] = state.open_since
 
-    def add_aborted(self, piece: list[Any]) -> None:
-        """Add one piece of `aborted_slices`."""
-        self.aborted_ranges.extend(Aborted(*values) for values in piece)
+    def add_aborted(self, chunk: list[Any]) -> None:
+        """Add one chunk of `aborted_slices`."""
+        self.aborted_ranges.extend(Aborted(*values) for values in chunk)
 
     def take_over(self, other: ProducerTable) -> None:
         """Replace this table with another one, which must not be used afterwards."""

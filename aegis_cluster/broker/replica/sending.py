@@ -48,7 +48,7 @@ class Sending:
             if not isinstance(message, AppendRequest) or message.last_index <= message.prev_index:
                 self._send(self._log_id, to, message, None)
             elif self._replica.membership.learners and self.is_paced(to, message.prev_index + 1):
-                self._pace.wait(self._log_id, to, partial(self._send_piece, to, message))
+                self._pace.wait(self._log_id, to, partial(self._send_chunk, to, message))
             else:
                 self._send_append(to, message)
 
@@ -58,7 +58,7 @@ class Sending:
         is_old = to in replica.membership.learners and first < replica.membership_index
         return is_old and self._pace.moves(self._log_id)
 
-    def _send_piece(self, to: Member, message: AppendRequest, piece: int) -> None:
+    def _send_chunk(self, to: Member, message: AppendRequest, chunk: int) -> None:
         """Send the beginning of an append that has waited for its turn."""
         first = LogIndex(message.prev_index + 1)
 
@@ -66,17 +66,17 @@ class Sending:
             return self._integrity.is_usable and self._leads_in(message.term)
 
         def done(result: ReadResult | None) -> None:
-            self._pace.used(piece, 0 if result is None else len(result.data))
+            self._pace.used(chunk, 0 if result is None else len(result.data))
             if result is not None and is_current():
                 self._send(self._log_id, to, message._replace(last_index=result.last), result.data)
 
         if not is_current() or first < self._log.first_index:
             done(None)
-        elif (cached := self._log.read_cached(first, message.last_index, piece)) is not None:
+        elif (cached := self._log.read_cached(first, message.last_index, chunk)) is not None:
             done(cached)
         else:
             self._integrity.read_later(
-                partial(self._log.read_range, first, message.last_index, piece), done
+                partial(self._log.read_range, first, message.last_index, chunk), done
             )
 
     def _send_append(self, to: Member, message: AppendRequest) -> None:

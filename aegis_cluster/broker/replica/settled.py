@@ -112,7 +112,7 @@ class SettledStateMachine:
     def loader(self) -> SliceLoader:
         loaded = [NOTHING_SETTLED]
         return SliceLoader(
-            lambda piece: loaded.append(settled_from(piece)), partial(self._replace, loaded)
+            lambda chunk: loaded.append(settled_from(chunk)), partial(self._replace, loaded)
         )
 
     def _replace(self, loaded: list[Settled]) -> None:

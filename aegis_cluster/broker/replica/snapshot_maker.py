@@ -51,7 +51,7 @@ class SnapshotMaker:
         self.wanted: dict[LogId, Partition] = {}
         self.making: _Making | None = None
         self._not_before_ms: dict[LogId, int] = {}
-        """By log, because the small snapshot of another one may be what makes room."""
+        """By log, because the small snapshot of another one may be what frees space."""
 
     def want(self, partition: Partition) -> None:
         """Request a snapshot of this replica. Its `snapshot` shows when that is durable."""
@@ -107,15 +107,15 @@ class SnapshotMaker:
         blocks = making.blocks
         self._read_later(
             lambda: store.snapshots.write(ticket, blocks),
-            lambda has_room: self._written(making, now_ms, has_room=has_room),
+            lambda has_space: self._written(making, now_ms, has_space=has_space),
         )
 
-    def _written(self, making: _Making, now_ms: int, *, has_room: bool) -> None:
+    def _written(self, making: _Making, now_ms: int, *, has_space: bool) -> None:
         store = self._store
         ticket = making.ticket
-        if not has_room:
+        if not has_space:
             self._not_before_ms[ticket.log_id] = now_ms + AGAIN_MS
-        if not has_room or not store.snapshots.put(ticket):
+        if not has_space or not store.snapshots.put(ticket):
             self.making = None
             return
         self._read_later(lambda: store.snapshots.sync(ticket), lambda _: self._saved(making))

@@ -116,7 +116,7 @@ class Copied:
 
 
 def encode_package(package: Package) -> bytes:
-    """Encode the first piece of a transfer."""
+    """Encode the first chunk of a transfer."""
     later = [] if package.marks is None else [package.marks]
     if later and package.timeline:
         later.append(package.timeline)
@@ -124,7 +124,7 @@ def encode_package(package: Package) -> bytes:
 
 
 def decode_package(data: bytes) -> Package:
-    """Decode the first piece of a transfer. Raises `PeerViolation` if it is malformed."""
+    """Decode the first chunk of a transfer. Raises `PeerViolation` if it is malformed."""
     try:
         values = unpack_body(data)
         index, term, chain, offset, state_index, time_ms, high_watermark, members, *later = values

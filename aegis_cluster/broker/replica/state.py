@@ -2,7 +2,7 @@
 
 Every replica applies the same frames in index order. Only the leader can also use uncommitted ones
 (see `producers`). The whole state can be written to a snapshot and read again in *slices*. These
-are pieces of limited size that all belong to the same moment, so a large state never delays the
+are chunks of limited size that all belong to the same moment, so a large state never delays the
 shard's loop.
 """
 
@@ -142,9 +142,9 @@ class PartitionState:
 
 
 def _encoded(parts: Mapping[str, Iterator[list[Any]]]) -> Iterator[bytes]:
-    for kind, pieces in parts.items():
-        for piece in pieces:
-            yield pack_body([SNAPSHOT_VERSION, kind, piece])
+    for kind, chunks in parts.items():
+        for chunk in chunks:
+            yield pack_body([SNAPSHOT_VERSION, kind, chunk])
 
 
 class StateLoader:
@@ -161,18 +161,18 @@ class StateLoader:
         Returns whether a snapshot of this state needs the slice, besides `local_slices`.
         """
         try:
-            version, kind, piece = unpack_body(data)
+            version, kind, chunk = unpack_body(data)
             if version > SNAPSHOT_VERSION:
                 raise CorruptLog(
                     f"A snapshot has version {version}; this release reads up to"
                     f" {SNAPSHOT_VERSION}. Run a newer aegis-cluster."
                 )
             if kind == PRODUCERS:
-                self._producers.add(piece)
+                self._producers.add(chunk)
             elif kind == ABORTED:
-                self._producers.add_aborted(piece)
+                self._producers.add_aborted(chunk)
             elif kind in self._loaders:
-                self._loaders[kind].add(piece)
+                self._loaders[kind].add(chunk)
                 return self._loaders[kind].local_state is None
             else:
                 raise ValueError(f"this partition keeps no {kind!r}")

@@ -82,6 +82,6 @@ class StateMachine(Protocol):
         """
 
     def slices(self) -> Iterator[list[Any]]:
-        """Yield the state as it is at the time of the call, in pieces for a `SliceLoader`."""
+        """Yield the state as it is at the time of the call, in chunks for a `SliceLoader`."""
 
     def loader(self) -> SliceLoader: ...

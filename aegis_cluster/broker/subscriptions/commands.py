@@ -133,7 +133,7 @@ class Reset(Command, frozen=True, tag="reset"):
 
 class Drop(Command, frozen=True, tag="drop"):
     key: Key
-    frees_room = True
+    frees_space = True
 
 
 class HandOut(Command, frozen=True, tag="hand_out"):

@@ -175,7 +175,7 @@ class Dispatcher:
     @property
     def capacity(self) -> int:
         """The number of further messages that may be delivered. Those that were delivered before
-        and are ready again take no room, so that the limit never blocks them."""
+        and are ready again take no capacity, so that the limit never blocks them."""
         return max(0, SUBSCRIPTION_UNSETTLED_MAX - self.held - self.delayed - len(self._unwritten))
 
     def lock_of(self, log: LogId, offset: int) -> Lock | None:
@@ -523,7 +523,7 @@ class Dispatcher:
 
     @property
     def takes_returns(self) -> bool:
-        """Whether there is room for spilled messages that are due."""
+        """Whether there is capacity for spilled messages that are due."""
         return self.state.unsettled <= SUBSCRIPTION_UNSETTLED_MAX // 2
 
     def has_delay_over(self, delay_ms: int, now_ms: int) -> bool:

@@ -68,7 +68,7 @@ if TYPE_CHECKING:
     LogsOf = Callable[[str], dict[LogId, int]]
 
 CAPACITY_WAIT_MS: Final = 1_000
-"""The longest time for which a report waits for room."""
+"""The longest time for which a report waits for capacity."""
 PARKS_OF_A_BATCH: Final = 2_000
 """The limit for parked messages in one command, because each has a reason."""
 STOPS_IN_A_REPLY: Final = 10_000
@@ -253,7 +253,7 @@ class LiveSubscription:
         keys: Sequence[int | None] | None,
         lookup: Lookup | None = None,
     ) -> None:
-        """Take in a consumer's report of the messages in a range of a log. Without room for the
+        """Take in a consumer's report of the messages in a range of a log. Without capacity for the
         messages, it waits for some, for a short time."""
         key, log = key_of(request), request.log
         known = self.consumers.get(request.consumer)
@@ -453,7 +453,8 @@ class LiveSubscription:
         self.readers.choose(tuple(heard or own), self.logs)
 
     def serve(self) -> None:
-        """Answer the polls that can be answered, and then the reports for which there is room."""
+        """Answer the polls that can be answered, and then the reports for which there is
+        capacity."""
         self._answer_polls()
         while report := self.readers.next_report(self.now_ms, has_capacity=self.has_capacity):
             try:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 class Report(NamedTuple):
     """A consumer's report.
 
-    until_ms: when it is answered even if there is no room for its messages.
+    until_ms: when it is answered even if there is no capacity for its messages.
     """
 
     exchange: Exchange
@@ -91,14 +91,14 @@ class Readers:
         return poll.digest == digest if poll.digest else poll.reading == partitions
 
     def keep(self, report: Report) -> None:
-        """Let a report wait for room, in the place of an earlier one of its consumer."""
+        """Let a report wait for capacity, in the place of an earlier one of its consumer."""
         earlier = self._reports.pop(report.request.consumer, None)
         if earlier is not None:
             earlier.exchange.refuse(NotReady("A newer report has taken this one's place."))
         self._reports[report.request.consumer] = report
 
     def next_report(self, now_ms: int, *, has_capacity: bool) -> Report | None:
-        """Remove the oldest report if there is room for it, or its time is over."""
+        """Remove the oldest report if there is capacity for it, or its time is over."""
         report = next(iter(self._reports.values()), None)
         if report is None or not (has_capacity or report.until_ms <= now_ms):
             return None

@@ -49,7 +49,7 @@ RETURNED_AT_ONCE = 1_000
 OUTBOX_BATCHES_MAX: Final = 4
 AGAIN_MS: Final = 1_000
 RETURNS_PER_MS: Final = (5, 50)
-"""How fast messages that are due try to return to a subscription that has no room for them,
+"""How fast messages that are due try to return to a subscription that has no capacity for them,
 without consumers and with some."""
 
 Group = tuple[int, "Key", LogId, str]
@@ -156,7 +156,7 @@ def spill(
 
 def wait_ms(state: Subscription, number: int, *, has_consumers: bool) -> int:
     """Return for how long messages wait again. Each number gives another time, so that they come
-    as a steady stream, and a consumer that has made room does not wait for the next wave."""
+    as a steady stream, and a consumer that has freed capacity does not wait for the next wave."""
     return AGAIN_MS + number * 7_919 % (1 + state.spilled // RETURNS_PER_MS[has_consumers])
 
 

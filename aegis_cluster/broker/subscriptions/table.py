@@ -689,7 +689,7 @@ class SubscriptionTable:
     # ---- snapshots
 
     def slices(self) -> Iterator[list[Any]]:
-        """Yield the table as it is at the time of the call, in pieces for `add`."""
+        """Yield the table as it is at the time of the call, in chunks for `add`."""
         states = [state.copy() for _, state in sorted(self.subscriptions.items())]
         left = [[REMEMBERED, key, old.periods, old.replayed] for key, old in self.left.items()]
         outbox = [[OUTBOX, *(posted if posted.target else posted[:3])] for posted in self.outbox]
@@ -698,9 +698,9 @@ class SubscriptionTable:
         of_tables = ([TASK_TABLE, CODEC.encode(command)] for command in commands)
         return chain(outbox, left, _slices(states), of_tables)
 
-    def add(self, piece: list[Any]) -> None:
-        """Add one piece from `slices`."""
-        kind, key, *values = piece
+    def add(self, chunk: list[Any]) -> None:
+        """Add one chunk from `slices`."""
+        kind, key, *values = chunk
         if kind == OUTBOX:
             index, batch, *target = values
             self.outbox.append(OutboxBatch(key, index, batch, *map(tuple, target)))

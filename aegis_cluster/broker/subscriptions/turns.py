@@ -115,7 +115,7 @@ class TurnQueue:
             self.wake(hashed)
 
     def wake(self, key: int) -> None:
-        """Note that a key may have room again."""
+        """Note that a key may have capacity again."""
         for priority in range(len(PRIORITIES)):
             if (lane := self._lanes.get(priority << OPTIONS_SHIFT | key)) is not None:
                 self._offer(lane)

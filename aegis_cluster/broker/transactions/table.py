@@ -230,12 +230,12 @@ class TransactionTable:
     # ---- snapshots
 
     def slices(self) -> Iterator[list[Any]]:
-        """Yield the table as it is at the time of the call, in pieces for `add`."""
+        """Yield the table as it is at the time of the call, in chunks for `add`."""
         return _slices([txn for _, txn in sorted(self.transactions.items())])
 
-    def add(self, piece: list[Any]) -> None:
-        """Add one piece from `slices`."""
-        for fields in piece:
+    def add(self, chunk: list[Any]) -> None:
+        """Add one chunk from `slices`."""
+        for fields in chunk:
             self.put(msgspec.convert(fields, Transaction))
 
 

@@ -19,7 +19,7 @@ from aegis_cluster.wire.messages.acls import (
     ChangeGrants,
     ChangeRules,
     SetMode,
-    in_pieces,
+    in_chunks,
 )
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ async def change_rules(
     if new:
         await _require_release(cluster, deadline)
     index = 0
-    for some in in_pieces(steps):
+    for some in in_chunks(steps):
         request = ChangeRules(
             [rule for rule, is_new in some if is_new], [rule for rule, is_new in some if not is_new]
         )
@@ -59,7 +59,7 @@ async def read_grants(cluster: ClusterClient, user: str, deadline: float) -> set
     """Return the recorded grants of a user."""
     if not versions.may_write(versions.GRANTS, cluster.metadata.release):
         return set()
-    return {*chain(*(await cluster.ask_controller(AskGrants(user), deadline)).pieces)}
+    return {*chain(*(await cluster.ask_controller(AskGrants(user), deadline)).chunks)}
 
 
 async def record_grants(
@@ -67,9 +67,9 @@ async def record_grants(
 ) -> None:
     """Change the recorded grants, if the cluster can store any."""
     if versions.may_write(versions.GRANTS, cluster.metadata.release):
-        for some in in_pieces(sorted(after - before)):
+        for some in in_chunks(sorted(after - before)):
             await cluster.ask_controller(ChangeGrants(some, []), deadline)
-        for some in in_pieces(sorted(before - after)):
+        for some in in_chunks(sorted(before - after)):
             await cluster.ask_controller(ChangeGrants([], some), deadline)
 
 

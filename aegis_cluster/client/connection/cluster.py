@@ -360,11 +360,11 @@ class ClusterClient:
 
     async def check_acls(self, needs: list[Need], deadline: float) -> None:
         """Raise `Forbidden` unless this client has these permissions. Missing ones are audited."""
-        from aegis_cluster.wire.messages.acls import CheckAcls, in_pieces
+        from aegis_cluster.wire.messages.acls import CheckAcls, in_chunks
 
         with contextlib.suppress(UnsupportedVersion):  # a node of release 0.3
             if self.metadata.user:
-                for some in in_pieces(needs):
+                for some in in_chunks(needs):
                     await self.ask_any(CheckAcls(some), deadline)
 
     async def look_up(self, topics: Iterable[str], deadline: float) -> None:

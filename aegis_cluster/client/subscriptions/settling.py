@@ -40,7 +40,7 @@ from aegis_cluster.wire.messages.subscriptions import (
     Mark,
     SettleMessages,
 )
-from aegis_cluster.wire.messages.tasks import in_pieces
+from aegis_cluster.wire.messages.tasks import in_chunks
 from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -234,7 +234,7 @@ class Settling:
         decided = marks((wanted.decision, wanted.locks) for wanted in self._under_way)
         request = SettleMessages(*self._key, self._number, decided)
         results = [result for wanted in self._under_way for result in wanted.results]
-        parts = in_pieces(msgspec.msgpack.encode(results)) if results else []
+        parts = in_chunks(msgspec.msgpack.encode(results)) if results else []
         try:
             reply = await self._calls.ask(
                 request, self._loop.time() + SETTLE_TIMEOUT_S, parts=parts

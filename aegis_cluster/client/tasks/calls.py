@@ -36,7 +36,7 @@ from aegis_cluster.wire.messages.tasks import (
     ValueChange,
     Watched,
     WatchTasks,
-    in_pieces,
+    in_chunks,
 )
 
 if TYPE_CHECKING:
@@ -173,14 +173,14 @@ class TaskCalls:
         self, rows: list[tuple[NamedTask, bytes]], deadline: float
     ) -> Sequence[tuple[str, bool]]:
         tasks, schedules = zip(*rows, strict=True)
-        parts = in_pieces(msgspec.msgpack.encode(schedules))
+        parts = in_chunks(msgspec.msgpack.encode(schedules))
         return (await self.ask(EnqueueTasks, tasks, deadline=deadline, parts=parts)).tasks
 
     async def _change(
         self, rows: list[tuple[ValueChange, bytes]], deadline: float
     ) -> Sequence[int]:
         changes, values = zip(*rows, strict=True)
-        parts = in_pieces(msgspec.msgpack.encode(values))
+        parts = in_chunks(msgspec.msgpack.encode(values))
         return (await self.ask(ChangeValues, changes, deadline=deadline, parts=parts)).numbers
 
     async def _watch(self, *fields: Any) -> Watched:

@@ -140,7 +140,7 @@ class PacedCalls:
         pause_ms = self._paused_until_ms - pacing.now_ms
         end = partial(self._answer, budget)
         # Writes that overlapped this one would all wait, and their client's time would run.
-        call.is_alone = pause_ms > 0 or call.size > pacing.pacer.room(budget, pacing.now_ms)
+        call.is_alone = pause_ms > 0 or call.size > pacing.pacer.capacity(budget, pacing.now_ms)
         if pause_ms > 0:
             asyncio.get_running_loop().call_later(pause_ms / 1_000, self._start, call, end)
         else:

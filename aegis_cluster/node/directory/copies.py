@@ -34,7 +34,7 @@ from aegis_cluster.node.directory.identity import (
 from aegis_cluster.node_config import load_node_config
 from aegis_cluster.storage.files.checked_file import read_typed, write_checked
 from aegis_cluster.storage.files.disk import RealDisk
-from aegis_cluster.storage.files.reserve import with_room
+from aegis_cluster.storage.files.reserve import with_space
 
 if TYPE_CHECKING:
     from aegis_cluster.config import HostPort
@@ -68,7 +68,7 @@ def settle(config: NodeConfig, file: Path | None, notify: Callable[[str], None])
         path = f"{config.data}/{HOME_NAME}"
         write = partial(write_checked, disk, path, kind=HOME_NAME, version=HOME_VERSION, body=home)
         with contextlib.suppress(OSError):  # a node must start on a full disk
-            with_room(disk, str(config.data), write)
+            with_space(disk, str(config.data), write)
 
 
 def separate_nodes(
@@ -146,7 +146,7 @@ def _separate(
         identity = read_identity(disk, directory)
         if identity is not None and identity.cluster_id == old:
             renamed = identity._replace(cluster_id=new)
-            with_room(disk, directory, partial(write_identity, disk, directory, renamed))
+            with_space(disk, directory, partial(write_identity, disk, directory, renamed))
     notify(
         f"This is a copy of {original}, so it is a cluster of its own from now on, with the id"
         f" {new}. To move data instead, leave nothing at the old place before you start it."

@@ -81,7 +81,7 @@ class CompactionJob:
     memory_bytes: int
     """Keys and offsets that take more than this go to temporary files."""
     index_interval_bytes: int
-    room_bytes: int
+    disk_bytes: int
     """The most bytes to write in one compaction. The next one continues."""
     hidden: Hidden | None = None
     """Set for an event store, where only these events are removed."""
@@ -128,9 +128,9 @@ class CompactionResult:
     """The size of the markers and gaps that were kept for other replicas."""
     removed_events: dict[str, tuple[int, int]] = field(default_factory=dict)
     """For each stream: the first version and the index of its newest frame that has gone."""
-    has_room: bool = True
+    has_space: bool = True
     """False if the disk was too full to get past `clean_to`. What it has rewritten before that is
-    still put in place, which makes room for the next compaction."""
+    still put in place, which frees space for the next compaction."""
     is_void: bool = False
     """Whether a segment was deleted before it was read. Then all new files were deleted too."""
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class PilesFull(OSError):
-    """The file would be larger than its room."""
+    """The file would be larger than its space."""
 
 
 class Piles:
@@ -26,16 +26,16 @@ class Piles:
     open: the end of each pile, which is in memory; add to it, and call `grew`.
     """
 
-    def __init__(self, disk: Disk, path: str, memory_bytes: int, room_bytes: int) -> None:
+    def __init__(self, disk: Disk, path: str, memory_bytes: int, disk_bytes: int) -> None:
         self.open: defaultdict[int, bytearray] = defaultdict(bytearray)
         self.file_bytes = 0
         self._disk = disk
         self._path = path
         self._memory_bytes = memory_bytes
-        self._room_bytes = room_bytes
+        self._disk_bytes = disk_bytes
         self._file: File | None = None
         self._stored: defaultdict[int, array[int]] = defaultdict(lambda: array("q"))
-        """The position, size and checksum of each piece of a pile in the file."""
+        """The position, size and checksum of each chunk of a pile in the file."""
         self._open_bytes = 0
 
     def grew(self, size: int) -> None:
@@ -43,13 +43,13 @@ class Piles:
         self._open_bytes += size
         if self._open_bytes <= self._memory_bytes:
             return
-        if self.file_bytes + self._open_bytes > self._room_bytes:
+        if self.file_bytes + self._open_bytes > self._disk_bytes:
             raise PilesFull(errno.ENOSPC, "No room for a temporary file", self._path)
         file = self._file = self._file or self._disk.open(self._path, create=True)
-        for number, piece in self.open.items():
-            file.pwrite(bytes(piece), self.file_bytes)
-            self._stored[number].extend((self.file_bytes, len(piece), crc32(piece)))
-            self.file_bytes += len(piece)
+        for number, chunk in self.open.items():
+            file.pwrite(bytes(chunk), self.file_bytes)
+            self._stored[number].extend((self.file_bytes, len(chunk), crc32(chunk)))
+            self.file_bytes += len(chunk)
         self.open.clear()
         self._open_bytes = 0
 
@@ -57,15 +57,15 @@ class Piles:
         """Return the piles that are not empty."""
         return sorted({*self._stored, *self.open})
 
-    def pieces(self, number: int) -> Iterator[bytes]:
+    def chunks(self, number: int) -> Iterator[bytes]:
         """Yield a pile in order. Raises `CorruptRecord`, `OSError`."""
         stored = iter(self._stored.get(number, ()))
         for position, size, checksum in zip(stored, stored, stored, strict=True):
             assert self._file is not None
-            piece = self._file.pread(size, position)
-            if crc32(piece) != checksum:  # a wrong offset would cost a record
+            chunk = self._file.pread(size, position)
+            if crc32(chunk) != checksum:  # a wrong offset would cost a record
                 raise CorruptRecord(f"the temporary file {self._path} is damaged")
-            yield piece
+            yield chunk
         yield bytes(self.open.get(number, b""))
 
     def close(self) -> None:

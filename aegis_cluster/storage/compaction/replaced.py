@@ -2,7 +2,7 @@
 
 The idea, as in a hash join: the hashes of the keys are dealt into piles, so that all records of a
 key are in one pile, and only one pile at a time needs a table. The offsets that lose there are
-dealt into a pile for each span of the log. If the disk has no room for all hashes, the log is read
+dealt into a pile for each span of the log. If the disk has no space for all hashes, the log is read
 again for each share of the piles.
 
 The rule it protects: records are named by their offsets throughout, so the last one of a key is
@@ -45,14 +45,14 @@ def temporary_paths(job: CompactionJob) -> tuple[str, str]:
 class Replaced:
     """The replaced records of one compaction: `find` them, then ask `around`.
 
-    Hashes and offsets get half of the job's memory and room each.
+    Hashes and offsets get half of the job's memory and space each.
     """
 
     def __init__(self, disk: Disk, job: CompactionJob) -> None:
         self.keys = 0
         self._disk = disk
         self._job = job
-        self._limits = job.memory_bytes // 2, job.room_bytes // 2
+        self._limits = job.memory_bytes // 2, job.disk_bytes // 2
         self._keys_path, path = temporary_paths(job)
         self._offsets = Piles(disk, path, *self._limits)
         self._spans: list[int] = []
@@ -78,7 +78,7 @@ class Replaced:
                     count //= 2
                 else:
                     for number in hashes.numbers():
-                        self._compare(hashes.pieces(number))
+                        self._compare(hashes.chunks(number))
                     first += count
 
     def _deal(self, batches: Batches, hashes: Piles, first: int, end: int) -> None:
@@ -105,26 +105,26 @@ class Replaced:
         piles = self._offsets.open
         spans = self._spans
         last: dict[bytes, int] = {}
-        for piece in pile:
+        for chunk in pile:
             known = len(last)
-            for digest, offset in _ENTRY.iter_unpack(piece):
+            for digest, offset in _ENTRY.iter_unpack(chunk):
                 if (before := last.get(digest)) is not None:
                     piles[bisect_right(spans, before)] += _OFFSET.pack(before)
                 last[digest] = offset
-            self._offsets.grew((len(piece) // _ENTRY.size - (len(last) - known)) * _OFFSET.size)
+            self._offsets.grew((len(chunk) // _ENTRY.size - (len(last) - known)) * _OFFSET.size)
         self.keys += len(last)
 
     def around(self, offset: int) -> frozenset[int]:
         """Return the replaced offsets of a record's span, which has its whole batch."""
         span = bisect_right(self._spans, offset)
         if span != self._loaded[0]:
-            offsets = memoryview(b"".join(self._offsets.pieces(span))).cast("q")
+            offsets = memoryview(b"".join(self._offsets.chunks(span))).cast("q")
             self._loaded = span, frozenset(offsets)
         return self._loaded[1]
 
     @property
     def file_bytes(self) -> int:
-        """The room that it takes after `find`."""
+        """The space that it takes after `find`."""
         return self._offsets.file_bytes
 
     def close(self) -> None:

@@ -32,7 +32,7 @@ from aegis_cluster.storage.compaction.job import (
 from aegis_cluster.storage.compaction.replaced import Replaced, temporary_paths
 from aegis_cluster.storage.compaction.rules import Outcomes, Rule, Scavenging
 from aegis_cluster.storage.compaction.writer import Writer, may_share_gap
-from aegis_cluster.storage.files.reserve import NO_ROOM
+from aegis_cluster.storage.files.reserve import NO_SPACE
 from aegis_cluster.storage.files.runs import open_run
 from aegis_cluster.storage.log.scan import FrameScanner, segment_start
 from aegis_cluster.storage.log.segment import HEADER_BYTES, HandleCache, Segment
@@ -88,14 +88,14 @@ def _compact(disk: Disk, job: CompactionJob) -> CompactionResult:
         try:
             rule = _rule(disk, job, replaced)
             rewriting = _Rewriting(disk, job, rule)
-            end = rewriting.run(job.room_bytes - replaced.file_bytes)
+            end = rewriting.run(job.disk_bytes - replaced.file_bytes)
         except (OSError, Corruption) as error:
             discard(disk, job)
-            if not isinstance(error, OSError) or error.errno not in NO_ROOM:
+            if not isinstance(error, OSError) or error.errno not in NO_SPACE:
                 raise
-            return CompactionResult((), job.clean_to, replaced.keys, has_room=False)
+            return CompactionResult((), job.clean_to, replaced.keys, has_space=False)
     if end < rule.end and end <= job.clean_to:  # it has not come as far as an earlier compaction
-        return CompactionResult(tuple(rewriting.done), job.clean_to, replaced.keys, has_room=False)
+        return CompactionResult(tuple(rewriting.done), job.clean_to, replaced.keys, has_space=False)
     return CompactionResult(
         tuple(rewriting.done),
         end,
@@ -203,7 +203,7 @@ class _Rewriting:
         self._with_records: set[int] = set()
         """The producers that keep records of the transaction that the pass is in."""
 
-    def run(self, room_bytes: int) -> RecordOffset:
+    def run(self, disk_bytes: int) -> RecordOffset:
         """Write the files, and return the offset up to which the log is then compacted."""
         job = self._job
         end = self._rule.end
@@ -214,7 +214,7 @@ class _Rewriting:
         ]
         used = 0
         for number, spec in enumerate(specs):
-            if used + (self._writer.size if self._writer else 0) + spec.end > room_bytes:
+            if used + (self._writer.size if self._writer else 0) + spec.end > disk_bytes:
                 end = spec.header.before.offset  # the next compaction continues here
                 break
             following = specs[number + 1 : number + 2]

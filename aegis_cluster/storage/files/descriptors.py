@@ -75,7 +75,7 @@ class Descriptors:
         shared = self._shared
         return max(CONNECTIONS_MIN, shared - min(self._logs() + FILES_MIN, shared // 2))
 
-    def has_room_for_logs(self, count: int) -> bool:
+    def can_open_logs(self, count: int) -> bool:
         """Whether `count` more logs can keep a file open, as all others do."""
         self.measure(count)
         return self._logs() + count + FILES_MIN <= self._shared - self.connections

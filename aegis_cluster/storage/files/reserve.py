@@ -1,7 +1,7 @@
 """A file that reserves disk space, so that a shard can still work when the disk is full.
 
 The idea: free space alone is not a reserve, because other programs use it too. So each shard keeps
-a file of zeros. A write that finds no room shortens this file by what it needs, and is repeated at
+a file of zeros. A write that finds no space shortens this file by what it needs, and is repeated at
 once. Space that becomes free goes back into the file, and the disk counts as full until that is
 whole. This also works with a quota, which does not show in the free space.
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 RESERVE_NAME: Final = "reserve"
-NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 LOOKS_LEFT_OUT: Final = 30
 """The number of checks to skip after a quota has refused the space, since an attempt briefly takes
 what is left."""
@@ -46,7 +46,7 @@ class Reserve:
         self.left = 0
         """The present size of the file."""
         self.is_whole = size == 0
-        self._piece = max(1, size // SLACK)
+        self._chunk = max(1, size // SLACK)
         self._left_out = 0
 
     def open(self) -> None:
@@ -63,7 +63,7 @@ class Reserve:
         """Whether a start may need more than is left."""
         return 8 * self.left < self._size
 
-    def with_room(self, operation: Callable[[], T]) -> T:
+    def with_space(self, operation: Callable[[], T]) -> T:
         """Run an operation, and repeat it while it lacks space, with more of the reserve each time.
         Raises any other error, and this one when nothing is left."""
         step = 0
@@ -72,7 +72,7 @@ class Reserve:
                 return operation()
             except OSError as error:
                 step = 2 * step or max(self._size // STEPS, 1)
-                if error.errno not in NO_ROOM or not self.release(step):
+                if error.errno not in NO_SPACE or not self.release(step):
                     raise
 
     def release(self, size: int) -> bool:
@@ -104,29 +104,29 @@ class Reserve:
         return True
 
     def grow(self, more: int) -> None:
-        """Take back up to `more` bytes. In pieces, because another program may be taking some."""
+        """Take back up to `more` bytes. In chunks, because another program may be taking some."""
         size = min(self._size, self.left + more)
-        piece = size if more >= 2 * size else self._piece
+        chunk = size if more >= 2 * size else self._chunk
         try:
             file = self._disk.open(self._path, create=True)
             try:
                 while (have := file.size()) < size:
-                    file.allocate(min(size, have + piece))
+                    file.allocate(min(size, have + chunk))
             finally:  # what a failed attempt has got is kept
                 self._note(file.size())
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in NO_SPACE:
                 raise
 
     def take_from(self, file: File, size_min: int) -> None:
-        """Shorten another file and take its space, in pieces that are free only for a moment."""
+        """Shorten another file and take its space, in chunks that are free only for a moment."""
         while not self.is_whole and (have := file.size()) > size_min:
-            piece = min(self._piece, have - size_min)
-            file.truncate(have - piece)
-            self.grow(piece)
+            chunk = min(self._chunk, have - size_min)
+            file.truncate(have - chunk)
+            self.grow(chunk)
 
 
-def with_room(disk: Disk, node_dir: str, write: Callable[[], T]) -> T:
+def with_space(disk: Disk, node_dir: str, write: Callable[[], T]) -> T:
     """Run a write that may be repeated, before any shard starts. On a full disk it takes what it
     needs from the shards' reserves. Raises `OSError`."""
     shards = f"{node_dir}/{SHARDS_DIR}"
@@ -134,5 +134,5 @@ def with_room(disk: Disk, node_dir: str, write: Callable[[], T]) -> T:
         if name.isdecimal():
             reserve = Reserve(disk, f"{shards}/{name}", RESERVE_BYTES)
             reserve.open()
-            write = partial(reserve.with_room, write)
+            write = partial(reserve.with_space, write)
     return write()

@@ -42,7 +42,7 @@ from aegis_cluster.errors import CorruptLog, InvariantBroken, invariant
 from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, RecordOffset, Term
 from aegis_cluster.limits import JOURNAL_BYTES
 from aegis_cluster.storage.files.checked_file import pack_body, unpack_body
-from aegis_cluster.storage.files.reserve import NO_ROOM
+from aegis_cluster.storage.files.reserve import NO_SPACE
 from aegis_cluster.storage.types import HardState, LogPoint
 from aegis_cluster.wire.crc import crc32c, crc32c_extend
 
@@ -56,7 +56,7 @@ _MAGIC: Final = b"AEGISJRN"
 _VERSION: Final = struct.Struct("<8sHHI")
 _VERSION_CRC: Final = crc32c(JOURNAL_VERSION.to_bytes(4, "little"))
 _NUMBERS: Final = struct.Struct("<QQQIIIIQ")
-_PIECE_BYTES: Final = 1 << 20
+_CHUNK_BYTES: Final = 1 << 20
 HEADER_BYTES: Final = _VERSION.size + _NUMBERS.size
 _CLAIM: Final = struct.Struct("<QQ")
 _CLAIM_BYTES: Final = _CLAIM.size
@@ -196,17 +196,17 @@ class ScannedRound(NamedTuple):
 
 def read_journal(file: File) -> bytes:
     """Return the content of a file without most of the zeros at its end."""
-    zeros = bytes(_PIECE_BYTES)
-    pieces: list[bytes] = []
+    zeros = bytes(_CHUNK_BYTES)
+    chunks: list[bytes] = []
     left_out = 0
-    for position in range(0, file.size(), _PIECE_BYTES):
-        piece = file.pread(_PIECE_BYTES, position)
-        if piece == zeros[: len(piece)]:
-            left_out += len(piece)
+    for position in range(0, file.size(), _CHUNK_BYTES):
+        chunk = file.pread(_CHUNK_BYTES, position)
+        if chunk == zeros[: len(chunk)]:
+            left_out += len(chunk)
             continue
-        pieces += [bytes(left_out), piece]
+        chunks += [bytes(left_out), chunk]
         left_out = 0
-    return b"".join(pieces)
+    return b"".join(chunks)
 
 
 def scan_journal(data: bytes, *, file: str, generation_min: int) -> list[ScannedRound]:
@@ -297,7 +297,7 @@ class Journal:
         self.generation = 0
         self.file = files[0]
         """The file of this generation."""
-        self.room = sizes[0]
+        self.free_bytes = sizes[0]
         """The bytes left in it."""
         self.last_round = 0
         """The number of the newest round."""
@@ -309,14 +309,14 @@ class Journal:
 
     def growth_for(self, size: int) -> int:
         """Return the number of bytes by which to extend this generation's file for a round of
-        `size` bytes; 0 if it has room, or may not grow."""
-        if size <= self.room:
+        `size` bytes; 0 if it has space, or may not grow."""
+        if size <= self.free_bytes:
             return 0
         have = self._sizes[self.generation % 2]
-        return max(0, min(max(have, size - self.room), self._bytes_max - have))
+        return max(0, min(max(have, size - self.free_bytes), self._bytes_max - have))
 
     def grow(self, more: int) -> bool:
-        """Extend this generation's file. Returns False if the disk has no room.
+        """Extend this generation's file. Returns False if the disk has no space.
 
         Then neither file grows until the next start, because an attempt may briefly take the space
         that other writes need.
@@ -325,18 +325,18 @@ class Journal:
         try:
             self.file.allocate(have + more)
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in NO_SPACE:
                 raise
             with suppress(OSError):  # the file may stay longer
                 self.file.truncate(have)
             self._bytes_max = have
             return False
         self._sizes[self.generation % 2] += more
-        self.room += more
+        self.free_bytes += more
         return True
 
     def stay(self) -> None:
-        """Expect no growth in this generation, so that a checkpoint makes room in time."""
+        """Expect no growth in this generation, so that a checkpoint frees space in time."""
         self._may_take = self._sizes[self.generation % 2]
 
     def start_generation(self, generation: int) -> None:
@@ -345,7 +345,7 @@ class Journal:
         self.generation = generation
         self._may_take = max(self._bytes_max, self._sizes[generation % 2])
         self.file = self._files[generation % 2]
-        self.room = self._sizes[generation % 2]
+        self.free_bytes = self._sizes[generation % 2]
         self.used = 0
 
     def write(self, builder: RoundBuilder, *, synced_up_to: int) -> int:
@@ -353,12 +353,12 @@ class Journal:
         number = self.last_round + 1
         data = builder.encode(generation=self.generation, number=number, synced_up_to=synced_up_to)
         size = sum(map(len, data))
-        if size > self.room or synced_up_to >= number:
+        if size > self.free_bytes or synced_up_to >= number:
             raise InvariantBroken(
                 "a round fits, and follows the synced ones", have=(size, synced_up_to)
             )
         self.file.pwritev(data, self.used)
         self.used += size
-        self.room -= size
+        self.free_bytes -= size
         self.last_round = number
         return number

@@ -376,19 +376,19 @@ class PartitionLog:
         is damaged or was dropped in the meantime, the frames before it are returned, and the next
         read raises the error.
         """
-        piece = self.read(first, last, bytes_max)
-        parts, reached, left = [piece.data], piece.last, bytes_max - len(piece.data)
-        has_gaps = piece.may_have_gaps
+        chunk = self.read(first, last, bytes_max)
+        parts, reached, left = [chunk.data], chunk.last, bytes_max - len(chunk.data)
+        has_gaps = chunk.may_have_gaps
         while reached < last and left > 0:
             try:
-                piece = self.read(LogIndex(reached + 1), last, left)
+                chunk = self.read(LogIndex(reached + 1), last, left)
             except (Corruption, OffsetOutOfRange):
                 break
-            left -= len(piece.data)
+            left -= len(chunk.data)
             if left < 0:
                 break  # a single frame that exceeds the remaining size
-            parts.append(piece.data)
-            reached, has_gaps = piece.last, has_gaps or piece.may_have_gaps
+            parts.append(chunk.data)
+            reached, has_gaps = chunk.last, has_gaps or chunk.may_have_gaps
         data = parts[0] if len(parts) == 1 else b"".join(parts)
         return ReadResult(data, first, reached, has_gaps)
 

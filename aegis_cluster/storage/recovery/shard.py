@@ -24,7 +24,7 @@ from aegis_cluster.storage.files.manifest import (
     partition_dir,
 )
 from aegis_cluster.storage.files.marker import marker_path
-from aegis_cluster.storage.files.reserve import NO_ROOM
+from aegis_cluster.storage.files.reserve import NO_SPACE
 from aegis_cluster.storage.journal.checkpoint import LastSegment, LogState
 from aegis_cluster.storage.journal.journal import JOURNAL_NAMES, Journal
 from aegis_cluster.storage.log.partition_log import PartitionLog
@@ -171,16 +171,16 @@ def open_journal(shard: ShardFiles, limits: StoreLimits) -> Journal:
     return journal
 
 
-def _extended(journal: File, size: int, room: int) -> int:
+def _extended(journal: File, size: int, free_bytes: int) -> int:
     """Extend a journal, and return its size. A short one is enough while the disk is full."""
     have = journal.size()
     is_enough = have >= size // SHORT_JOURNAL
-    if is_enough and room < size:
+    if is_enough and free_bytes < size:
         return have
     try:
         journal.allocate(size, written=size)
     except OSError as error:
-        if error.errno not in NO_ROOM or not is_enough:
+        if error.errno not in NO_SPACE or not is_enough:
             raise
         journal.truncate(have)
     journal.fdatasync()
@@ -189,7 +189,7 @@ def _extended(journal: File, size: int, room: int) -> int:
 
 def shorten_journals(shard: ShardFiles, limits: StoreLimits, reserve: Reserve) -> None:
     """Make a reserve of the journals' unused ends, as the last resort of a start without one. They
-    grow again when there is room."""
+    grow again when there is space."""
     short = min(limits.new_journal_bytes, limits.journal_bytes) // SHORT_JOURNAL
     for path, used in shard.journal_ends.items():
         file = shard.disk.open(path)

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 _ITEM_BYTES_MAX: Final = 256
 """The size limit of an item without frames: a hard state, a truncation or a new start."""
-_ITEM_ROOM: Final = item_bytes(_ITEM_BYTES_MAX)
+_ITEM_SPACE: Final = item_bytes(_ITEM_BYTES_MAX)
 
 
 class Rounds:
@@ -127,7 +127,7 @@ class Rounds:
             logs.has_only_frames
             and not self.held
             and logs.staged_bytes < self._limits.direct_log_bytes
-            and most <= self.journal.room
+            and most <= self.journal.free_bytes
         )
         current = Round(self._begun + 1, {}, {}, set(), set(), set())
         builder = RoundBuilder([*map(Claim._make, self.claims.items())] if self.claims else [])
@@ -163,7 +163,7 @@ class Rounds:
         self._write_journal(builder, current)
         self._space.free_bytes -= logs.staged_bytes
         self._behind_bytes += logs.staged_bytes
-        # They are about to be acknowledged, so they must find room even if the disk fills up.
+        # They are about to be acknowledged, so they must find space even if the disk fills up.
         bytes_max = min(limits.behind_bytes, self._disk.reserve.left // 2)
         if self._behind_bytes > bytes_max or len(behind) > limits.behind_logs:
             self.write_behind()
@@ -219,11 +219,11 @@ class Rounds:
         current: Round,
     ) -> list[LogOp] | None:
         """Move staged work of one log into the round. Returns None if none of it fits."""
-        needed = _ITEM_ROOM if stored.staged_hard_state else 0
-        whole = needed if is_direct else needed + work.size + len(stored.staged) * _ITEM_ROOM
-        room = self._room_for(_size_with(builder, whole))
-        fits = _size_with(builder, whole) <= room
-        if not fits and _size_with(builder, needed) > room:
+        needed = _ITEM_SPACE if stored.staged_hard_state else 0
+        whole = needed if is_direct else needed + work.size + len(stored.staged) * _ITEM_SPACE
+        free_bytes = self._space_for(_size_with(builder, whole))
+        fits = _size_with(builder, whole) <= free_bytes
+        if not fits and _size_with(builder, needed) > free_bytes:
             # Only the journal stores a term, and frames must not be durable before theirs.
             self.blocked = True
             return None
@@ -237,7 +237,7 @@ class Rounds:
             for op in ops:
                 _add(builder, work.log_id, op)
         elif journaled:
-            ops = _take_what_fits(stored, builder, room)
+            ops = _take_what_fits(stored, builder, free_bytes)
         if not ops and work.log_id not in current.hard_states:
             self.blocked = True
             return None
@@ -252,8 +252,8 @@ class Rounds:
         self._logs.note_changed(stored)
         return ops
 
-    def _room_for(self, size: int) -> int:
-        """Return the room in the journal, which grows for a round of `size` bytes if the disk has
+    def _space_for(self, size: int) -> int:
+        """Return the space in the journal, which grows for a round of `size` bytes if the disk has
         space to spare."""
         journal = self.journal
         more = journal.growth_for(size + _ITEM_BYTES_MAX)
@@ -262,7 +262,7 @@ class Rounds:
                 self._space.free_bytes -= more
             else:
                 journal.stay()
-        return journal.room - _ITEM_BYTES_MAX
+        return journal.free_bytes - _ITEM_BYTES_MAX
 
     def _write_segments(self, stored: StoredLog, ops: list[LogOp], current: Round) -> None:
         log_id = stored.entry.log_id
@@ -366,11 +366,11 @@ def _take_hard_state(
     current.hard_states.add(stored.entry.log_id)
 
 
-def _take_what_fits(stored: StoredLog, builder: RoundBuilder, room: int) -> list[LogOp]:
+def _take_what_fits(stored: StoredLog, builder: RoundBuilder, free_bytes: int) -> list[LogOp]:
     taken: list[LogOp] = []
     for op in stored.staged:
         needed = op.size if isinstance(op, FramesOp) else 0
-        if _size_with(builder, item_bytes(needed + _ITEM_BYTES_MAX)) > room:
+        if _size_with(builder, item_bytes(needed + _ITEM_BYTES_MAX)) > free_bytes:
             break
         _add(builder, stored.entry.log_id, op)
         taken.append(op)

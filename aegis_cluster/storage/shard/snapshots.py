@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.errors import Misuse, invariant
 from aegis_cluster.storage.files.disk import make_dir_durable
 from aegis_cluster.storage.files.manifest import write_manifest
-from aegis_cluster.storage.files.reserve import NO_ROOM
+from aegis_cluster.storage.files.reserve import NO_SPACE
 from aegis_cluster.storage.files.snapshot import (
     ASIDE,
     INCOMING,
@@ -86,7 +86,7 @@ class Snapshots:
         """Write and sync the snapshot to a temporary file. Returns False if the disk is full or the
         log was removed. Blocks.
         """
-        if not self._space.has_room_for(sum(map(len, slices))):
+        if not self._space.has_space_for(sum(map(len, slices))):
             return False
         snapshot = ticket.snapshot._replace(slices=tuple(slices))
         if snapshot.runs and (stored := self._logs.all.get(ticket.log_id)) is not None:
@@ -100,7 +100,7 @@ class Snapshots:
         except FileNotFoundError:
             return False
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in NO_SPACE:
                 raise self._health.fail(f"snapshot of log {ticket.log_id}", error) from error
             with suppress(OSError):  # free the remaining space again
                 self._disk.remove(f"{ticket.directory}/{ticket.aside}")

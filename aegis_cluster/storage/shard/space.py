@@ -1,7 +1,7 @@
 """The free space of a shard's disk, and what may use it.
 
-The rule it protects: users' appends stop while there is still room, so that deletes, offset commits
-and membership changes work on a full disk.
+The rule it protects: users' appends stop while there is still space, so that deletes, offset
+commits and membership changes work on a full disk.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ class Space:
         self._reserve = disk.reserve
         self.free_bytes = 0
         """The free space at the last check, minus the bytes written since then."""
-        self.snapshot_room = 0
+        self.snapshot_space = 0
         """What the largest snapshot needs. No log can be cut without one, so this stays free."""
-        self.coordinator_room = 0
+        self.coordinator_space = 0
         """The same for the logs of coordinators, which go on when users' logs have stopped."""
         self._looked_ms: int | None = None
         self._full_looks = 0
@@ -35,14 +35,14 @@ class Space:
     @property
     def is_full(self) -> bool:
         """Whether less than the reserve is free. This ends by itself when there is space again."""
-        least = max(self._limits.reserve_bytes, self.snapshot_room)
+        least = max(self._limits.reserve_bytes, self.snapshot_space)
         return not self._reserve.is_whole or self.free_bytes < least
 
     @property
     def is_exhausted(self) -> bool:
-        """Whether what is left is only for making room: half of the reserve, and a snapshot."""
+        """Whether what is left is only for freeing space: half of the reserve, and a snapshot."""
         is_half = 2 * self._reserve.left < self._limits.reserve_bytes
-        return is_half or not self.has_room_for(self.coordinator_room // 2)
+        return is_half or not self.has_space_for(self.coordinator_space // 2)
 
     @property
     def takes_deletions(self) -> bool:
@@ -58,7 +58,7 @@ class Space:
                 return self._reserve.release(size // 16)
         return False
 
-    def has_room_for(self, size: int) -> bool:
+    def has_space_for(self, size: int) -> bool:
         """Whether a snapshot of `size` bytes may be written.
 
         Twice its size must be free, because logs grow in the meantime. Half of the reserve counts
@@ -70,7 +70,7 @@ class Space:
     def takes_last_frames(self, size: int) -> bool:
         """Whether the full disk takes users' frames that a log cannot go on without. A leader that
         has had time to hear of the full disk sends no others."""
-        return self._full_looks > 2 and self.has_room_for(size)
+        return self._full_looks > 2 and self.has_space_for(size)
 
     def can_spare(self, size: int) -> bool:
         """Whether `size` bytes are at most half of the free space above the reserve. The rest is

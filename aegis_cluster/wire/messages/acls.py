@@ -17,7 +17,7 @@ SomeRules = Annotated[list[Rule], Meta(max_length=RULES_AT_ONCE_MAX)]
 SomeGrants = Annotated[list[Grant], Meta(max_length=RULES_AT_ONCE_MAX)]
 
 
-def in_pieces(rows: list[T]) -> list[list[T]]:
+def in_chunks(rows: list[T]) -> list[list[T]]:
     return [rows[at : at + RULES_AT_ONCE_MAX] for at in range(0, len(rows), RULES_AT_ONCE_MAX)]
 
 
@@ -44,7 +44,7 @@ class KnownAcls(Message):
     """The ACLs, or their changes.
 
     is_whole: `added` has all rules; else, the two lists are the changes since the version in the
-        request. Both are in pieces.
+        request. Both are in chunks.
     has_keys: this node knows its native clients by their keys.
     """
 
@@ -82,7 +82,7 @@ class ChangeGrants(Request[Changed]):
 
 
 class Grants(Message):
-    pieces: list[SomeGrants]
+    chunks: list[SomeGrants]
 
 
 class AskGrants(Request[Grants]):

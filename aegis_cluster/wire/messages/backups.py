@@ -96,20 +96,20 @@ class CutLogs(Request[Nothing]):
     cut: Number
 
 
-class StatePiece(Message):
+class StateChunk(Message):
     """The raw part is a list in msgpack: the package of a state, and then its slices."""
 
     is_last: bool
 
 
-class ReadState(Request[StatePiece]):
-    """Request the next piece of a captured state, or the last one again."""
+class ReadState(Request[StateChunk]):
+    """Request the next chunk of a captured state, or the last one again."""
 
     api = Api.BACKUP_STATE
     token: Token
     cut: Number
     log: Log
-    piece: Number
+    chunk: Number
 
 
 class CutFrames(Message):

@@ -228,12 +228,12 @@ class Held(Message):
     """What a shard holds.
 
     index: of the shard's metadata.
-    room: the bytes that its disk can take.
+    free_bytes: the bytes that its disk can take.
     led: in lists of `ROWS_MAX`.
     """
 
     index: Number
-    room: Number
+    free_bytes: Number
     led: list[list[Led]]
     ties: list[Tie]
 

@@ -66,8 +66,8 @@ class CopyLog(Request[CopiedLog]):
     first: Annotated[int, Meta(ge=1)]
 
 
-class SnapshotPiece(Message):
-    """A piece of a snapshot, in the raw part.
+class SnapshotChunk(Message):
+    """A chunk of a snapshot, in the raw part.
 
     last_index: last index of the sender's log.
     """
@@ -77,17 +77,17 @@ class SnapshotPiece(Message):
     last_index: Number
 
 
-class CopySnapshot(Request[SnapshotPiece]):
-    """Request a piece of a snapshot.
+class CopySnapshot(Request[SnapshotChunk]):
+    """Request a chunk of a snapshot.
 
-    capture: as in the reply to piece 0; 0 captures the state first.
+    capture: as in the reply to chunk 0; 0 captures the state first.
     confirm: the sender checks that it is still the leader.
     """
 
     api = Api.COPY_SNAPSHOT
     log: Log
     capture: Number
-    piece: Number
+    chunk: Number
     confirm: bool
 
 

@@ -139,7 +139,7 @@ RESULTS: Final = msgspec.msgpack.Decoder(list[tuple[Log, Number, bytes]])
 BLOBS: Final = msgspec.msgpack.Decoder(list[bytes])
 
 
-def in_pieces(data: bytes) -> list[bytes]:
+def in_chunks(data: bytes) -> list[bytes]:
     """Return the raw parts of a request with this data. A coordinator's port takes only small
     ones, and the coordinator joins them."""
     size = REQUEST_CONTROL_BYTES_MAX // 2

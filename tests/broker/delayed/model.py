@@ -159,7 +159,7 @@ class Model:
         return plan
 
     def _ship(self, inputs, plan):
-        room = planning.ROUND_BYTES
+        capacity = planning.ROUND_BYTES
         for log in sorted({e.log for e in self.having(SENDING)}):
             entries = self.having(SENDING, log=log)
             route = inputs.routes.get(entries[0].target)
@@ -169,13 +169,13 @@ class Model:
                 continue
             elif not route.logs:
                 _drop(plan, entries)
-            elif room <= 0:
+            elif capacity <= 0:
                 plan.next_ms = 0
             else:
                 rows = [_row(SCHEDULE.decode(e.schedule), inputs.now) for e in entries]
                 batch = encode_batch(rows, compression=route.compression)
                 plan.due_batches.append(planning.DueBatch(entries[0], batch))
-                room -= len(batch) + planning.ROUND_BYTES // planning.ROUND_MESSAGES * len(rows)
+                capacity -= len(batch) + planning.ROUND_BYTES // planning.ROUND_MESSAGES * len(rows)
 
     def _send(self, inputs, plan, cancelled):
         queues, sent = {}, 0

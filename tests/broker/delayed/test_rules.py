@@ -43,10 +43,10 @@ def state_machine_of(*notes):
     return state_machine
 
 
-def load(state_machine, pieces):
+def load(state_machine, chunks):
     loader = state_machine.loader()
-    for piece in pieces:
-        loader.add(piece)
+    for chunk in chunks:
+        loader.add(chunk)
     loader.finish()
     return state_machine
 
@@ -160,11 +160,11 @@ def test_a_log_gives_back_whole_segments_and_copies_only_to_free_half_of_it(
     partition.log.log_starts = [] if is_committed else [(99, start)]
     partition.log.segments = [Mock(end=100, **{"header.before.offset": n}) for n in (0, 10, 20)]
     partition.set_log_start.side_effect = NotLeader("It hands over.")
-    room = space.Space(partition)
-    room.horizon += horizon
-    room.look(needed_from, needed_bytes)
+    capacity = space.Space(partition)
+    capacity.horizon += horizon
+    capacity.look(needed_from, needed_bytes)
     call = partition.set_log_start.call_args
-    assert (call and call.args[0], room.horizon) == (new_start, new_horizon)
+    assert (call and call.args[0], capacity.horizon) == (new_start, new_horizon)
 
 
 @pytest.mark.parametrize(("age_ms", "horizon"), [(space.SLACK_MS - 1, 0), (space.SLACK_MS, 30)])

@@ -145,7 +145,7 @@ def test_a_full_disk_ends_a_large_transfer_early(monkeypatch) -> None:
     host.disk.capacity = host.disk.used()
     host.start()
     copies = host.alive.snapshot_copies
-    store.cluster.until(lambda: copies.lacks_room(store.log_id), "it gives up", 2_000)
+    store.cluster.until(lambda: copies.lacks_space(store.log_id), "it gives up", 2_000)
     host.disk.capacity = None
     check_as_leader(store, host)
 

@@ -82,8 +82,8 @@ def apply(
 def copy_of(state_machine: EventStateMachine) -> EventStateMachine:
     other = EventStateMachine()
     loader = other.loader()
-    for piece in state_machine.slices():
-        loader.add(piece)
+    for chunk in state_machine.slices():
+        loader.add(chunk)
     loader.finish()
     return other
 

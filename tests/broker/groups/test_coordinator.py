@@ -356,8 +356,8 @@ def _talk_until_settled(one: Coordinator, readers: dict[str, Reader]) -> None:
             break
     assert one.group.is_settled
     copy = GroupTable()
-    for piece in one.table.slices():
-        copy.add(piece)
+    for chunk in one.table.slices():
+        copy.add(chunk)
     assert list(copy.slices()) == list(one.table.slices())
     read = {place for reader in readers.values() for place in reader.owned}
     assert not readers or len(read) == one.topics["orders"]

@@ -103,8 +103,8 @@ def test_the_note_is_in_snapshots_and_members_of_kafka_take_it_away():
     table.group("g")
     assert CODEC.encode(NoteUnused("g")) == b"\x93\x01\xabnote_unused\xa1g"
     table.apply(NoteUnused("g"), 7)
-    for piece in table.slices():
-        loaded.add(piece)
+    for chunk in table.slices():
+        loaded.add(chunk)
     assert loaded.get("g") == table.get("g")
     assert loaded.get("g").unused_ms == 7
     loaded.apply(ChangeMembers("g", "host", Change(Heading(), (), ())), 8)

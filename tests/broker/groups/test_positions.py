@@ -25,8 +25,8 @@ COMMITS = st.builds(
 
 def restarted(table: GroupTable) -> GroupTable:
     copy = GroupTable()
-    for piece in table.slices():
-        copy.add(piece)
+    for chunk in table.slices():
+        copy.add(chunk)
     return copy
 
 
@@ -58,8 +58,8 @@ def test_a_snapshot_holds_the_positions_at_its_capture() -> None:
     captured = table.slices()
     table.apply(commit(2), 2)
     copy = GroupTable()
-    for piece in captured:
-        copy.add(piece)
+    for chunk in captured:
+        copy.add(chunk)
     assert [one.offset for one in copy.positions("g").values()] == [1]
     assert [one.offset for one in restarted(table).positions("g").values()] == [2]
 

@@ -51,8 +51,8 @@ def test_the_new_table_has_only_survivors_and_passes_an_earlier_new_one(old):
     assert len(table.recoveries) == 3  # also the two partitions without any replica
     for name in ("index", "next_log_id", "next_producer_id"):
         assert getattr(old, name) + 10**6 < getattr(table, name) < getattr(later, name) - 50
-    for piece in unpack_body(pack_body(list(table.slices()))):
-        loader.add(piece)
+    for chunk in unpack_body(pack_body(list(table.slices()))):
+        loader.add(chunk)
     assert (loader.table.recoveries, loader.table.factors) == (table.recoveries, table.factors)
 
 

@@ -622,8 +622,8 @@ class Watched:
     def _snapshot_holds_all(self, partition: FakePartition) -> None:
         state_machine = SubscriptionStateMachine()
         loader = state_machine.loader()
-        for piece in partition.state_machine.slices():
-            loader.add(piece)
+        for chunk in partition.state_machine.slices():
+            loader.add(chunk)
         loader.finish()
         assert list(state_machine.slices()) == list(partition.state_machine.slices())
 

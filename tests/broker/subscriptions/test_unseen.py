@@ -249,7 +249,7 @@ def test_replies_are_in_snapshots_and_those_of_settled_messages_go() -> None:
     assert accepted(model, "a", "ack", 0, 1)
     taken(model, "c", 1)
     table, copy = model.partition.state_machine.table, SubscriptionTable()
-    for piece in table.slices():
-        copy.add(msgpack.unpackb(msgspec.msgpack.encode(piece)))
+    for chunk in table.slices():
+        copy.add(msgpack.unpackb(msgspec.msgpack.encode(chunk)))
     assert [*table.subscriptions[KEY].replies] == ["b", "c"]
     assert copy.subscriptions[KEY].replies == table.subscriptions[KEY].replies

@@ -233,8 +233,8 @@ def test_a_snapshot_of_the_table_holds_all_transactions() -> None:
     it.join(it.one.identity, ONE, TWO)
     it.end(it.one.identity)
     copy = TransactionTable()
-    for piece in it.table.slices():
-        copy.add(piece)
+    for chunk in it.table.slices():
+        copy.add(chunk)
     assert copy.transactions == it.table.transactions
 
 
@@ -254,8 +254,8 @@ def table_with(*commands: PendOffsets | CommitOffsets) -> GroupTable:
         assert GROUP_CODEC.decode(GROUP_CODEC.encode(command)) == command
         table.apply(command, 1)
     copy = GroupTable()
-    for piece in table.slices():
-        copy.add(piece)
+    for chunk in table.slices():
+        copy.add(chunk)
     assert copy.pending == table.pending
     for name in table.groups:
         assert copy.positions(name) == table.positions(name)

@@ -190,10 +190,10 @@ def test_the_stored_formats_never_change():
 def test_snapshots_hold_the_serials(cluster, logs, producer):
     transact(producer, logs[0], b"a")
     producers, names = ProducerTable(), TransactionTable()
-    for piece in cluster.elect(logs[0]).partition(logs[0]).state.producers.slices():
-        producers.add(unpack_body(pack_body(piece)))
-    for piece in producer.coordinator.partition(producer.log).state.state_machine.slices():
-        names.add(unpack_body(pack_body(piece)))
+    for chunk in cluster.elect(logs[0]).partition(logs[0]).state.producers.slices():
+        producers.add(unpack_body(pack_body(chunk)))
+    for chunk in producer.coordinator.partition(producer.log).state.state_machine.slices():
+        names.add(unpack_body(pack_body(chunk)))
     assert [producers.has_ended(*producer.identity, serial) for serial in (1, 2)] == [True, False]
     assert names.get(NAME).serial == 1
 

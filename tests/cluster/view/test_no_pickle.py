@@ -150,7 +150,7 @@ def test_nothing_is_unpickled(hits: list[str], pair: Pair) -> None:
     other.op(("from", "the follower"), callback=lambda result, _: results.append(result))
     pair.until(lambda: len(results) == 2, "both commands are answered")
 
-    memory.op(b"b" * 300_000)  # a large entry is sent in pieces
+    memory.op(b"b" * 300_000)  # a large entry is sent in chunks
     pair.until(lambda: all(len(m.got) == 3 for m in pair.memories), "the big entry is applied")
 
     done: list[Any] = []

@@ -138,7 +138,7 @@ def test_nothing_about_rights_is_stored_before_the_cluster_is_finalized():
     with pytest.raises(UnsupportedVersion, match="finalize"):
         acls.set_mode(table, Mode.AUDIT, None)
     assert register_node(table, NODE).info.gateway_key == ""
-    assert not {"rights", "rules"} & {piece[0] for piece in table.slices()}
+    assert not {"rights", "rules"} & {chunk[0] for chunk in table.slices()}
 
 
 @pytest.mark.parametrize(
@@ -182,8 +182,8 @@ def test_a_cluster_without_keys_enforces_only_if_it_is_told_what_that_means():
 def test_rules_survive_snapshots_restores_and_recoveries():
     many = [allow("bob", "read", "topic", f"t{n}*")[0] for n in range(2 * RULES_AT_ONCE_MAX)]
     table, loader = enforcing(ADMIN + many), TableLoader()
-    for piece in table.slices():
-        loader.add(msgpack.unpackb(msgpack.packb(piece)))
+    for chunk in table.slices():
+        loader.add(msgpack.unpackb(msgpack.packb(chunk)))
     restored = table_for(table, [replace(NODE, gateway_key="")], None)
     recovered = new_start(table, [], me=NODE.member, given_up=[], now_ms=0)
     for other in (loader.table, restored, recovered):
