@@ -24,7 +24,7 @@ from aegis_cluster.basics.lazy_imports import lazy_imports
 from aegis_cluster.basics.options import (
     ANY_DURATION,
     BOOLEAN,
-    Kind,
+    OptionKind,
     duration,
     integer,
     one_of,
@@ -143,9 +143,9 @@ class Hidden(str):
         return "<hidden>"
 
 
-HIDDEN: Final = Kind("text, in quotes", Hidden)
+HIDDEN: Final = OptionKind("text, in quotes", Hidden)
 """Takes any value, because a refusal would show it. `security.secret` checks it."""
-PATH: Final = Kind('a path, in quotes; "~" is the home directory', _path)
+PATH: Final = OptionKind('a path, in quotes; "~" is the home directory', _path)
 
 
 @dataclass(frozen=True, slots=True)
@@ -428,9 +428,9 @@ def _key(item: Field[Any]) -> str:
     return item.metadata.get("key") or item.name
 
 
-def kinds_of(of: type[Any], prefix: str) -> dict[str, Kind]:
+def kinds_of(of: type[Any], prefix: str) -> dict[str, OptionKind]:
     """Every dotted key of a table and of the tables in it."""
-    kinds: dict[str, Kind] = {}
+    kinds: dict[str, OptionKind] = {}
     for item in fields(of):
         if inner := item.metadata.get("table"):
             kinds |= kinds_of(inner, f"{prefix}.{item.name}")
@@ -467,7 +467,7 @@ def _fill(of: type[Table], prefix: str, written: Mapping[str, Written]) -> Table
     return of(**values)
 
 
-def checked_value(written: Written, kind: Kind) -> Any:
+def checked_value(written: Written, kind: OptionKind) -> Any:
     try:
         return kind.parse(written.value)
     except TwoReadings as error:
@@ -486,7 +486,7 @@ def refusal_of(written: Written, allowed: str) -> ConfigError:
     )
 
 
-def _unknown(written: Written, key: str, kinds: Mapping[str, Kind]) -> ConfigError:
+def _unknown(written: Written, key: str, kinds: Mapping[str, OptionKind]) -> ConfigError:
     import difflib
 
     close = difflib.get_close_matches(key, kinds, n=1)

@@ -12,7 +12,7 @@ from typing import Any, Final
 from aegis_cluster import limits
 from aegis_cluster.basics.options import (
     BOOLEAN,
-    Kind,
+    OptionKind,
     duration,
     integer,
     list_from_text,
@@ -153,32 +153,34 @@ def _listeners(value: object) -> tuple[KafkaListener, ...]:
     return listeners
 
 
-NODE_NAME: Final = Kind('letters, digits, ".", "_" and "-", at most 63 of them', _node_name)
-HOST: Final = Kind(HOST_ALLOWED, _host)
-BIND: Final = Kind('an address, such as "10.0.0.5", or "0.0.0.0" for all of them', _bind_address)
-SERVED_AT: Final = Kind(
+NODE_NAME: Final = OptionKind('letters, digits, ".", "_" and "-", at most 63 of them', _node_name)
+HOST: Final = OptionKind(HOST_ALLOWED, _host)
+BIND: Final = OptionKind(
+    'an address, such as "10.0.0.5", or "0.0.0.0" for all of them', _bind_address
+)
+SERVED_AT: Final = OptionKind(
     '"host:port", such as "127.0.0.1:9092", or "0.0.0.0:9092" for all addresses of this machine',
     _served_at,
 )
-SERVED_HERE: Final = Kind(
+SERVED_HERE: Final = OptionKind(
     '"127.0.0.1:9092" or another port of this machine, or "127.0.0.1:0" for any free one',
     _served_here,
 )
-REACHED_AT: Final = Kind('"host:port", such as "10.0.0.5:9092"', _reached_at)
-LISTENERS: Final = Kind(
+REACHED_AT: Final = OptionKind('"host:port", such as "10.0.0.5:9092"', _reached_at)
+LISTENERS: Final = OptionKind(
     f"up to {limits.KAFKA_LISTENERS_MAX} listeners with different names, such as"
     ' [{name = "host", address = "0.0.0.0:19092", advertised = "127.0.0.1:9092"}]; `advertised` may'
     " be left out",
     _listeners,
     list_from_text,
 )
-PEERS: Final = Kind(
+PEERS: Final = OptionKind(
     'the base address of every node, this one included, once each: ["127.0.0.1:7100", …] or '
     '["[::1]:7100", …]',
     _addresses,
     list_from_text,
 )
-JOIN: Final = Kind(
+JOIN: Final = OptionKind(
     'the `host` and `base_port` of a node of the cluster, such as "10.0.0.1:7100", or a list',
     lambda value: _addresses([value] if isinstance(value, str) else value),
     list_from_text,
@@ -187,7 +189,7 @@ JOIN: Final = Kind(
 
 _SHARD_COUNT: Final = integer(1, limits.SHARDS_PER_NODE_MAX)
 _AUTO: Final = 0
-SHARDS: Final = Kind(
+SHARDS: Final = OptionKind(
     f'{_SHARD_COUNT.allowed}, or "auto"',
     lambda value: _AUTO if value == "auto" else _SHARD_COUNT.parse(value),
     _SHARD_COUNT.from_text,
@@ -345,17 +347,17 @@ class NodeConfig:
     @property
     def kafka_reached_at(self) -> HostPort | None:
         """The address at which Kafka clients reach it; None: it serves none."""
-        return self.kafka and (self.kafka_advertised or self._told_of(self.kafka))
+        return self.kafka and (self.kafka_advertised or self._default_advertised(self.kafka))
 
     @property
     def listeners_reached_at(self) -> dict[str, HostPort]:
         """The same for each of `kafka_listeners`, by its name."""
         return {
-            name: advertised or self._told_of(address)
+            name: advertised or self._default_advertised(address)
             for name, address, advertised in self.kafka_listeners
         }
 
-    def _told_of(self, address: HostPort) -> HostPort:
+    def _default_advertised(self, address: HostPort) -> HostPort:
         """What clients are told of a listener that advertises nothing else."""
         if (address.host, self.host) == ("0.0.0.0", "::1"):  # it listens at no address of IPv6
             return from_here(address)

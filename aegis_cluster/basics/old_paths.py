@@ -90,6 +90,7 @@ PACKAGES = {
     "http.schemas": "http.schemas.sight=visibility",
     "http.sql": "http.sql.talk=protocol",
     "http.ui": "http.ui.asking=parameters",
+    "integrations.celery": "integrations.celery.bell=wakeup integrations.celery.patience=retries",
     "kafka": "kafka.room=memory_pool kafka.outlet=response_writer kafka.rounds=shared_reads",
     "kafka.admin": "kafka.config_values kafka.configs kafka.elections kafka.log_dirs"
     " kafka.named_topics kafka.reassignments kafka.topic_settings kafka.topics",

@@ -1,8 +1,8 @@
 """Options with checked values, for files, the environment and programs.
 
-An option is a field of a frozen dataclass with a `Kind`: a description of the allowed values, and
-the function that checks one. So files and programs have the same limits, and every error names the
-option, its value and the allowed values.
+An option is a field of a frozen dataclass with a `OptionKind`: a description of the allowed values,
+and the function that checks one. So files and programs have the same limits, and every error names
+the option, its value and the allowed values.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ UNLIMITED: Final = "unlimited"
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class OptionKind:
     """The allowed values of an option, and how to parse them."""
 
     allowed: str
@@ -45,7 +45,7 @@ class Kind:
     """Whether an `Options` object stores the parsed value instead of the written one."""
 
 
-def setting(kind: Kind, *, default: Any = MISSING, key: str | None = None) -> Any:
+def setting(kind: OptionKind, *, default: Any = MISSING, key: str | None = None) -> Any:
     """A field for an option.
 
     key: its name in files, if that differs from the field's name.
@@ -53,7 +53,7 @@ def setting(kind: Kind, *, default: Any = MISSING, key: str | None = None) -> An
     return field(default=default, metadata={"kind": kind, "key": key})
 
 
-def option(kind: Kind, default: Any = None) -> Any:
+def option(kind: OptionKind, default: Any = None) -> Any:
     """A field of an `Options` class."""
     return setting(kind, default=default)
 
@@ -76,7 +76,7 @@ def plain_value(options: Options, name: str, default: Any = None) -> Any:
     value = getattr(options, name)
     if value is None:
         return default
-    kind: Kind = type(options).__dataclass_fields__[name].metadata["kind"]  # type: ignore[attr-defined]
+    kind: OptionKind = type(options).__dataclass_fields__[name].metadata["kind"]  # type: ignore[attr-defined]
     try:
         return kind.parse(value)
     except (TypeError, ValueError) as error:
@@ -135,33 +135,35 @@ def _int_from_text(text: str) -> object:
     return int(text) if re.fullmatch(r"-?\d{1,18}", text) else text
 
 
-def integer(low: int, high: int) -> Kind:
+def integer(low: int, high: int) -> OptionKind:
     """A whole number from `low` to `high`, both included."""
-    return Kind(f"a whole number from {low} to {high}", _within(_whole, low, high), _int_from_text)
+    return OptionKind(
+        f"a whole number from {low} to {high}", _within(_whole, low, high), _int_from_text
+    )
 
 
-def size(low: int, high: int) -> Kind:
+def size(low: int, high: int) -> OptionKind:
     """Bytes from `low` to `high`, both included."""
     bounds = f"{SIZE_ALLOWED}, from {low} to {high} bytes"
-    return Kind(bounds, _within(parse_size, low, high))
+    return OptionKind(bounds, _within(parse_size, low, high))
 
 
-def duration(low_ms: int, high_ms: int) -> Kind:
+def duration(low_ms: int, high_ms: int) -> OptionKind:
     """Milliseconds from `low_ms` to `high_ms`, both included."""
     bounds = f"{SECONDS_ALLOWED}, from {duration_text(low_ms)} to {duration_text(high_ms)}"
-    return Kind(bounds, _within(duration_ms, low_ms, high_ms), number_from_text)
+    return OptionKind(bounds, _within(duration_ms, low_ms, high_ms), number_from_text)
 
 
-def or_unlimited(kind: Kind) -> Kind:
+def or_unlimited(kind: OptionKind) -> OptionKind:
     """Allow "unlimited", too, which becomes None."""
-    return Kind(
+    return OptionKind(
         f'{kind.allowed}, or "{UNLIMITED}"',
         lambda value: None if value == UNLIMITED else kind.parse(value),
         kind.from_text,
     )
 
 
-def one_of(*choices: str) -> Kind:
+def one_of(*choices: str) -> OptionKind:
     """One of a few words."""
 
     def choice(value: object) -> str:
@@ -169,16 +171,16 @@ def one_of(*choices: str) -> Kind:
             raise ValueError(value)
         return str(value)
 
-    return Kind(" or ".join(f'"{word}"' for word in choices), choice)
+    return OptionKind(" or ".join(f'"{word}"' for word in choices), choice)
 
 
-def member(kind: type[Enum]) -> Kind:
+def member(kind: type[Enum]) -> OptionKind:
     """A member of an enumeration, or its value as text."""
     words = " or ".join(f'"{choice.value}"' for choice in kind)
-    return Kind(f"{words}, or {kind.__name__}.…", kind, is_kept=True)
+    return OptionKind(f"{words}, or {kind.__name__}.…", kind, is_kept=True)
 
 
-def text(chars_max: int) -> Kind:
+def text(chars_max: int) -> OptionKind:
     """Text of 1 to `chars_max` characters."""
 
     def parse(value: object) -> str:
@@ -186,7 +188,7 @@ def text(chars_max: int) -> Kind:
             return value
         raise ValueError(value)
 
-    return Kind(f"text of 1 to {chars_max} characters, without half a surrogate pair", parse)
+    return OptionKind(f"text of 1 to {chars_max} characters, without half a surrogate pair", parse)
 
 
 def _boolean(value: object) -> bool:
@@ -222,7 +224,7 @@ def some_text(value: object) -> str:
     return value
 
 
-BOOLEAN: Final = Kind("true or false", _boolean, _boolean_from_text)
-TEXT: Final = Kind("text, in quotes", some_text)
-ANY_SIZE: Final = Kind(SIZE_ALLOWED, parse_size)
-ANY_DURATION: Final = Kind(SECONDS_ALLOWED, duration_ms, number_from_text)
+BOOLEAN: Final = OptionKind("true or false", _boolean, _boolean_from_text)
+TEXT: Final = OptionKind("text, in quotes", some_text)
+ANY_SIZE: Final = OptionKind(SIZE_ALLOWED, parse_size)
+ANY_DURATION: Final = OptionKind(SECONDS_ALLOWED, duration_ms, number_from_text)

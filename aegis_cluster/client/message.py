@@ -24,7 +24,7 @@ from typing import (
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.arguments import is_unicode
-from aegis_cluster.basics.options import Kind
+from aegis_cluster.basics.options import OptionKind
 from aegis_cluster.basics.payload_types import PayloadT
 from aegis_cluster.basics.text.attribute_hints import MistakenAttribute
 from aegis_cluster.client import tracing
@@ -587,6 +587,6 @@ Offset.EARLIEST = Offset(_Kind.EARLIEST)
 Offset.LATEST = Offset(_Kind.LATEST)
 
 
-OFFSET: Final = Kind(
+OFFSET: Final = OptionKind(
     '"earliest", "latest", Offset.at(n), or a datetime with a time zone', Offset.of, is_kept=True
 )

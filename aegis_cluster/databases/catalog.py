@@ -27,7 +27,7 @@ RELATIONS: Final = 1259
 """The oid of `pg_class`."""
 
 
-class Step(IntEnum):
+class CreationOrder(IntEnum):
     """The order in which parts are made."""
 
     COLUMN = 1
@@ -41,7 +41,7 @@ class Step(IntEnum):
     CONTENTS = 9
 
 
-class Part(NamedTuple):
+class DefinitionPart(NamedTuple):
     """One part of a table's definition.
 
     digest: of its definition, whatever the schema.
@@ -323,12 +323,12 @@ class Catalog:
         relations = [oid for catalog, oid in objects if catalog == RELATIONS]
         return list(self.execute(_VIEWS, [relations, column]).fetchall())
 
-    def parts(self, objects: Iterable[Object]) -> dict[Key, Part]:
+    def parts(self, objects: Iterable[Object]) -> dict[Key, DefinitionPart]:
         """Return the parts of objects, in the order in which they can be made."""
         parts = {}
         for name, what, definition, *rest in self.execute(_PARTS, _arrays(objects)).fetchall():
             digest = hashlib.blake2b(self._plain(definition or "").encode(), digest_size=8)
-            parts[self._plain(name), self._plain(what)] = Part(digest.hexdigest(), *rest)
+            parts[self._plain(name), self._plain(what)] = DefinitionPart(digest.hexdigest(), *rest)
         return parts
 
     def drop(self, objects: Iterable[Object]) -> None:
@@ -338,7 +338,7 @@ class Catalog:
             for (statement,) in self.execute(query, _arrays([given])).fetchall():
                 self.execute(statement)
 
-    def restore(self, wanted: Mapping[Key, Part], *, checks_rows: bool = True) -> None:
+    def restore(self, wanted: Mapping[Key, DefinitionPart], *, checks_rows: bool = True) -> None:
         """Give objects exactly these parts.
 
         checks_rows: also check foreign keys.
@@ -347,29 +347,31 @@ class Catalog:
         """
         names = {name for name, _ in wanted}
         if not checks_rows:
-            keys = {k: p for k, p in wanted.items() if p.step == Step.FOREIGN_KEY and p.make}
+            keys = {
+                k: p for k, p in wanted.items() if p.step == CreationOrder.FOREIGN_KEY and p.make
+            }
             wanted = {
                 **wanted,
                 **{k: p._replace(make=f"{p.make} NOT VALID") for k, p in keys.items()},
             }
         now = self._parts_of(names)
-        for step in Step:
+        for step in CreationOrder:
             extra = [k for k, p in now.items() if p.step == step and not _is_in(k, p, wanted)]
             missing = [k for k, p in wanted.items() if p.step == step and not _is_in(k, p, now)]
             for key in extra:
                 self._run(key, now[key].undo)
-            if extra and step == Step.GRANT:  # a REVOKE may take more than one with it
+            if extra and step == CreationOrder.GRANT:  # a REVOKE may take more than one with it
                 now = self._parts_of(names)
                 missing = [k for k, p in wanted.items() if p.step == step and k not in now]
             for key in missing:
                 self._run(key, wanted[key].make)
             now = self._parts_of(names) if extra or missing else now
         for key, part in (*wanted.items(), *now.items()):
-            is_unchecked = not checks_rows and part.step == Step.FOREIGN_KEY
+            is_unchecked = not checks_rows and part.step == CreationOrder.FOREIGN_KEY
             if not (is_unchecked or (_is_in(key, part, now) and _is_in(key, part, wanted))):
                 raise Lost(f"{label(key)} would not stay as it is")
 
-    def _parts_of(self, names: Collection[str]) -> dict[Key, Part]:
+    def _parts_of(self, names: Collection[str]) -> dict[Key, DefinitionPart]:
         there = self.named(self.objects())
         return self.parts(found for name, found in there.items() if name in names)
 
@@ -391,7 +393,7 @@ def label(key: Key) -> str:
     return f"the {what} of the {name}" if what else f"the {name}"
 
 
-def _is_in(key: Key, part: Part, parts: Mapping[Key, Part]) -> bool:
+def _is_in(key: Key, part: DefinitionPart, parts: Mapping[Key, DefinitionPart]) -> bool:
     return key in parts and parts[key].digest == part.digest
 
 

@@ -58,7 +58,7 @@ class Connector:
             self.is_file = "sqlite3" in self._drivers
             self._watch.since = monotonic()
             if "pymysql" in self._drivers and (handle := getattr(self.connection, "_sock", None)):
-                system.probe_connection(handle, postgres.PATIENCE["tcp_user_timeout"])
+                system.probe_connection(handle, postgres.TIMEOUTS["tcp_user_timeout"])
             with self._watch.over(self.connection) if self.is_postgres else nullcontext():
                 yield
 

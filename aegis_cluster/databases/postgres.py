@@ -16,7 +16,7 @@ from aegis_cluster.databases.values import converted, for_psycopg2
 from aegis_cluster.databases.watch import Watch
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
-PATIENCE: Final = {
+TIMEOUTS: Final = {
     "connect_timeout": 10, "keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3,
     "tcp_user_timeout": 25_000,
 }  # fmt: skip
@@ -48,8 +48,8 @@ def library() -> Any:
 def connect(dsn: str, **options: Any) -> Any:
     """Open a connection of psycopg2."""
     given = library().extensions.parse_dsn(dsn)
-    patience = {name: value for name, value in PATIENCE.items() if name not in given}
-    return library().connect(dsn, **patience, **options)
+    timeouts = {name: value for name, value in TIMEOUTS.items() if name not in given}
+    return library().connect(dsn, **timeouts, **options)
 
 
 def literal(text: str) -> str:

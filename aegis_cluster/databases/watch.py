@@ -34,7 +34,7 @@ class Watch:
         self.since: float | None = None
         self.pid = 0
         self._connect = connect
-        self._patience = 1
+        self._timeout_factor = 1
         self._cut_pid = 0
         self._lock = threading.Lock()
 
@@ -57,12 +57,12 @@ class Watch:
         self._cut_pid = 0
         self.pid = pid
         if cut_pid not in (0, pid) and _is_working(connection, cut_pid, within_s=0):
-            self._patience *= 2
+            self._timeout_factor *= 2
 
     def _run(self, connection: Any, ended: threading.Event) -> None:
         while not ended.wait(QUIET_S / 10):
             since = self.since
-            if since is None or monotonic() - since < QUIET_S * self._patience:
+            if since is None or monotonic() - since < QUIET_S * self._timeout_factor:
                 continue
             with suppress(Exception):
                 if self.pid and within(ANSWER_S, self._ask):

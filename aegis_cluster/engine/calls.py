@@ -810,9 +810,11 @@ class EngineCalls:
             last=last,
         )  # fmt: skip
         deadline = partial(self.deadline, timeout)
-        tell = checked_progress(on_progress)
+        report_progress = checked_progress(on_progress)
         payloads = partial(Payloads, self.session, deadline)
-        return Messages(lambda: Searcher(self.cluster, search, payloads(), deadline, tell).run())
+        return Messages(
+            lambda: Searcher(self.cluster, search, payloads(), deadline, report_progress).run()
+        )
 
     @fixes(parameters=as_copy, types=as_copy)
     async def sql(
@@ -836,9 +838,9 @@ class EngineCalls:
         """
         from aegis_cluster.query.calls import answer, with_remarks
 
-        tell = checked_progress(on_progress)
+        report_progress = checked_progress(on_progress)
         asked = answer(
-            self.session, query, parameters, timeout, tell, lambda r: r.read_all(), types
+            self.session, query, parameters, timeout, report_progress, lambda r: r.read_all(), types
         )
         return with_remarks(*await asked)
 

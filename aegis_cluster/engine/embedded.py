@@ -70,7 +70,7 @@ class EmbeddedNode:
         self._node = InProcessNode(
             directory,
             durability=durability,
-            on_failed=self._tell,
+            on_failed=self._report_failure,
             listens_also=None if self._gateway is None else self._gateway.endpoints,
         )
         self._cluster: ClusterClient | None = None
@@ -99,7 +99,7 @@ class EmbeddedNode:
                 self.kafka = self._gateway.start(Gateway("kafka", KAFKA_MODULE, self.kafka))
             self._node.start()
             if self._node.is_new:
-                tell_new_directory(self._directory, self.path)
+                log_new_directory(self._directory, self.path)
             if self._gateway is not None:
                 self._gateway.wait()
         except BaseException:
@@ -159,7 +159,7 @@ class EmbeddedNode:
         if gateway is not None:
             gateway.close()
 
-    def _tell(self, error: BaseException) -> None:
+    def _report_failure(self, error: BaseException) -> None:
         """End all waiting calls, because the node has failed. The shard's thread calls this."""
         with suppress(RuntimeError):  # the event loop is closed
             self._asyncio.call_soon_threadsafe(self._failed, error)
@@ -169,7 +169,7 @@ class EmbeddedNode:
             self._cluster.fail(node_failure(self._directory, error))
 
 
-def tell_new_directory(given: Path, path: str) -> None:
+def log_new_directory(given: Path, path: str) -> None:
     """A relative path names another directory in a program that was started elsewhere."""
     if os.path.isabs(os.path.expanduser(given)):
         log.info("%s is a new, empty directory.", path)

@@ -24,7 +24,7 @@ from typing import Final
 from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.metadata import OneNodeRoutes
-from aegis_cluster.engine.embedded import node_failure, tell_new_directory
+from aegis_cluster.engine.embedded import log_new_directory, node_failure
 from aegis_cluster.errors import AegisError, CorruptLog, InvariantBroken, NotReady, StorageFailed
 from aegis_cluster.host import owners, system
 from aegis_cluster.host.loop_thread import in_thread
@@ -267,7 +267,7 @@ class SharedDirectory:
             for name in _SOCKETS:
                 owners.give(self._folder / name)
             if node.is_new:
-                tell_new_directory(self._given, self.path)
+                log_new_directory(self._given, self.path)
             succession.remove_stale_files()
             self._has_server.set()
             self._serve_until_replaced(succession)

@@ -71,9 +71,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("aegis_cluster.engine")
 
-PATIENCE_S: Final = 3.0
+CONNECT_NOTICE_S: Final = 3.0
 """Seconds without an answer after which the log says that the engine still tries to connect."""
-GLANCE_S: Final = 1.0
+FORKED_CONNECT_S: Final = 1.0
 """Seconds that a forked process waits for its first answer, before it goes on without."""
 
 
@@ -318,7 +318,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
             self.session.use(*await self._open_directory(self._directory))
         cluster = self.cluster
         with contextlib.suppress(AegisError):
-            await cluster.connect(cluster.deadline(min(self.request_timeout, GLANCE_S)))
+            await cluster.connect(cluster.deadline(min(self.request_timeout, FORKED_CONNECT_S)))
 
     async def _rejoin(self) -> None:
         """Try to use a shared directory again after its failure."""
@@ -332,11 +332,11 @@ class StreamingEngine(EngineCalls, LegacyMethods):
     async def _connect(self) -> None:
         cluster = self._client()
 
-        def tell() -> None:
+        def log_notice() -> None:
             why = cluster.refusal or f"No node answers yet at {', '.join(self._bootstrap)}."
             log.warning("%s The engine tries for %g seconds.", why, self.request_timeout)
 
-        notice = asyncio.get_running_loop().call_later(PATIENCE_S, tell)
+        notice = asyncio.get_running_loop().call_later(CONNECT_NOTICE_S, log_notice)
         try:
             await self.session.open(cluster, self._client)
         finally:
@@ -383,8 +383,8 @@ class StreamingEngine(EngineCalls, LegacyMethods):
             await self._close_node()
             return
         await home.leave()
-        patience = self.request_timeout if timeout is None else arguments.seconds(timeout)
-        until = asyncio.get_running_loop().time() + patience
+        timeout_s = self.request_timeout if timeout is None else arguments.seconds(timeout)
+        until = asyncio.get_running_loop().time() + timeout_s
         async with contextlib.AsyncExitStack() as ends:
             # These run from the last to the first, even if another one raises: a callback may
             # fail, and the caller may be cancelled.
@@ -477,17 +477,17 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         from aegis_cluster.backup.summary import summary_of
 
         on_progress = checked_progress(on_progress)
-        patience_s = self.request_timeout if timeout is None else arguments.seconds(timeout)
+        timeout_s = self.request_timeout if timeout is None else arguments.seconds(timeout)
         try:
             archive = open_archive(location)
             async with contextlib.nullcontext() if self.is_embedded else noticed(self.cluster):
                 manifest = await create_backup(
-                    self.cluster, archive, patience_s=patience_s, full=full, on_progress=on_progress
+                    self.cluster, archive, patience_s=timeout_s, full=full, on_progress=on_progress
                 )
         except Exception:
             await note_failed(self.cluster)
             raise
-        await note_finished(self.cluster, manifest, patience_s)
+        await note_finished(self.cluster, manifest, timeout_s)
         return await asyncio.to_thread(summary_of, manifest)
 
     def lease(
@@ -511,10 +511,10 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         """
         from aegis_cluster.client.leases import Leases, PendingLease
 
-        patience = self.request_timeout if timeout is None else timeout
+        timeout_s = self.request_timeout if timeout is None else timeout
         acquire = Leases(self.cluster).acquire
         return PendingLease(
-            partial(acquire, name, ttl=ttl, holder=holder, wait=wait, timeout=patience)
+            partial(acquire, name, ttl=ttl, holder=holder, wait=wait, timeout=timeout_s)
         )
 
     def channel(self, topic: str, *, type: TypeOf[ModelT] = NO_TYPE) -> Channel[ModelT]:

@@ -39,7 +39,7 @@ class Write:
     size: int
 
 
-class Call:
+class AppendCall:
     """One append, from its call until its result.
 
     partitions: how many its store has.
@@ -66,12 +66,12 @@ class Call:
             self.is_alone |= not write.records
         self.needs_transaction = self.spans_partitions or bool(messages)
         self.may_be_stored = False
-        self.group: Group | None = None
+        self.group: AppendGroup | None = None
         """None while it waits."""
 
 
 @dataclass(slots=True)
-class Part:
+class PartitionBatch:
     """The batch of one partition.
 
     ranks: see `Annotation`.
@@ -88,17 +88,17 @@ class Part:
         return all(not stream.ids or stream.marks is not None for stream in self.streams)
 
 
-class Group:
+class AppendGroup:
     """Appends that are sent together."""
 
     def __init__(self) -> None:
-        self.calls: list[Call] = []
-        self.parts: dict[int, Part] = {}
+        self.calls: list[AppendCall] = []
+        self.parts: dict[int, PartitionBatch] = {}
         self.has_ranks = self.has_chains = self.spans_partitions = False
         self.task: asyncio.Task[Any] | None = None
         self._ranks = 0
 
-    def fits(self, call: Call) -> bool:
+    def fits(self, call: AppendCall) -> bool:
         for write in call.writes:
             part = self.parts.get(write.partition)
             if part is not None and (
@@ -108,7 +108,7 @@ class Group:
                 return False
         return call.partitions == self.calls[0].partitions
 
-    def add(self, call: Call) -> None:
+    def add(self, call: AppendCall) -> None:
         """Add an append to streams that the group does not have yet."""
         self.calls.append(call)
         call.group = self
@@ -117,7 +117,7 @@ class Group:
         for write in call.writes:
             part = self.parts.get(write.partition)
             if part is None:
-                part = self.parts[write.partition] = Part()
+                part = self.parts[write.partition] = PartitionBatch()
             part.streams.append(write.append)
             if write.records:
                 part.records += write.records
@@ -126,7 +126,7 @@ class Group:
                 self._ranks += 1
         self.has_ranks |= self._ranks - ranks > 1
 
-    def chain(self, call: Call) -> bool:
+    def chain(self, call: AppendCall) -> bool:
         """Add the next append to the stream of the last one, if possible."""
         last = self.calls[-1]
         write = call.writes[0]

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.basics.concurrency.tasks import Alarm, Tasks
 from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.errors import AegisError, OutcomeUnknown, RequestTimeout, StreamHeld
-from aegis_cluster.event.append_group import Call, Group
+from aegis_cluster.event.append_group import AppendCall, AppendGroup
 from aegis_cluster.event.link import OBSTACLES
 from aegis_cluster.event.transactions import TIMEOUT_MS, EventTransactions
 
@@ -52,11 +52,11 @@ class AppendQueue:
         self._cluster = session.cluster
         self._transactions = EventTransactions(session, link)
         self._loop = asyncio.get_running_loop()
-        self._streams: dict[str, deque[Call]] = {}
+        self._streams: dict[str, deque[AppendCall]] = {}
         """The unfinished appends to each stream, in the order of the calls."""
-        self._ready: tuple[dict[Call, None], ...] = ({}, {})
+        self._ready: tuple[dict[AppendCall, None], ...] = ({}, {})
         """The appends that are the first of their streams: without and with a transaction."""
-        self._in_flight: tuple[dict[Group, float], ...] = ({}, {})
+        self._in_flight: tuple[dict[AppendGroup, float], ...] = ({}, {})
         self._is_woken = False
         self._gathered = Alarm(self._loop, lambda _: self._wake())
         self._deadlines = Alarm(self._loop, self._expire)
@@ -115,7 +115,7 @@ class AppendQueue:
     ) -> list[Appended]:
         """Store all events and messages, or none. Raises the errors of `EventStore.append`."""
         undelayed = deadline - self._cluster.delays.total_s
-        call = Call(writes, messages, partitions, undelayed, self._loop.create_future())
+        call = AppendCall(writes, messages, partitions, undelayed, self._loop.create_future())
         for write in writes:
             self._streams.setdefault(write.append.stream, deque()).append(call)
         self._offer(call)
@@ -125,13 +125,13 @@ class AppendQueue:
             self._withdraw(call)
             raise
 
-    def _deadline(self, call: Call) -> float:
+    def _deadline(self, call: AppendCall) -> float:
         """Deadlines stand still while a quota delays this client."""
         return call.deadline + self._cluster.delays.total_s
 
     # ---- waiting
 
-    def _offer(self, call: Call) -> None:
+    def _offer(self, call: AppendCall) -> None:
         """Have a call sent, once no earlier one has one of its streams."""
         self._deadlines.ring_by(self._deadline(call))
         for write in call.writes:
@@ -140,7 +140,7 @@ class AppendQueue:
         self._ready[call.needs_transaction][call] = None
         self._wake()
 
-    def _remove(self, call: Call) -> None:
+    def _remove(self, call: AppendCall) -> None:
         self._ready[call.needs_transaction].pop(call, None)
         writes = call.writes
         call.writes = ()
@@ -152,7 +152,7 @@ class AppendQueue:
             elif calls[0].group is None:
                 self._offer(calls[0])
 
-    def _withdraw(self, call: Call) -> None:
+    def _withdraw(self, call: AppendCall) -> None:
         group = call.group
         if group is None:
             self._remove(call)
@@ -193,9 +193,9 @@ class AppendQueue:
             else:
                 self._start(list(ready))
 
-    def _start(self, calls: Iterable[Call]) -> None:
+    def _start(self, calls: Iterable[AppendCall]) -> None:
         now = self._loop.time()
-        shared = dict[int, Group]()
+        shared = dict[int, AppendGroup]()
         for call in calls:
             del self._ready[call.needs_transaction][call]
             if call.future.done():
@@ -207,20 +207,20 @@ class AppendQueue:
             group = shared.get(key)
             if group is None or not group.fits(call):
                 group = shared[key] = self._new_group()
-                if key not in self.link.troubled:
+                if key not in self.link.failing:
                     self._in_flight[call.needs_transaction][group] = now + GATHER_S
             group.add(call)
             for following in islice(self._streams[call.writes[0].append.stream], 1, None):
                 if following.future.done() or not group.chain(following):
                     break
 
-    def _new_group(self) -> Group:
-        group = Group()
+    def _new_group(self) -> AppendGroup:
+        group = AppendGroup()
         group.task = self._tasks.start_awaited(self._send(group))
         group.task.add_done_callback(partial(self._ended, group))
         return group
 
-    async def _send(self, group: Group) -> None:
+    async def _send(self, group: AppendGroup) -> None:
         """Give the calls their results. Those that get none are sent again."""
         deadline = min([call.deadline for call in group.calls]) + self._cluster.delays.total_s
         try:
@@ -236,7 +236,7 @@ class AppendQueue:
             if not call.future.done():
                 call.future.set_result(result)
 
-    async def _store(self, group: Group, deadline: float) -> Mapping[int, events.Appended]:
+    async def _store(self, group: AppendGroup, deadline: float) -> Mapping[int, events.Appended]:
         if not group.calls[0].needs_transaction:
             (partition,) = group.parts
             return {partition: await self.link.append(group, partition, deadline)}
@@ -248,7 +248,7 @@ class AppendQueue:
                 self._unshared_until = self._loop.time() + UNSHARED_S
             raise
 
-    def _failed(self, group: Group, error: AegisError) -> None:
+    def _failed(self, group: AppendGroup, error: AegisError) -> None:
         obstacles = error.details.pop(OBSTACLES, None)
         for call in group.calls:
             call.may_be_stored |= isinstance(error, OutcomeUnknown)
@@ -262,7 +262,7 @@ class AppendQueue:
                 names = (write.append.stream for write in call.writes)
                 call.is_alone = not obstacles or any(name in obstacles for name in names)
 
-    def _ended(self, group: Group, task: asyncio.Task[None]) -> None:
+    def _ended(self, group: AppendGroup, task: asyncio.Task[None]) -> None:
         """This runs after the callers have resumed, so their next appends go together."""
         self._in_flight[group.calls[0].needs_transaction].pop(group, None)
         failure = None if task.cancelled() else task.exception()
@@ -285,7 +285,7 @@ class AppendQueue:
             self._wake()
 
 
-def _fail(call: Call, error: BaseException) -> None:
+def _fail(call: AppendCall, error: BaseException) -> None:
     if call.may_be_stored and isinstance(error, RequestTimeout | StreamHeld):
         error = OutcomeUnknown(f"An earlier attempt was not answered, and now: {error}")
     if not call.future.done():

@@ -41,7 +41,7 @@ READS_KEPT: Final = 8
 """The number of these reads to keep for each partition."""
 
 
-class _Stored(NamedTuple):
+class _PrefetchedEvent(NamedTuple):
     """An event that was read ahead. It is decoded on delivery, so its errors are its own."""
 
     stream: str
@@ -115,7 +115,7 @@ class EventConsumer:
         """The messages of the last read. It is for this package."""
         self._store = store
         self._filter = chosen
-        self._read: defaultdict[int, deque[dict[int, _Stored]]]
+        self._read: defaultdict[int, deque[dict[int, _PrefetchedEvent]]]
         self._read = defaultdict(lambda: deque(maxlen=READS_KEPT))
         """By partition and offset, events that were read and not returned yet. The server may
         deliver events of different streams in another order than that of the log."""
@@ -237,7 +237,7 @@ class EventConsumer:
             return None
         return self._store.decode(stored.stream, stored.version, partition, stored.record)
 
-    async def _stored_at(self, partition: int, offset: int) -> _Stored | None:
+    async def _stored_at(self, partition: int, offset: int) -> _PrefetchedEvent | None:
         """The record at an offset; None if it was deleted from its stream. Raises
         `OffsetOutOfRange` if retention has removed it."""
         for events in self._read[partition]:
@@ -257,11 +257,11 @@ class EventConsumer:
         return events.pop(offset, None)
 
 
-def _stored(batch: RecordColumns) -> Iterator[_Stored]:
+def _stored(batch: RecordColumns) -> Iterator[_PrefetchedEvent]:
     placed = decode_annotation(batch.annotation)
     versions = [(events.stream, events.first + n) for events in placed for n in range(events.count)]
     for record in batch.records():
-        yield _Stored(*versions[record.offset - batch.base_offset], record)
+        yield _PrefetchedEvent(*versions[record.offset - batch.base_offset], record)
 
 
 def _messages(events: Sequence[LeasedEvent]) -> list[LeasedMessage]:

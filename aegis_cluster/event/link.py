@@ -33,7 +33,7 @@ from aegis_cluster.errors import (
     TopicNotFound,
     UnsupportedVersion,
 )
-from aegis_cluster.event.pages import Decoded, FrameDecoder, Page, batches_from, page_from
+from aegis_cluster.event.pages import Decoded, FrameDecoder, StreamPage, batches_from, page_from
 from aegis_cluster.event.shared_requests import SharedRequests
 from aegis_cluster.ids import LogId, RecordOffset
 from aegis_cluster.limits import KIB, MIB, STREAM_NAME_CHARS_MAX
@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.connection.metadata import ShardAddress
     from aegis_cluster.client.read.checkpoint import Point
-    from aegis_cluster.event.append_group import Group
+    from aegis_cluster.event.append_group import AppendGroup
     from aegis_cluster.event.names import Filter
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.base import Request
@@ -100,7 +100,7 @@ class Within(NamedTuple):
     reserved: dict[int, int]
 
 
-class _Read(NamedTuple):
+class _SharedRead(NamedTuple):
     """A read that waits for a shared request. Its result is None if it has to be sent alone."""
 
     request: ReadStream
@@ -114,13 +114,13 @@ class EventLink:
     def __init__(self, cluster: ClusterClient, topic: str) -> None:
         self._cluster = cluster
         self.topic = topic
-        self.troubled: set[int] = set()
+        self.failing: set[int] = set()
         """The partitions whose leader has failed to answer the last append."""
         self._appends = SharedRequests(cluster, AppendEvents, Appended)
         self._reads = SharedRequests(cluster, ReadStreams, StreamsRead)
         self._stamps = SharedRequests(cluster, AskStamps, Stamped)
         self._reservations = SharedRequests(cluster, ReserveStamps, Stamped)
-        self._waiting_reads: dict[int, list[_Read]] = {}
+        self._waiting_reads: dict[int, list[_SharedRead]] = {}
         self._frames = FrameDecoder()
         self._tasks = Tasks()
         self._warning = RepeatedWarning(log_)
@@ -128,7 +128,7 @@ class EventLink:
     # ---- appends
 
     async def append(
-        self, group: Group, partition: int, deadline: float, within: Within | None = None
+        self, group: AppendGroup, partition: int, deadline: float, within: Within | None = None
     ) -> Appended:
         """Append a group's events of one partition, all of them or none. Raises
         `WrongExpectedVersion`, `StreamDeleted`, …; `RequestTimeout`, `OutcomeUnknown`."""
@@ -160,13 +160,13 @@ class EventLink:
 
         def failed(error: AegisError) -> None:
             if not isinstance(error, StreamHeld):
-                self.troubled.add(partition)
+                self.failing.add(partition)
             for call in group.calls:
                 call.may_be_stored |= within is None and isinstance(error, OutcomeUnknown)
 
         count = group.calls[0].partitions
         answer = await self._ask_leader(partition, ask, deadline, count, failed)
-        self.troubled.discard(partition)
+        self.failing.discard(partition)
         if isinstance(answer, StreamHeld):
             raise answer
         self._note(answer.stamp)
@@ -258,10 +258,10 @@ class EventLink:
         *,
         backwards: bool = False,
         unless_settings: bool = False,
-    ) -> Page:
+    ) -> StreamPage:
         """The next page of a stream's present events. Raises `RequestTimeout`, `Corruption`, …."""
         request = ReadStream(LogId(0), stream, start, limit, backwards, READ_BYTES, unless_settings)
-        waiting = _Read(request, deadline, asyncio.get_running_loop().create_future())
+        waiting = _SharedRead(request, deadline, asyncio.get_running_loop().create_future())
         reads = self._waiting_reads.get(partition)
         if reads is None or len(reads) == READS_MAX:
             reads = self._waiting_reads[partition] = []
@@ -273,7 +273,7 @@ class EventLink:
         self._note(head.stamp)
         return page_from(head, decoded, start, limit, backwards=backwards)
 
-    async def _read_together(self, partition: int, reads: list[_Read]) -> None:
+    async def _read_together(self, partition: int, reads: list[_SharedRead]) -> None:
         """Make one attempt for all. Errors and retries are left to each read by itself."""
         self._waiting_reads.pop(partition, None)
         metadata = self._cluster.metadata
@@ -300,7 +300,7 @@ class EventLink:
             if not is_answer(error):
                 metadata.forget_leader(log)
 
-    def _leave_alone(self, partition: int, reads: list[_Read], _: object) -> None:
+    def _leave_alone(self, partition: int, reads: list[_SharedRead], _: object) -> None:
         if self._waiting_reads.get(partition) is reads:  # its task was cancelled before its start
             del self._waiting_reads[partition]
         for waiting in reads:

@@ -31,7 +31,7 @@ from aegis_cluster.wire.partitioner import partition_for
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.event.pages import Page
+    from aegis_cluster.event.pages import StreamPage
     from aegis_cluster.event.subjects import SubjectKeys
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.events import StreamRead
@@ -153,13 +153,13 @@ class EventLog:
         head = await self._head(stream, self._engine.deadline(timeout))
         return StreamInfo(stream, head.last, head.before, head.deleted == 1, head.deleted == 2)
 
-    async def page(self, stream: str, start: int) -> Page:
+    async def page(self, stream: str, start: int) -> StreamPage:
         """The next events of a stream from a version on, for subscriptions."""
         return await self._page(stream, start, self._engine.deadline(None))
 
     async def _page(
         self, stream: str, start: int | None, deadline: float, limit: int | None = None
-    ) -> Page:
+    ) -> StreamPage:
         partition = await self._partition(stream, deadline)
         return await self.link.read(partition, stream, start, limit, deadline)
 

@@ -35,7 +35,7 @@ KEPT_BYTES: Final = 1 * MIB
 KEPT_S: Final = 5.0
 
 
-class Page(NamedTuple):
+class StreamPage(NamedTuple):
     """Some events of a stream, each with its version, in the requested order.
 
     following: the version from which to read the rest; None: there is no more.
@@ -105,7 +105,7 @@ def _decoded(frame: bytes, header: FrameHeader) -> Decoded:
 
 def page_from(
     head: StreamRead, decoded: Decoded, start: int | None, limit: int | None, *, backwards: bool
-) -> Page:
+) -> StreamPage:
     """The requested versions of a stream, from frames that may also contain other events."""
     following = head.following
     by_offset, scavenged, batches = decoded
@@ -131,7 +131,7 @@ def page_from(
     if limit is not None and len(records) >= limit:
         records = records[:limit]
         following = None
-    return Page(head, records, following, batches)
+    return StreamPage(head, records, following, batches)
 
 
 def batches_from(

@@ -70,9 +70,9 @@ async def _pending(
     ranges = {number: offsets}
     return [
         header.base_offset
-        async for piece in scan(
+        async for chunk in scan(
             cluster, info, ranges, lambda: deadline, take, Isolation.UNCOMMITTED
         )
-        for header in (batch_header(stored.batch) for stored in piece.batches)
+        for header in (batch_header(stored.batch) for stored in chunk.batches)
         if since.get(header.producer_id, offsets.stop) <= header.base_offset < offsets.stop
     ]

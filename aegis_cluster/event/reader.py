@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.records import RecordColumns
 
-PIECE_EVENTS: Final = 256
+CHUNK_EVENTS: Final = 256
 """The number of events to decode without a pause, which takes about two milliseconds."""
 HELD_BATCHES: Final = 16
 """A partition is not read further while so many of its batches wait for other partitions."""
@@ -43,7 +43,7 @@ MERGE_BYTES: Final = 4 * MIB
 
 
 @dataclass(slots=True)
-class Piece:
+class EventChunk:
     """The next events, and by partition the batches that were read for them. No append to one
     partition is in two pieces; in the global order, no append at all."""
 
@@ -78,7 +78,7 @@ class _Frame(NamedTuple):
     annotation: Annotation = Annotation([], 0, [])
 
 
-class _Held:
+class _MergeBuffer:
     """The frames that wait in a merge."""
 
     def __init__(self) -> None:
@@ -102,7 +102,7 @@ class _Held:
         return frames
 
 
-class Reader:
+class EventReader:
     """Reads partitions from a checkpoint that was checked, each in its own order."""
 
     def __init__(
@@ -119,7 +119,7 @@ class Reader:
         """The partitions that are still read through the index."""
         self._due: list[Iterable[_Frame]] = []
 
-    async def pieces(self, begin: Checkpoint) -> AsyncGenerator[Piece]:
+    async def chunks(self, begin: Checkpoint) -> AsyncGenerator[EventChunk]:
         try:
             self._positions = begin.offsets
             if self._filter.is_narrow:
@@ -128,8 +128,8 @@ class Reader:
                 self._fetcher.add_at(self._info, begin)
             while not self._is_done():
                 await self._read_more()
-                for piece in self._decoded(self._take()):
-                    yield piece
+                for chunk in self._decoded(self._take()):
+                    yield chunk
         finally:
             await self._fetcher.close()
 
@@ -219,36 +219,36 @@ class Reader:
 
     # ---- decoding
 
-    def _decoded(self, groups: Iterable[Iterable[_Frame]]) -> Iterator[Piece]:
+    def _decoded(self, groups: Iterable[Iterable[_Frame]]) -> Iterator[EventChunk]:
         """Yield the events of groups of frames. Those before an error are yielded first."""
-        piece = Piece()
+        chunk = EventChunk()
         try:
             for group in groups:
-                self._decode(list(group), piece)
-                if len(piece.events) >= PIECE_EVENTS:
-                    yield piece
-                    piece = Piece()
+                self._decode(list(group), chunk)
+                if len(chunk.events) >= CHUNK_EVENTS:
+                    yield chunk
+                    chunk = EventChunk()
         except Exception:
-            yield piece
+            yield chunk
             raise
-        if piece.spans:
-            yield piece
+        if chunk.spans:
+            yield chunk
 
-    def _decode(self, frames: list[_Frame], piece: Piece) -> None:
+    def _decode(self, frames: list[_Frame], chunk: EventChunk) -> None:
         if len(frames) > 1 and any(frame.annotation.ranks for frame in frames):
-            piece.events += self._by_rank(frames)
+            chunk.events += self._by_rank(frames)
             frames = [frame._replace(batch=None) for frame in frames]
         for frame in frames:
             try:
-                piece.events += self._events_of(frame)
+                chunk.events += self._events_of(frame)
             except Exception:
                 if frame.batch is None or len(frame.batch) == 1 or frame.annotation.ranks:
                     raise
                 # Several appends share a batch, so find the event that fails.
                 rows = [frame.batch.part(row, row + 1) for row in range(len(frame.batch))]
-                self._decode([frame._replace(span=Span.of(row), batch=row) for row in rows], piece)
+                self._decode([frame._replace(span=Span.of(row), batch=row) for row in rows], chunk)
             else:
-                piece.spans.setdefault(frame.partition, []).append(frame.span)
+                chunk.spans.setdefault(frame.partition, []).append(frame.span)
 
     def _by_rank(self, frames: list[_Frame]) -> Iterator[Event]:
         """The events of an append to several partitions, in the order of its call."""
@@ -280,7 +280,7 @@ class _IndexCursor:
     frames: Sequence[int] = ()
 
 
-class MergingReader(Reader):
+class MergingReader(EventReader):
     """Reads all partitions in the global order. With ends, it stops after the highest stamp that
     lies before them."""
 
@@ -288,7 +288,7 @@ class MergingReader(Reader):
         self, store: EventLog, info: TopicInfo, chosen: Filter, bounds: Bounds, buffer_bytes: int
     ) -> None:
         super().__init__(store, info, chosen, bounds, min(buffer_bytes, MERGE_BYTES))
-        self._held = _Held()
+        self._held = _MergeBuffer()
         self._merge = Merge(self._held, dict.fromkeys(range(len(info.partitions)), 0))
         self._ends = SourceEnds[int]()
         self._wanted = bounds.stamp + 1

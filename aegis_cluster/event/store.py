@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.persistent import PersistentConfig
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.event.log import Upcaster
-    from aegis_cluster.event.pages import Page
+    from aegis_cluster.event.pages import StreamPage
     from aegis_cluster.event.subjects import SubjectKeys
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -455,7 +455,11 @@ class EventStore(EventLog):
         return await self._history(stream, snapshot, deadline)
 
     async def _history(
-        self, stream: str, snapshot: _Snapshot | None, deadline: float, page: Page | None = None
+        self,
+        stream: str,
+        snapshot: _Snapshot | None,
+        deadline: float,
+        page: StreamPage | None = None,
     ) -> _History:
         """The events after a snapshot, or those since the stream was last deleted.
 

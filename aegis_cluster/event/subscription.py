@@ -30,7 +30,7 @@ from aegis_cluster.client.session import IS_FAILING, Work
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event.names import Filter as Filter  # noqa: TC001 - found here too
 from aegis_cluster.event.present import Present, present_of
-from aegis_cluster.event.reader import Bounds, MergingReader, Piece, Reader
+from aegis_cluster.event.reader import Bounds, EventChunk, EventReader, MergingReader
 from aegis_cluster.host import python_internals
 
 if TYPE_CHECKING:
@@ -100,12 +100,12 @@ class EventSubscription(Work):
         self._offsets = self._start.offsets if self._start else {}
         self._is_global = is_global and chosen.name is None
         self._bounds: Bounds | None = None
-        self._pieces: AsyncGenerator[Piece] | None = None
-        self._coming: asyncio.Future[Piece | None] | None = None
+        self._chunks: AsyncGenerator[EventChunk] | None = None
+        self._coming: asyncio.Future[EventChunk | None] | None = None
         """The next piece, which is being read. It stays here if the caller stops waiting."""
         self._tasks = Tasks()
         self._ready: Iterator[Event] = iter(())
-        self._ahead: deque[Piece] = deque()
+        self._ahead: deque[EventChunk] = deque()
         """Pieces that were read already and come after `_ready`."""
         self.delivery: Delivery[Event] = Delivery()
         """The events of the last read. It is for this package."""
@@ -241,7 +241,7 @@ class EventSubscription(Work):
             if not await self._more(until):
                 return []
         # Events are taken only after the last step that may be cancelled or fail.
-        count = length_hint(self._ready) + sum(len(piece.events) for piece in self._ahead)
+        count = length_hint(self._ready) + sum(len(chunk.events) for chunk in self._ahead)
         while count < max_events and await self._read_on(0.0):
             count += len(self._ahead[-1].events)
         return self._take(max_events)
@@ -276,19 +276,19 @@ class EventSubscription(Work):
     def _go_on(self) -> None:
         """Make the next piece of `_ahead` ready."""
         self._all_handed_out()
-        piece = self._ahead.popleft()
-        self._ready = iter(piece.events)
-        self._spans = piece.spans
+        chunk = self._ahead.popleft()
+        self._ready = iter(chunk.events)
+        self._spans = chunk.spans
 
     async def _read_on(self, until: float | None) -> bool:
         """Add a piece to `_ahead`; False at the end, or if none comes before the time `until`."""
         if self._closed:
             return False
-        if self._pieces is None:
+        if self._chunks is None:
             self._store.engine.session.users.add(self)  # from here on the engine closes it
-            self._pieces = self._read()
+            self._chunks = self._read()
         if self._coming is None:
-            self._coming = self._tasks.start_awaited(self._next_piece(self._pieces))
+            self._coming = self._tasks.start_awaited(self._next_chunk(self._chunks))
         left = None if until is None else max(0.0, until - asyncio.get_running_loop().time())
         self._is_waiting = True
         done, _ = await asyncio.wait({self._coming}, timeout=left)
@@ -299,24 +299,24 @@ class EventSubscription(Work):
             return False  # the error is raised once the events before it are returned
         coming = self._coming
         self._coming = None
-        piece = None
+        chunk = None
         try:
-            piece = coming.result()
+            chunk = coming.result()
         except Exception:
-            self._pieces = None  # or the next call would take the dead generator for the end
+            self._chunks = None  # or the next call would take the dead generator for the end
             raise
         finally:
-            if piece is None:  # the end, or an error
+            if chunk is None:  # the end, or an error
                 self._store.engine.session.users.discard(self)
-        if piece is None:
+        if chunk is None:
             self._is_at_end = True
             return False
-        self._ahead.append(piece)
+        self._ahead.append(chunk)
         return True
 
     @staticmethod
-    async def _next_piece(pieces: AsyncGenerator[Piece, None]) -> Piece | None:
-        return await anext(pieces, None)
+    async def _next_chunk(chunks: AsyncGenerator[EventChunk, None]) -> EventChunk | None:
+        return await anext(chunks, None)
 
     def _all_handed_out(self) -> None:
         self._earlier |= {partition: self._batches_of(partition) for partition in self._spans}
@@ -346,10 +346,10 @@ class EventSubscription(Work):
         self._ahead.clear()
         self._store.engine.session.users.discard(self)
         await self._tasks.close()
-        pieces = self._pieces
-        self._pieces = None
-        if pieces is not None:
-            await pieces.aclose()
+        chunks = self._chunks
+        self._chunks = None
+        if chunks is not None:
+            await chunks.aclose()
 
     @property
     def label(self) -> str:
@@ -362,7 +362,7 @@ class EventSubscription(Work):
 
     # ---- reading
 
-    async def _read(self) -> AsyncGenerator[Piece]:
+    async def _read(self) -> AsyncGenerator[EventChunk]:
         info = await self._store.info()
         partitions = range(len(info.partitions))
         name = self._filter.name
@@ -374,10 +374,10 @@ class EventSubscription(Work):
         begin = dict(self._read_so_far().points)
         if name is not None and self._start is None and not self._from_now:
             after = self._offsets.get(partitions[0], 0)  # more than 0 after an error
-            async for piece in self._stream_so_far(name, partitions[0]):
-                if (ends := _ends_of(piece.spans))[partitions[0]].offset > after or not after:
-                    events = [event for event in piece.events if (event.offset or 0) >= after]
-                    yield Piece(events, piece.spans)
+            async for chunk in self._stream_so_far(name, partitions[0]):
+                if (ends := _ends_of(chunk.spans))[partitions[0]].offset > after or not after:
+                    events = [event for event in chunk.events if (event.offset or 0) >= after]
+                    yield EventChunk(events, chunk.spans)
                     begin |= ends
         at = Checkpoint(begin) if name is None else Checkpoint(begin).only(partitions)
         while True:
@@ -388,10 +388,10 @@ class EventSubscription(Work):
                     self._points[number] = point
             points = dict(checked.points)
             try:
-                async with aclosing(self._follow(await self._store.info(), checked)) as pieces:
-                    async for piece in pieces:
-                        points |= _ends_of(piece.spans)
-                        yield piece
+                async with aclosing(self._follow(await self._store.info(), checked)) as chunks:
+                    async for chunk in chunks:
+                        points |= _ends_of(chunk.spans)
+                        yield chunk
                 return
             except OffsetOutOfRange:  # the check says what was lost, if anything
                 at = Checkpoint(points)
@@ -436,7 +436,7 @@ class EventSubscription(Work):
         skips = self._from_now and stamp > 0
         self._bounds = Bounds(None if self._live else ends, stamp, skips, present)
 
-    async def _stream_so_far(self, name: str, partition: int) -> AsyncGenerator[Piece]:
+    async def _stream_so_far(self, name: str, partition: int) -> AsyncGenerator[EventChunk]:
         """Read the events of a stream through its index, up to the last version at the time of the
         first reply."""
         start = 0
@@ -461,7 +461,7 @@ class EventSubscription(Work):
             if events:
                 spans = [span for span in page.batches if span.first < behind]
                 spans[-1] = spans[-1]._replace(end=behind)
-                yield Piece(self._filter.of_types(events), {partition: spans})
+                yield EventChunk(self._filter.of_types(events), {partition: spans})
             if failure is not None:
                 raise failure
             if page.following is None or page.following > last:
@@ -470,12 +470,12 @@ class EventSubscription(Work):
         # An open transaction on other streams may have begun before the newest event of this one.
         at = Checkpoint.of({partition: max(end, behind)})
         point = (await retry_transient(partial(self._checked, at))).points[partition]
-        yield Piece([], {partition: [Span.before(point)]})
+        yield EventChunk([], {partition: [Span.before(point)]})
 
-    def _follow(self, info: TopicInfo, begin: Checkpoint) -> AsyncGenerator[Piece]:
-        kind = MergingReader if self._is_global and len(info.partitions) > 1 else Reader
+    def _follow(self, info: TopicInfo, begin: Checkpoint) -> AsyncGenerator[EventChunk]:
+        kind = MergingReader if self._is_global and len(info.partitions) > 1 else EventReader
         bounds = self._bounds or Bounds()
-        return kind(self._store, info, self._filter, bounds, self.buffer_bytes_max).pieces(begin)
+        return kind(self._store, info, self._filter, bounds, self.buffer_bytes_max).chunks(begin)
 
 
 class _Steps(AsyncLoopIterator):

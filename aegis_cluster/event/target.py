@@ -129,7 +129,7 @@ def note_name(kind: str, name: str) -> str:
     return f"aegis {kind}: {name}"
 
 
-class _Cursor(sqlite3.Cursor):
+class _AdaptingCursor(sqlite3.Cursor):
     """Takes all types of values."""
 
     def execute(self, sql: str, parameters: Any = (), /) -> Self:
@@ -142,7 +142,7 @@ class _Cursor(sqlite3.Cursor):
 _execute: Final[Callable[..., sqlite3.Cursor]] = sqlite3.Connection.execute
 
 
-class _Connection(sqlite3.Connection):
+class _ProjectionConnection(sqlite3.Connection):
     """The connection that projections get. They cannot end its transaction, because it contains the
     results of many events and the position."""
 
@@ -150,7 +150,7 @@ class _Connection(sqlite3.Connection):
     """Whether a projection has called `rollback`."""
     _is_ours = False
 
-    def cursor(self, factory: Any = _Cursor) -> Any:
+    def cursor(self, factory: Any = _AdaptingCursor) -> Any:
         return super().cursor(factory)
 
     def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
@@ -162,7 +162,7 @@ class _Connection(sqlite3.Connection):
         return _execute(self, sql, converted(parameters, for_sqlite))
 
     def executemany(self, sql: str, rows: Any, /) -> sqlite3.Cursor:
-        return _Cursor(self).executemany(sql, rows)
+        return _AdaptingCursor(self).executemany(sql, rows)
 
     def transact(self, sql: str) -> None:
         """Begin or end the transaction. The SQL comment makes the statement different from those of
@@ -200,10 +200,10 @@ class _Connection(sqlite3.Connection):
     def executescript(self, sql_script: str) -> sqlite3.Cursor:
         """Run statements in the open transaction. The original method of `sqlite3` would commit it
         first."""
-        cursor = _Cursor(self)
+        cursor = _AdaptingCursor(self)
         statement = ""
-        for piece in sql_script.split(";"):
-            statement += piece + ";"
+        for fragment in sql_script.split(";"):
+            statement += fragment + ";"
             if sqlite3.complete_statement(statement):
                 cursor.execute(statement)
                 statement = ""
@@ -216,7 +216,7 @@ class SQLiteTarget(OwnTarget):
 
     def __init__(self, path: str | Path) -> None:
         self._address = Address(os.fsdecode(Path(path)), False)
-        self._database = SQLite(self._address.place, timeout=BUSY_S, factory=_Connection)
+        self._database = SQLite(self._address.place, timeout=BUSY_S, factory=_ProjectionConnection)
         self._is_open = False
 
     def open(self) -> None:
@@ -303,7 +303,7 @@ class SQLiteTarget(OwnTarget):
             f"INSERT OR REPLACE INTO {PROGRESS_TABLE} VALUES (?, ?, ?)", (name, revision, text)
         )
 
-    def _opened(self) -> _Connection:
+    def _opened(self) -> _ProjectionConnection:
         if not self._is_open:
             raise Misuse(NOT_OPEN)
         if self._database.connection is None:
@@ -312,10 +312,10 @@ class SQLiteTarget(OwnTarget):
             except BaseException:
                 self._database.close()
                 raise
-        db: _Connection = self._database.connection
+        db: _ProjectionConnection = self._database.connection
         return db
 
-    def _prepare(self, db: _Connection) -> None:
+    def _prepare(self, db: _ProjectionConnection) -> None:
         db.set_authorizer(db.authorize)
         db.execute("PRAGMA journal_mode = WAL")
         # A power cut may undo the newest transactions with their progress. They are repeated then.

@@ -44,7 +44,7 @@ from aegis_cluster.wire.messages.events import HOLD_MS_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
-    from aegis_cluster.event.append_group import Group
+    from aegis_cluster.event.append_group import AppendGroup
     from aegis_cluster.event.link import EventLink
     from aegis_cluster.wire.messages.events import Appended
     from aegis_cluster.wire.messages.transactions import Identity
@@ -63,7 +63,7 @@ WRITERS_MAX: Final = 32
 
 
 @dataclass(slots=True, eq=False)
-class _Writer:
+class _TransactionalWriter:
     """A transactional id, which is used for one transaction after the other.
 
     identity: that of the next transaction; None: ask the coordinator.
@@ -77,8 +77,8 @@ class _Writer:
     aborting: bool = False
 
 
-def _new_writer() -> _Writer:
-    return _Writer(f"events-{uuid.uuid4().hex}")
+def _new_writer() -> _TransactionalWriter:
+    return _TransactionalWriter(f"events-{uuid.uuid4().hex}")
 
 
 class EventTransactions:
@@ -88,12 +88,12 @@ class EventTransactions:
         self._session = session
         self._cluster = session.cluster
         self._link = link
-        self._idle: list[_Writer] = []
+        self._idle: list[_TransactionalWriter] = []
         self._free_writers = asyncio.Semaphore(WRITERS_MAX)
         self._aborts = Tasks()
         self._sticky: dict[str, int] = {}
 
-    async def append(self, group: Group, deadline: float) -> dict[int, Appended]:
+    async def append(self, group: AppendGroup, deadline: float) -> dict[int, Appended]:
         """Store all parts and messages, or none. Returns versions and offsets by partition.
 
         Raises the errors of an append to one partition (`WrongExpectedVersion`, `StreamDeleted`, …)
@@ -134,7 +134,7 @@ class EventTransactions:
         writers = self._idle
         self._idle = []
 
-        async def release(writer: _Writer) -> None:
+        async def release(writer: _TransactionalWriter) -> None:
             if writer.identity is not None:
                 await transaction_calls.release(
                     self._cluster, writer.name, writer.identity, deadline
@@ -144,7 +144,7 @@ class EventTransactions:
             async with asyncio.timeout(RELEASE_S):  # a quota would move the deadline
                 await together(release, writers)
 
-    def _take_writer(self) -> _Writer:
+    def _take_writer(self) -> _TransactionalWriter:
         """Return the writer that was used last and whose transaction has ended, or a new one."""
         for writer in reversed(self._idle):
             if not writer.aborting:
@@ -152,7 +152,9 @@ class EventTransactions:
                 return writer
         return _new_writer()
 
-    async def _wait_for_streams(self, group: Group, held: StreamHeld, deadline: float) -> None:
+    async def _wait_for_streams(
+        self, group: AppendGroup, held: StreamHeld, deadline: float
+    ) -> None:
         """Wait for another transaction without holding anything. Raises `RequestTimeout`."""
         try:
             for write in group.calls[0].writes:
@@ -164,7 +166,7 @@ class EventTransactions:
             raise _not_done(error) from error
 
     async def _append_as(
-        self, writer: _Writer, group: Group, hold_ms: int, deadline: float
+        self, writer: _TransactionalWriter, group: AppendGroup, hold_ms: int, deadline: float
     ) -> dict[int, Appended]:
         identity = await self._identity_of(writer, deadline)
         joined: set[TopicPartition] = set()
@@ -198,7 +200,7 @@ class EventTransactions:
         await self._commit(writer, identity, deadline)
         return written
 
-    async def _identity_of(self, writer: _Writer, deadline: float) -> Identity:
+    async def _identity_of(self, writer: _TransactionalWriter, deadline: float) -> Identity:
         if writer.identity is None:
             writer.identity = await transaction_calls.begin_producer(
                 self._cluster,
@@ -213,7 +215,7 @@ class EventTransactions:
         writer.identity = None
         return identity
 
-    async def _reserve(self, group: Group, hold_ms: int, deadline: float) -> dict[int, int]:
+    async def _reserve(self, group: AppendGroup, hold_ms: int, deadline: float) -> dict[int, int]:
         """Appends that merely share a transaction need no common stamp."""
         parts = list(group.parts) if group.spans_partitions else []
         stamps = await together(
@@ -221,7 +223,9 @@ class EventTransactions:
         )
         return dict(zip(parts, stamps, strict=True))
 
-    async def _prepare(self, group: Group, within: Within, deadline: float) -> dict[int, Appended]:
+    async def _prepare(
+        self, group: AppendGroup, within: Within, deadline: float
+    ) -> dict[int, Appended]:
         """Append to all partitions. A failed condition is ignored if all events are stored already,
         because it was true then."""
         written: dict[int, Appended] = {}
@@ -245,7 +249,9 @@ class EventTransactions:
             raise _partly_known()
         return written
 
-    async def _commit(self, writer: _Writer, identity: Identity, deadline: float) -> None:
+    async def _commit(
+        self, writer: _TransactionalWriter, identity: Identity, deadline: float
+    ) -> None:
         try:
             ended = await transaction_calls.end(
                 self._cluster, writer.name, identity, committed=True, deadline=deadline
@@ -259,13 +265,13 @@ class EventTransactions:
         if not ended.committed:
             raise TransactionAborted(f"The append was aborted: {ended.reason}.")
 
-    async def _give_up(self, writer: _Writer, identity: Identity) -> None:
+    async def _give_up(self, writer: _TransactionalWriter, identity: Identity) -> None:
         """Abort, so that nobody waits for the timeout. Nothing is appended even if this fails."""
         writer.aborting = True
         abort = self._aborts.start(self._abort(writer, identity))
         await asyncio.wait({abort}, timeout=ABORT_WAIT_S)
 
-    async def _abort(self, writer: _Writer, identity: Identity) -> None:
+    async def _abort(self, writer: _TransactionalWriter, identity: Identity) -> None:
         deadline = self._cluster.now() + ABORT_S
         try:
             ended = await transaction_calls.end(
@@ -278,7 +284,7 @@ class EventTransactions:
             writer.aborting = False
 
 
-def _is_repeated(group: Group, written: dict[int, Appended]) -> bool:
+def _is_repeated(group: AppendGroup, written: dict[int, Appended]) -> bool:
     """Whether all events were stored before."""
     with_events = [p for p, part in group.parts.items() if not part.is_condition]
     return bool(written) and all(p in written and written[p].known for p in with_events)

@@ -43,9 +43,9 @@ def owner_of(folder: AnyPath, model: str) -> int:
     path = os.path.abspath(folder)
     _MODELS.pop(path, None)
     with suppress(OSError):
-        if (facts := os.lstat(os.path.join(path, model))).st_uid:
-            _MODELS[path] = facts
-            return facts.st_uid
+        if (status := os.lstat(os.path.join(path, model))).st_uid:
+            _MODELS[path] = status
+            return status.st_uid
     return os.stat(path).st_uid
 
 
@@ -62,9 +62,9 @@ def give_all(folder: AnyPath, but: Container[str] = ()) -> None:
     if not system.is_root():
         return
     with suppress(OSError):
-        facts = os.stat(folder)
-        is_roots = not facts.st_uid and os.path.abspath(folder) not in _MODELS
-        if is_roots or facts.st_mode & stat.S_ISVTX:
+        status = os.stat(folder)
+        is_roots = not status.st_uid and os.path.abspath(folder) not in _MODELS
+        if is_roots or status.st_mode & stat.S_ISVTX:
             return
         for parent, folders, files in os.walk(folder):
             folders[:] = [name for name in folders if name not in but]

@@ -50,11 +50,11 @@ class ProcessTree(NamedTuple):
         self, command: Sequence[str | os.PathLike[str]], env: Mapping[str, str], **options: Any
     ) -> tuple[children.Process, ProcessTree]:
         """Start the root in a session of its own. Returns it, and the tree with that session."""
-        _reaper.tell(*self)
+        _reaper.announce(*self)
         env = {**env, self.variable: "1"}
         root = children.start(command, env=env, start_new_session=True, **options)
         tree = self._replace(since_ticks=system.start_ticks(root.pid) or 0, session=root.pid)
-        _reaper.tell(*tree)
+        _reaper.announce(*tree)
         return root, tree
 
     def members(self) -> Iterator[psutil.Process]:
@@ -78,14 +78,14 @@ class ProcessTree(NamedTuple):
 
     def close(self) -> None:
         """Let the reaper forget the tree."""
-        _reaper.tell(self.variable)
+        _reaper.announce(self.variable)
 
 
 @contextmanager
 def guarded_descendants() -> Iterator[None]:
     """If this process is killed within the block, so is all that it has started there."""
     tree = ProcessTree.new()
-    _reaper.tell(*tree)
+    _reaper.announce(*tree)
     os.environ[tree.variable] = "1"
     try:
         yield
@@ -132,7 +132,7 @@ class _Reaper:
         self._lock = threading.Lock()
         self._trees: dict[str, str] = {}
 
-    def tell(self, variable: str, *numbers: int) -> None:
+    def announce(self, variable: str, *numbers: int) -> None:
         """Announce a tree by its fields, or its end by its variable alone."""
         with self._lock:
             line = self._trees[variable] = " ".join([variable, *map(str, numbers)]) + "\n"

@@ -25,7 +25,7 @@ _LOOK_S: Final = 1.0
 _RETRY_S: Final = 0.001
 
 
-class Watcher(Protocol):
+class SocketWatcher(Protocol):
     """The calls of an event loop that watch sockets."""
 
     def add_reader(self, descriptor: int, callback: Callable[[], object], /) -> None: ...
@@ -35,14 +35,14 @@ class Watcher(Protocol):
 
 
 class ThreadWatcher:
-    """A `Watcher` beside one event loop. Only that loop's thread may call it."""
+    """A `SocketWatcher` beside one event loop. Only that loop's thread may call it."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._readers: Callbacks = {}
         self._writers: Callbacks = {}
         self._changing = threading.Lock()
-        self._bell: socket.socket | None = None
+        self._wakeup: socket.socket | None = None
         """Wakes the thread; None: there is none."""
 
     def add_reader(self, descriptor: int, callback: Callable[[], object], /) -> None:
@@ -65,39 +65,39 @@ class ThreadWatcher:
                 callbacks[descriptor] = callback
             elif callbacks.pop(descriptor, None) is None:
                 return
-            if self._bell is None:
-                self._bell, ear = socket.socketpair()
-                self._bell.setblocking(False)
-                ends = (self._bell, ear)
+            if self._wakeup is None:
+                self._wakeup, wakeup_reader = socket.socketpair()
+                self._wakeup.setblocking(False)
+                ends = (self._wakeup, wakeup_reader)
                 threading.Thread(
                     target=self._run, args=ends, name="aegis-watch", daemon=True
                 ).start()
             else:
                 with suppress(OSError):  # it has rung often enough
-                    self._bell.send(b"\0")
+                    self._wakeup.send(b"\0")
 
-    def _run(self, bell: socket.socket, ear: socket.socket) -> None:
-        with bell, ear:
+    def _run(self, wakeup_writer: socket.socket, wakeup_reader: socket.socket) -> None:
+        with wakeup_writer, wakeup_reader:
             while True:
                 with self._changing:
                     readers = dict(self._readers)
                     writers = dict(self._writers)
                     if not (readers or writers) or self._loop.is_closed():
-                        self._bell = None
+                        self._wakeup = None
                         return
-                self._turn(ear, readers, writers)
+                self._turn(wakeup_reader, readers, writers)
 
-    def _turn(self, ear: socket.socket, readers: Callbacks, writers: Callbacks) -> None:
+    def _turn(self, wakeup_reader: socket.socket, readers: Callbacks, writers: Callbacks) -> None:
         try:  # Windows reports a connection that could not be opened in the third list
             readable, writable, failed = select.select(
-                [ear.fileno(), *readers], [*writers], [*writers], _LOOK_S
+                [wakeup_reader.fileno(), *readers], [*writers], [*writers], _LOOK_S
             )
         except OSError:  # a socket was removed and closed meanwhile
             time.sleep(_RETRY_S)
             return
-        if ear.fileno() in readable:
-            readable.remove(ear.fileno())
-            ear.recv(4_096)
+        if wakeup_reader.fileno() in readable:
+            readable.remove(wakeup_reader.fileno())
+            wakeup_reader.recv(4_096)
         due = [(self._readers, ready, readers[ready]) for ready in readable]
         due += [(self._writers, ready, writers[ready]) for ready in {*writable, *failed}]
         if not due:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     import psutil
 
-    from aegis_cluster.host.socket_watcher import Watcher
+    from aegis_cluster.host.socket_watcher import SocketWatcher
 
     Buffer = bytes | bytearray | memoryview
 
@@ -681,7 +681,7 @@ def has_ended(transport: asyncio.BaseTransport, handle: socket.socket | None) ->
 
 def watch(
     loop: asyncio.AbstractEventLoop, descriptor: int, readable: Callable[[], object]
-) -> Watcher:
+) -> SocketWatcher:
     """Call `readable` in an event loop whenever a socket is. Returns what watches the socket: the
     loop, unless it cannot, like the default one of Windows."""
     try:
@@ -741,11 +741,11 @@ def write_parts(descriptor: int, parts: Sequence[Buffer]) -> int:
 def _first_bytes(parts: Sequence[Buffer]) -> bytes:
     """Join only as much as a socket may take, or a long queue would be copied again and again."""
     joined = []
-    room = _JOINED_BYTES_MAX
+    free_bytes = _JOINED_BYTES_MAX
     for part in parts:
-        joined.append(memoryview(part)[:room])
-        room -= len(joined[-1])
-        if not room:
+        joined.append(memoryview(part)[:free_bytes])
+        free_bytes -= len(joined[-1])
+        if not free_bytes:
             break
     return b"".join(joined)
 

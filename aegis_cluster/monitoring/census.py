@@ -33,7 +33,7 @@ from aegis_cluster.wire.messages.reports import IN_GROUP, ListReports, Subject
 from aegis_cluster.wire.messages.subscriptions import RUNNING_LISTED_MAX, DescribeSubscription
 
 if TYPE_CHECKING:
-    from aegis_cluster.background.scheduling.store import Stored
+    from aegis_cluster.background.scheduling.store import StoredSchedule
     from aegis_cluster.client.admin.status_snapshot import PartitionStatus, StatusSnapshot
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.session import Session
@@ -256,7 +256,7 @@ class Census:
             for subject in (*subjects, *others)
         ]
 
-    async def _stored(self, survey: StatusSnapshot, topic: str) -> dict[str, Stored] | None:
+    async def _stored(self, survey: StatusSnapshot, topic: str) -> dict[str, StoredSchedule] | None:
         """A gateway loads the engine only if there are schedules."""
         from aegis_cluster.background.scheduling.store import ScheduleStore
         from aegis_cluster.engine import StreamingEngine

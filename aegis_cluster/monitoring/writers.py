@@ -12,7 +12,7 @@ from aegis_cluster.monitoring.model import Behind, Facts
 from aegis_cluster.wire.messages.reports import Fault, Report, Reported, Subject
 
 if TYPE_CHECKING:
-    from aegis_cluster.background.scheduling.store import Stored
+    from aegis_cluster.background.scheduling.store import StoredSchedule
 
 LATE_MS: Final = 2_000
 """A tick that is less late is being published."""
@@ -21,7 +21,7 @@ TICKS_MAX: Final = 1_000
 
 
 def of_schedule(
-    subject: Subject, row: Reported | None, stored: Stored | None, now_ms: int
+    subject: Subject, row: Reported | None, stored: StoredSchedule | None, now_ms: int
 ) -> Facts:
     """Measure a schedule, whose lag is the ticks that are due.
 

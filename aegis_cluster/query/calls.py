@@ -14,7 +14,7 @@ from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.search import start_of
 from aegis_cluster.errors import ConfigError, Misuse
-from aegis_cluster.query.source import Source
+from aegis_cluster.query.source import ClusterSource
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
@@ -44,7 +44,7 @@ async def answer(
         raise Misuse(f"parameters is {parameters!r:.60}; give a list, or a dict of names.")
     check_types(types)
     require("duckdb")
-    source = Source(session, timeout, on_progress)
+    source = ClusterSource(session, timeout, on_progress)
 
     def work() -> tuple[T, list[str]]:
         from aegis_cluster.query.sql import run_query  # takes most of a second
@@ -74,7 +74,7 @@ async def table_of(
         raise Misuse('A table has no messages after "latest"; give an earlier start.')
     check_types(types)
     require()
-    source = Source(session, timeout, on_progress)
+    source = ClusterSource(session, timeout, on_progress)
 
     def work() -> Any:
         from aegis_cluster.query.bounds import Bounds

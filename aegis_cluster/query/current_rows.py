@@ -21,12 +21,12 @@ from aegis_cluster.query.fields import Fields
 from aegis_cluster.query.records import Records
 from aegis_cluster.query.remarks import Losses
 from aegis_cluster.query.rows import Binaries
-from aegis_cluster.query.wanted import Wanted
+from aegis_cluster.query.wanted import WantedColumns
 from aegis_cluster.schemas.declared import inside, merged, of_column
 from aegis_cluster.wire.types import PLACEHOLDER
 
 if TYPE_CHECKING:
-    from aegis_cluster.query.records import Part
+    from aegis_cluster.query.records import PartitionRecords
     from aegis_cluster.query.source import Topics
     from aegis_cluster.schemas.catalog import Catalog, CatalogTable
     from aegis_cluster.schemas.declared import Declared
@@ -37,23 +37,25 @@ _PAGE_ROWS: Final = 10_000
 _ALL_TABLES: Final = "*"
 
 
-class _Source(msgspec.Struct, gc=False):
+class _EnvelopeSource(msgspec.Struct, gc=False):
     table: str
     schema: str | None = None
 
 
-class _Change(msgspec.Struct, gc=False):
+class _ChangeEnvelope(msgspec.Struct, gc=False):
     op: str
-    source: _Source
+    source: _EnvelopeSource
     after: msgspec.Raw
     incomplete: list[str] | None = None
 
 
-_CHANGE: Final = msgspec.json.Decoder(_Change).decode
+_CHANGE: Final = msgspec.json.Decoder(_ChangeEnvelope).decode
 _ROW: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-def current_rows(source: Topics, feed: str, name: str, wanted: Wanted) -> tuple[Any, list[str]]:
+def current_rows(
+    source: Topics, feed: str, name: str, wanted: WantedColumns
+) -> tuple[Any, list[str]]:
     """Return an Arrow table and the remarks. Raises `Misuse`, and the errors of reading."""
     notes = source.feed_notes(feed)  # before the offsets, which then include all that it names
     records = Records(source, feed)
@@ -139,7 +141,7 @@ class _Partition:
     def rows(self) -> Iterator[bytes]:
         return (row for rows in self._rows.values() for row in rows.values())
 
-    def take(self, part: Part, noted: int | None) -> Declared:
+    def take(self, part: PartitionRecords, noted: int | None) -> Declared:
         """Follow records. Returns the types that those of the table declare."""
         rows = part.rows
         envelopes = rows.values.array
@@ -178,7 +180,7 @@ class _Partition:
             self.is_being_read = False
             self._settle()
 
-    def _apply(self, table: str, key: bytes, change: _Change) -> None:
+    def _apply(self, table: str, key: bytes, change: _ChangeEnvelope) -> None:
         changed = self._changed.setdefault(table, {})
         moved = self._deleted
         self._deleted = None
@@ -222,7 +224,7 @@ def _completed(row: bytes, old: bytes | None) -> bytes:
 
 
 def _columns(
-    catalog: Catalog, table: CatalogTable, wanted: Wanted, seen: Declared
+    catalog: Catalog, table: CatalogTable, wanted: WantedColumns, seen: Declared
 ) -> dict[str, Declared]:
     """Return the type of each column that a query may read, and at least of one."""
     names = {name.lower() for name in wanted.names}
@@ -234,7 +236,7 @@ def _columns(
 
 
 def _as_arrow(rows: Sequence[bytes], columns: dict[str, Declared], losses: Losses) -> Any:
-    fields = Fields(Wanted(frozenset(columns)))
+    fields = Fields(WantedColumns(frozenset(columns)))
     fields.declare([{name: kind for name, kind in columns.items() if kind}])
     pages = [Binaries.of(rows[at : at + _PAGE_ROWS]) for at in range(0, len(rows), _PAGE_ROWS)]
     for page in pages:

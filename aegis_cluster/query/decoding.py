@@ -19,7 +19,7 @@ from aegis_cluster.schemas.decoder import Undecodable, names_a_schema
 from aegis_cluster.wire.payload import TYPES_HEADER, declared_types
 
 if TYPE_CHECKING:
-    from aegis_cluster.query.records import Part
+    from aegis_cluster.query.records import PartitionRecords
     from aegis_cluster.query.remarks import Losses
     from aegis_cluster.schemas.declared import Declared
     from aegis_cluster.schemas.decoder import Codec, Decoder
@@ -50,7 +50,7 @@ class Decoding:
         registry = self._registry(is_needed=False)
         return registry.declared_by(f"{self._topic}-value", of_any_format=is_empty)
 
-    def json(self, part: Part, losses: Losses) -> tuple[Binaries, list[Declared]]:
+    def json(self, part: PartitionRecords, losses: Losses) -> tuple[Binaries, list[Declared]]:
         rows = part.rows
         values = part.rows.values
         for _ in (each for each in part.more if each.get("is_encrypted")):

@@ -16,11 +16,11 @@ from aegis_cluster.wire.view_topics import find_view
 
 if TYPE_CHECKING:
     from aegis_cluster.query.source import Topics
-    from aegis_cluster.query.wanted import Wanted
+    from aegis_cluster.query.wanted import WantedColumns
 
 
 def register(
-    connection: Any, source: Topics, names: Collection[str], wanted: Wanted
+    connection: Any, source: Topics, names: Collection[str], wanted: WantedColumns
 ) -> dict[str, list[str]]:
     """Register those of these names that are such tables. Returns the remarks of each."""
     topics = source.names() if names else []

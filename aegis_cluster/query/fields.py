@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from aegis_cluster.query.remarks import Losses
     from aegis_cluster.query.rows import Binaries
     from aegis_cluster.query.shapes import Path, Shape
-    from aegis_cluster.query.wanted import Wanted
+    from aegis_cluster.query.wanted import WantedColumns
     from aegis_cluster.schemas.declared import Declared
 
 COLUMNS_MAX: Final = 1_000
@@ -46,7 +46,7 @@ _READ_ODD: Final = partial(json.loads, parse_float=Number, parse_constant=Number
 class Fields:
     """The fields of one topic, as far as they were seen or declared."""
 
-    def __init__(self, wanted: Wanted) -> None:
+    def __init__(self, wanted: WantedColumns) -> None:
         self._wanted = wanted
         self._stems = set(map(stem_of, wanted.names))
         self._is_named = lru_cache(4 * COLUMNS_MAX)(lambda name: stem_of(name) in self._stems)
@@ -127,14 +127,14 @@ class Fields:
         seen = self._seen
         for each in objects:
             for name, item in each.items():
-                if name in seen or self._has_room(name):
+                if name in seen or self._has_capacity(name):
                     seen[name] = widened(seen.get(name), item, self._type_of(name))
                 else:
                     self.lack_something = True
         self._renew()
         return objects
 
-    def _has_room(self, name: str) -> bool:
+    def _has_capacity(self, name: str) -> bool:
         is_known = name in self._types or self._is_named(name)
         return is_name(name) and (is_known or len(self._seen) < COLUMNS_MAX)
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.layout import BatchHeader
 
 
-class Part(NamedTuple):
+class PartitionRecords(NamedTuple):
     """Records of one partition.
 
     more: for each its headers, and its columns as an event.
@@ -66,10 +66,10 @@ class Records:
 
     def parts(
         self, ranges: Ranges, bounds: Bounds, *, with_more: bool = False, is_counted: bool = True
-    ) -> Iterator[Part]:
+    ) -> Iterator[PartitionRecords]:
         settings = self.info.settings
-        pieces = self._source.pieces(self.info, ranges, is_counted=is_counted)
-        for partition, offsets, fetched in pieces:
+        chunks = self._source.chunks(self.info, ranges, is_counted=is_counted)
+        for partition, offsets, fetched in chunks:
             batches = [each for each in fetched if _may_have(batch_header(each.batch), bounds)]
             taken: Iterator[tuple[Rows, list[Any]]]
             if with_more or settings.holds_events:
@@ -89,11 +89,11 @@ class Records:
                 if more:
                     kept &= np.array([each is not None for each in more])
                 if kept.all():
-                    yield Part(partition, rows, more)
+                    yield PartitionRecords(partition, rows, more)
                 elif kept.any():
-                    yield Part(partition, rows.only(kept), list(compress(more, kept)))
+                    yield PartitionRecords(partition, rows.only(kept), list(compress(more, kept)))
 
-    def parts_in_order(self, bounds: Bounds, *, is_counted: bool) -> Iterator[Part]:
+    def parts_in_order(self, bounds: Bounds, *, is_counted: bool) -> Iterator[PartitionRecords]:
         """One partition after the other."""
         for number, offsets in self.within(bounds).items():
             if offsets:

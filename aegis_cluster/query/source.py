@@ -60,7 +60,7 @@ class OfTopics(Protocol):
         is_needed: a record names a schema.
         """
 
-    def pieces(
+    def chunks(
         self, info: TopicInfo, ranges: Ranges, *, is_counted: bool = True
     ) -> Iterator[ScanChunk[FetchedBatch]]:
         """Yield the batches of these ranges.
@@ -80,7 +80,7 @@ class Topics(OfTopics, Protocol):
     def feed_notes(self, feed: str) -> FeedNotes: ...
 
 
-class Source:
+class ClusterSource:
     """The cluster, for one query.
 
     timeout: the longest wait for an answer of a node.
@@ -111,8 +111,8 @@ class Source:
             for request in self._calls:
                 request.cancel()
             await asyncio.gather(*self._calls, return_exceptions=True)
-            for pieces in self._scans:
-                await pieces.aclose()
+            for chunks in self._scans:
+                await chunks.aclose()
 
     def _call(self, call: Callable[[], Awaitable[T]]) -> T:
         return self._begin(call).result()
@@ -167,21 +167,21 @@ class Source:
             self._has_registry = True
         return self._payloads
 
-    def pieces(
+    def chunks(
         self, info: TopicInfo, ranges: Ranges, *, is_counted: bool = True
     ) -> Iterator[ScanChunk[FetchedBatch]]:
-        pieces = scan(self._cluster, info, ranges, self._deadline, next_stored)
-        self._scans.append(pieces)
+        chunks = scan(self._cluster, info, ranges, self._deadline, next_stored)
+        self._scans.append(chunks)
         self._total += is_counted * sum(map(len, ranges.values()))
 
         async def following() -> ScanChunk[FetchedBatch] | None:
-            piece = await anext(pieces, None)
-            if piece is not None and is_counted and self._on_progress is not None:
-                self._read += len(piece.offsets)
+            chunk = await anext(chunks, None)
+            if chunk is not None and is_counted and self._on_progress is not None:
+                self._read += len(chunk.offsets)
                 await call(as_nothing, self._on_progress, self._read, self._total)
-            return piece
+            return chunk
 
         ahead = self._begin(following)
-        while (piece := ahead.result()) is not None:
+        while (chunk := ahead.result()) is not None:
             ahead = self._begin(following)  # so the loop receives while this thread decodes
-            yield piece
+            yield chunk

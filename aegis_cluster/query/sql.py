@@ -26,7 +26,7 @@ from aegis_cluster.query.records import Records
 from aegis_cluster.query.statement import TOPICS, parsed
 from aegis_cluster.query.table import TopicTable, until_confirmed
 from aegis_cluster.query.trees import SETTINGS, sentence_of
-from aegis_cluster.query.wanted import Wanted, types_by_topic
+from aegis_cluster.query.wanted import WantedColumns, types_by_topic
 
 if TYPE_CHECKING:
     from aegis_cluster.query.shapes import Path
@@ -173,7 +173,7 @@ def _topics(
     return tables, others
 
 
-class _Query(NamedTuple):
+class _PreparedQuery(NamedTuple):
     connection: Any
     statement: Statement
     parameters: Any
@@ -192,7 +192,7 @@ class _Query(NamedTuple):
             return narrow._confirmed(take)
         return self._confirmed(take)
 
-    def _narrowed(self) -> _Query:
+    def _narrowed(self) -> _PreparedQuery:
         of_feeds = self.statement.of_feeds
         return self._replace(tables=[table.narrowed(of_feeds[table.name]) for table in self.tables])
 
@@ -245,8 +245,8 @@ class _Query(NamedTuple):
         """As few as a query such as `substr(paid, 1, 10)` needs."""
         attempts = [every, *([column] for column in every)]
         needed = next(filter(self._binds, attempts), [])
-        for one in list(needed):
-            if self._binds(fewer := [other for other in needed if other != one]):
+        for needed_column in list(needed):
+            if self._binds(fewer := [other for other in needed if other != needed_column]):
                 needed = fewer
         return needed
 
@@ -254,7 +254,7 @@ class _Query(NamedTuple):
         statement = self.statement
         return not statement.explain and (
             len(table.scans) < statement.tables[table.name]
-            or statement.may_fold_into_bounds
+            or statement.may_reduce_to_bounds
             or (statement.binds_elsewhere and table.lacks_names)
         )
 
@@ -268,7 +268,7 @@ def _result(
     take: Callable[[Any], T],
 ) -> tuple[T, list[str]]:
     topics, others = _topics(source, statement)
-    wanted = Wanted(
+    wanted = WantedColumns(
         statement.columns,
         statement.has_star,
         may_stop=statement.has_limit,
@@ -292,7 +292,7 @@ def _result(
     }
     if TOPICS in statement.tables:
         connection.register(TOPICS, pa.table({"name": pa.array(source.names(), pa.string())}))
-    query = _Query(connection, statement, parameters, list(tables.values()))
+    query = _PreparedQuery(connection, statement, parameters, list(tables.values()))
     try:
         result, of_tables = query.answer(take)
     except duckdb.CatalogException as error:

@@ -54,7 +54,7 @@ class Statement(NamedTuple):
     has_limit: bool
     binds_elsewhere: bool
     """A name that a table lacks may be taken for something else."""
-    may_fold_into_bounds: bool
+    may_reduce_to_bounds: bool
     """Without a condition that a wrong type makes false, only bounds may be left."""
     of_feeds: dict[str, list[str]]
     """By topic, the values of `source.table = '…'`, if each use of it has such a condition."""
@@ -98,7 +98,7 @@ def parsed(connection: Any, text: str) -> Statement:
         has_limit=any(node.get("type") == "LIMIT_MODIFIER" for node in nodes),
         binds_elsewhere=any(node.get("class") == "SUBQUERY" for node in nodes)
         or any(map(_OF_SESSION.fullmatch, columns)),
-        may_fold_into_bounds=any(map(_is_position_or_field, nodes)),
+        may_reduce_to_bounds=any(map(_is_position_or_field, nodes)),
         of_feeds={name: _captured_tables(nodes, tables, name) for name in names},
         functions=frozenset(
             str(node["function"].get("function_name")).lower()

@@ -32,12 +32,12 @@ from aegis_cluster.query.records import Records
 from aegis_cluster.query.remarks import Losses
 from aegis_cluster.query.scalars import Scalar
 from aegis_cluster.query.shapes import MIXED, Mismatch, arrow_type, leaves
-from aegis_cluster.query.wanted import Wanted, types_by_topic
+from aegis_cluster.query.wanted import WantedColumns, types_by_topic
 from aegis_cluster.wire.descriptions import FEED_KIND
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.scan import Ranges
-    from aegis_cluster.query.records import Part
+    from aegis_cluster.query.records import PartitionRecords
     from aegis_cluster.query.shapes import Path, Shape
     from aegis_cluster.query.source import Topics
 
@@ -61,7 +61,7 @@ _QUICK_ATTEMPTS: Final = 4
 class TopicTable:
     """A topic as a table. Raises `Misuse`, and the errors of reading."""
 
-    def __init__(self, records: Records, wanted: Wanted) -> None:
+    def __init__(self, records: Records, wanted: WantedColumns) -> None:
         settings = records.info.settings
         self.name = records.info.name
         self.ranges = records.ranges
@@ -125,7 +125,7 @@ class TopicTable:
             self._fields.declare(declared)
             self._fields.learn(values, Losses(), all_fields=True)
 
-    def _survey(self, bounds: Bounds, *, is_counted: bool = True) -> None:
+    def _infer_types(self, bounds: Bounds, *, is_counted: bool = True) -> None:
         """Learn from all records within the bounds, one partition after the other."""
         version = self._fields.version
         losses = Losses()
@@ -167,12 +167,12 @@ class TopicTable:
                 self._declare_by_subject()
             self._is_in_order = True
         for bounds in [Bounds()] if Bounds() in scanned else scanned:
-            self._survey(bounds, is_counted=bounds in self.scans)
+            self._infer_types(bounds, is_counted=bounds in self.scans)
 
     def confirm(self, *, even_if_large: bool) -> None:
         """Check the records that this reading has left out."""
         while not self._is_confirmed and (even_if_large or not self._is_large):
-            self._survey(Bounds(), is_counted=self._is_large or not self.scans)
+            self._infer_types(Bounds(), is_counted=self._is_large or not self.scans)
 
     # ---- columns
 
@@ -290,12 +290,12 @@ class TopicTable:
         """A text that changes whenever it learns something."""
         return repr((self._fields.shapes, self._fields.lack_something, self._fields.version))
 
-    def learn_from(self, part: Part) -> None:
+    def learn_from(self, part: PartitionRecords) -> None:
         """Widen the columns for records that the caller has read."""
         for _ in self._checked([part], None, Losses(), in_turn):
             pass
 
-    def converted(self, part: Part, schema: Any, losses: Losses) -> Any:
+    def converted(self, part: PartitionRecords, schema: Any, losses: Losses) -> Any:
         """Return these columns of records that the caller has read. Raises `Mismatch`."""
         fields = self._fields_in(schema)
         ((_, arrays),) = self._checked([part], fields.values(), losses, in_turn)
@@ -305,7 +305,12 @@ class TopicTable:
         return {column: name for column, name in self._columns().items() if column in schema.names}
 
     def _batch(
-        self, schema: Any, fields: dict[str, str], part: Part, arrays: Any, losses: Losses
+        self,
+        schema: Any,
+        fields: dict[str, str],
+        part: PartitionRecords,
+        arrays: Any,
+        losses: Losses,
     ) -> Any:
         columns = [
             arrays[fields[c.name]].view(c.type)
@@ -317,11 +322,11 @@ class TopicTable:
 
     def _checked(
         self,
-        parts: Iterable[Part],
+        parts: Iterable[PartitionRecords],
         names: Collection[str] | None,
         losses: Losses,
         run: Callable[..., Iterator[Any]] = in_threads,
-    ) -> Iterator[tuple[Part, dict[str, Any]]]:
+    ) -> Iterator[tuple[PartitionRecords, dict[str, Any]]]:
         """Each part, with the arrays of these fields.
 
         names: None: only learn, and go on if the columns change.
@@ -347,7 +352,7 @@ class TopicTable:
                     arrays = fields.columns(names or (), objects, losses)
             yield part, arrays
 
-    def _column(self, column: Any, part: Part, losses: Losses) -> Any:
+    def _column(self, column: Any, part: PartitionRecords, losses: Losses) -> Any:
         rows = part.rows
         decoding = self._decoding
         match column.name:
@@ -416,7 +421,7 @@ def whole_table(
     """An Arrow table with these columns, or with all, and the remarks. Raises `Misuse`."""
     declared = types_by_topic(types or {}, [topic])[topic]
     table = TopicTable(
-        Records(source, topic), Wanted(frozenset(columns or ()), columns is None, declared)
+        Records(source, topic), WantedColumns(frozenset(columns or ()), columns is None, declared)
     )
 
     def read() -> Any:

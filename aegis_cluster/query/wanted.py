@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from aegis_cluster.schemas.declared import Declared
 
 
-class Wanted(NamedTuple):
+class WantedColumns(NamedTuple):
     """The columns that a reader wants.
 
     names: all that may be columns or their parts, as they are spelled.

@@ -101,11 +101,12 @@ class Catalog(Struct, frozen=True, dict=True):
     def named(self, name: str) -> list[CatalogTable]:
         """Return the tables that a name may mean, with or without its schema. Of several, those
         that the feed has count."""
-        fold = bytes.lower if self.connector == SQLITE else bytes  # it folds only A to Z
+        normalized = bytes.lower if self.connector == SQLITE else bytes  # it folds only A to Z
         found = [
             table
             for table in self.tables
-            if fold(name.encode()) in (fold(table.name.encode()), fold(table.full_name.encode()))
+            if normalized(name.encode())
+            in (normalized(table.name.encode()), normalized(table.full_name.encode()))
         ]
         return [table for table in found if self._is_captured(table)] or found
 

@@ -22,7 +22,7 @@ REASONS_MAX: Final = 20
 REASON_CHARS_MAX: Final = 1_000
 
 
-class Comparison(Generic[T]):
+class SchemaComparison(Generic[T]):
     """One comparison.
 
     compare: yields the problems of a reader with what a writer has written, at a path in the
@@ -33,7 +33,7 @@ class Comparison(Generic[T]):
 
     def __init__(
         self,
-        compare: Callable[[Comparison[T], T, T, str], Iterable[str]],
+        compare: Callable[[SchemaComparison[T], T, T, str], Iterable[str]],
         key: Callable[[T], Hashable] = id,
     ) -> None:
         self._compare = compare

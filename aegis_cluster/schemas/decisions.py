@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from aegis_cluster.basics.text.json_text import read_json
 from aegis_cluster.schemas.comparison import REASONS_MAX
-from aegis_cluster.schemas.jobs import Job, source_of
+from aegis_cluster.schemas.jobs import SchemaJob, source_of
 from aegis_cluster.schemas.model import (
     ID_MAX,
     LEVELS,
@@ -46,7 +46,7 @@ LATEST: Final = ("latest", "-1")
 
 
 @dataclass(frozen=True, slots=True)
-class Decision(Generic[T]):
+class RegistryDecision(Generic[T]):
     """An answer, which is only valid if the records are stored."""
 
     answer: T
@@ -133,7 +133,7 @@ def find(
 
 def _as_stored(registry: Registry, ask: Ask, posted: Posted) -> Schema:
     schema = registry.pinned(posted.schema)
-    job = Job("normal" if posted.normalize else "text", (source_of(schema, registry),))
+    job = SchemaJob("normal" if posted.normalize else "text", (source_of(schema, registry),))
     return replace(schema, text=ask([job])[0].result()[0])
 
 
@@ -141,7 +141,7 @@ def _checked(registry: Registry, ask: Ask, posted: Posted) -> Schema:
     """The schema as it is stored. Only one that has no id yet has to be without faults."""
     schema = _as_stored(registry, ask, posted)
     if posted.id is None and registry.id_of(schema) is None:
-        job = Job("faults", (source_of(registry.pinned(posted.schema), registry),))
+        job = SchemaJob("faults", (source_of(registry.pinned(posted.schema), registry),))
         if faults := ask([job])[0].result():
             raise InvalidSchema(faults[0])
     return schema
@@ -163,7 +163,7 @@ def _equal(
     if like and (posted.normalize or given.kind == PROTOBUF):
         source = source_of(given, registry)
         sources = [source, *(source._replace(text=text) for text in texts)]
-        wanted, *normal = ask([Job("normal", (each,)) for each in sources])
+        wanted, *normal = ask([SchemaJob("normal", (each,)) for each in sources])
         if wanted.result() and wanted in normal:
             return like[normal.index(wanted)]
     return None
@@ -172,17 +172,19 @@ def _equal(
 # ---- registering
 
 
-def register(registry: Registry, ask: Ask, subject: str, posted: Posted) -> Decision[Version]:
+def register(
+    registry: Registry, ask: Ask, subject: str, posted: Posted
+) -> RegistryDecision[Version]:
     """Add a schema to a subject, unless it is there. Raises `RegistryError`."""
     versions = registry.versions(subject)
     if posted.id is None and (equal := _equal(registry, ask, versions, posted)):
-        return Decision(equal)
+        return RegistryDecision(equal)
     schema = _checked(registry, ask, posted)
     _check_writable(registry, subject, is_import=posted.id is not None)
     if posted.id is not None:
         new = _imported(registry, subject, schema, posted)
         if registry.version(subject, new.number) == new:
-            return Decision(new)
+            return RegistryDecision(new)
     else:
         level = level_of(registry, subject)
         problems = incompatibilities(registry, ask, schema, versions.values(), level)
@@ -198,7 +200,7 @@ def register(registry: Registry, ask: Ask, subject: str, posted: Posted) -> Deci
             new = replace(new, id=registry.last_id + 1)
     if max(new.id, new.number) > ID_MAX:
         raise RegistryError(50001, "All ids, or all numbers of this subject's versions, are used.")
-    return Decision(new, (version_record(new),))
+    return RegistryDecision(new, (version_record(new),))
 
 
 def _imported(registry: Registry, subject: str, schema: Schema, posted: Posted) -> Version:
@@ -261,7 +263,7 @@ def incompatibilities(
             asked[f"It cannot read data of version {old.number}"] = new, source
         if rule.is_forward:
             asked[f"Version {old.number} cannot read its data"] = source, new
-    answers = ask([Job("problems", pair) for pair in asked.values()])
+    answers = ask([SchemaJob("problems", pair) for pair in asked.values()])
     for what, answer in zip(asked, answers, strict=True):
         problems += [f"{what}: {reason}" for reason in answer.result()]
     return problems[:REASONS_MAX]
@@ -279,7 +281,9 @@ def compatibility(
 # ---- deleting
 
 
-def delete_subject(registry: Registry, subject: str, *, permanent: bool) -> Decision[list[int]]:
+def delete_subject(
+    registry: Registry, subject: str, *, permanent: bool
+) -> RegistryDecision[list[int]]:
     """Delete a subject; permanent: remove a deleted one for good. Returns the numbers of its
     versions. Raises `RegistryError`."""
     every = known(registry, subject, deleted=True)
@@ -301,12 +305,12 @@ def delete_subject(registry: Registry, subject: str, *, permanent: bool) -> Deci
             for name in ("CONFIG", "MODE")
             if registry.setting(name, subject) is not None
         ]
-    return Decision(list(chosen), tuple(records))
+    return RegistryDecision(list(chosen), tuple(records))
 
 
 def delete_version(
     registry: Registry, subject: str, wanted: str, *, permanent: bool
-) -> Decision[int]:
+) -> RegistryDecision[int]:
     """Delete a version; permanent: remove a deleted one for good. Raises `RegistryError`."""
     version = version_of(registry, subject, wanted, deleted=permanent or wanted.isdecimal())
     if permanent and not version.is_deleted:
@@ -322,7 +326,9 @@ def delete_version(
             " good.",
         )
     _check_writable(registry, subject)
-    return Decision(version.number, tuple(_deletions(registry, [version], permanent=permanent)))
+    return RegistryDecision(
+        version.number, tuple(_deletions(registry, [version], permanent=permanent))
+    )
 
 
 def _deletions(registry: Registry, versions: list[Version], *, permanent: bool) -> list[Record]:
@@ -367,7 +373,9 @@ def _check_writable(registry: Registry, subject: str, *, is_import: bool = False
         )
 
 
-def set_level(registry: Registry, subject: str, value: dict[str, Any]) -> Decision[dict[str, Any]]:
+def set_level(
+    registry: Registry, subject: str, value: dict[str, Any]
+) -> RegistryDecision[dict[str, Any]]:
     """Set the compatibility level of a subject, or of `GLOBAL`. Raises `RegistryError`."""
     names = "compatibility", "compatibilityLevel"  # clients send back what they have read
     level = str(value.get(names[0]) or value.get(names[1])).upper()
@@ -377,12 +385,12 @@ def set_level(registry: Registry, subject: str, value: dict[str, Any]) -> Decisi
     if unknown:
         raise RegistryError(422, f"The setting {unknown[0]!r} is not supported.")
     records = _changes(registry, "CONFIG", subject, {"compatibilityLevel": level})
-    return Decision({"compatibility": level}, records)
+    return RegistryDecision({"compatibility": level}, records)
 
 
 def set_mode(
     registry: Registry, subject: str, mode: str, *, force: bool
-) -> Decision[dict[str, Any]]:
+) -> RegistryDecision[dict[str, Any]]:
     """Set the mode of a subject, or of `GLOBAL`. Raises `RegistryError`."""
     mode = mode.upper()
     if mode not in MODES:
@@ -390,7 +398,7 @@ def set_mode(
     is_used = registry.versions(subject) if subject else registry.subjects()
     if mode == "IMPORT" and is_used and not force:
         raise RegistryError(42205, "There are schemas already; force=true sets the mode anyway.")
-    return Decision({"mode": mode}, _changes(registry, "MODE", subject, {"mode": mode}))
+    return RegistryDecision({"mode": mode}, _changes(registry, "MODE", subject, {"mode": mode}))
 
 
 def _changes(
@@ -401,14 +409,14 @@ def _changes(
     return () if is_set else (setting_record(name, subject, value),)
 
 
-def remove_setting(registry: Registry, name: str, subject: str) -> Decision[dict[str, Any]]:
+def remove_setting(registry: Registry, name: str, subject: str) -> RegistryDecision[dict[str, Any]]:
     """Remove a setting ("CONFIG" or "MODE"), and return it. Raises `RegistryError`."""
     if subject == GLOBAL and registry.setting(name, GLOBAL) is None:
-        return Decision(
+        return RegistryDecision(
             {"compatibilityLevel": LEVEL_DEFAULT} if name == "CONFIG" else {"mode": MODES[0]}
         )
     value = setting(registry, name, subject)
-    return Decision(value, (setting_record(name, subject, None),))
+    return RegistryDecision(value, (setting_record(name, subject, None),))
 
 
 def setting(registry: Registry, name: str, subject: str) -> dict[str, Any]:

@@ -82,11 +82,11 @@ def merged(first: Declared, other: Declared) -> Declared:
     return _merged_names(first, other) if kinds == {str} else ANY
 
 
-def _merged_names(one: str, other: str) -> str:
-    if (first := digits_of(one)) and (second := digits_of(other)):
+def _merged_names(name: str, other: str) -> str:
+    if (first := digits_of(name)) and (second := digits_of(other)):
         scale = max(first[1], second[1])
         return f"decimal({max(first[0] - first[1], second[0] - second[1]) + scale},{scale})"
-    names = {base_of(one), base_of(other)}
+    names = {base_of(name), base_of(other)}
     if names <= set(_NUMBERS):
         return max(names, key=_NUMBERS.index)
     return "timestamp" if names == {"timestamp", "timestamptz"} else ANY

@@ -22,7 +22,7 @@ from aegis_cluster.schemas.model import AVRO, JSON, InvalidSchema
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.declared import Declared
-    from aegis_cluster.schemas.jobs import Source
+    from aegis_cluster.schemas.jobs import SchemaSource
 
 T = TypeVar("T")
 
@@ -82,7 +82,7 @@ class Decoder:
 
     def __init__(
         self,
-        find: Callable[[int, str], Source | None],
+        find: Callable[[int, str], SchemaSource | None],
         latest_id: Callable[[str], int | None] = lambda _: None,
     ) -> None:
         self._find = find
@@ -144,7 +144,7 @@ class Decoder:
         line = msgspec.json.format(text, indent=-1)
         return str(msgspec.json.decode(line)) if line.startswith(b'"') else line.decode()
 
-    def latest(self, subject: str) -> tuple[int, Source] | None:
+    def latest(self, subject: str) -> tuple[int, SchemaSource] | None:
         """The newest schema of a subject, with its id."""
         with suppress(InvalidSchema):
             if (number := self._latest_id(subject)) and (source := self._find(number, subject)):
@@ -188,7 +188,7 @@ def _why(error: Exception) -> str:
     return f"{error!s:.500}".rstrip(".") or type(error).__name__
 
 
-def _codec(source: Source) -> Codec:
+def _codec(source: SchemaSource) -> Codec:
     if source.kind == AVRO:
         return AvroCodec(source)
     if source.kind == JSON:

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final, TypeVar
 
 if TYPE_CHECKING:
-    from aegis_cluster.schemas.jobs import Answer, Ask, Job
+    from aegis_cluster.schemas.jobs import Answer, Ask, SchemaJob
 
 T = TypeVar("T")
 
@@ -21,23 +21,23 @@ _ENTRY_CHARS: Final = 1_000
 
 
 class _Unanswered(Exception):
-    def __init__(self, jobs: list[Job]) -> None:
+    def __init__(self, jobs: list[SchemaJob]) -> None:
         self.jobs = jobs
 
 
 class Examiner:
     """Answers the jobs of one gateway, and remembers the last answers."""
 
-    def __init__(self, answer: Callable[[Job], Awaitable[Answer]]) -> None:
+    def __init__(self, answer: Callable[[SchemaJob], Awaitable[Answer]]) -> None:
         self._answer = answer
-        self._cached: dict[Job, Answer] = {}
+        self._cached: dict[SchemaJob, Answer] = {}
         self._chars = 0
 
     async def run(self, attempt: Callable[[Ask], Awaitable[T]]) -> T:
         """Call `attempt` until it has all the answers that it asks for."""
-        known: dict[Job, Answer] = {}
+        known: dict[SchemaJob, Answer] = {}
 
-        def ask(jobs: Sequence[Job]) -> list[Answer]:
+        def ask(jobs: Sequence[SchemaJob]) -> list[Answer]:
             known.update({job: self._cached[job] for job in jobs if job in self._cached})
             if missing := [job for job in dict.fromkeys(jobs) if job not in known]:
                 raise _Unanswered(missing)
@@ -52,7 +52,7 @@ class Examiner:
                 known[job] = await self._answer(job)
                 self._keep(job, known[job])
 
-    def _keep(self, job: Job, answer: Answer) -> None:
+    def _keep(self, job: SchemaJob, answer: Answer) -> None:
         if not answer.is_final or job in self._cached:
             return
         self._cached[job] = answer
@@ -62,14 +62,14 @@ class Examiner:
             self._chars -= _chars(oldest, self._cached.pop(oldest))
 
 
-async def in_this_process(job: Job) -> Answer:
+async def in_this_process(job: SchemaJob) -> Answer:
     """Answer in the event loop, for a simulation, which has no processes."""
     from aegis_cluster.schemas.formats import answer  # a real gateway never loads the parsers
 
     return answer(job)
 
 
-def _chars(job: Job, answer: Answer) -> int:
+def _chars(job: SchemaJob, answer: Answer) -> int:
     texts = [*answer.texts]
     for source in job.sources:
         texts += [source.text, *(text for _, text in source.references)]

@@ -14,7 +14,7 @@ from aegis_cluster.schemas.model import AVRO, JSON, KINDS, PROTOBUF, InvalidSche
 from aegis_cluster.schemas.protobuf.schema import ProtobufSchema
 
 if TYPE_CHECKING:
-    from aegis_cluster.schemas.jobs import Job, Source
+    from aegis_cluster.schemas.jobs import SchemaJob, SchemaSource
 
 
 class Parsed(Protocol):
@@ -43,7 +43,7 @@ FORMATS: Final[Mapping[str, Callable[[str, Mapping[str, str]], Parsed]]] = {
 }
 
 
-def answer(job: Job) -> Answer:
+def answer(job: SchemaJob) -> Answer:
     try:
         return Answer(tuple(_texts(job)))
     except InvalidSchema as error:
@@ -52,7 +52,7 @@ def answer(job: Job) -> Answer:
         return Answer(failure="The schema is nested too deep.")
 
 
-def _texts(job: Job) -> list[str]:
+def _texts(job: SchemaJob) -> list[str]:
     schema = _parsed(job.sources[0])
     match job.about:
         case "faults":
@@ -67,7 +67,7 @@ def _texts(job: Job) -> list[str]:
 
 
 @lru_cache(maxsize=4)
-def _parsed(source: Source) -> Parsed:
+def _parsed(source: SchemaSource) -> Parsed:
     if source.kind not in FORMATS:
         raise InvalidSchema(f"The schema type {source.kind!r} is not {', '.join(KINDS)}.")
     return FORMATS[source.kind](source.text, dict(source.references))

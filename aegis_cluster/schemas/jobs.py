@@ -15,7 +15,7 @@ REFERENCES_MAX: Final = 1_000
 REFERENCED_CHARS_MAX: Final = 16 * 1024 * 1024
 
 
-class Source(NamedTuple):
+class SchemaSource(NamedTuple):
     """A schema with the texts of all that it needs, by name, those first that others need."""
 
     kind: str
@@ -23,7 +23,7 @@ class Source(NamedTuple):
     references: tuple[tuple[str, str], ...]
 
 
-class Job(NamedTuple):
+class SchemaJob(NamedTuple):
     """One piece of work. The texts of its answer are, by `about`:
 
     text, normal, serialized: that form of the schema.
@@ -32,7 +32,7 @@ class Job(NamedTuple):
     """
 
     about: Literal["text", "normal", "serialized", "faults", "problems"]
-    sources: tuple[Source, ...]
+    sources: tuple[SchemaSource, ...]
 
 
 class Answer(NamedTuple):
@@ -56,7 +56,7 @@ class Answer(NamedTuple):
 Ask: TypeAlias = "Callable[[Sequence[Job]], list[Answer]]"
 
 
-def source_of(schema: Schema, registry: Registry) -> Source:
+def source_of(schema: Schema, registry: Registry) -> SchemaSource:
     """Return a schema with its references. Raises `InvalidSchema` if a reference leads to no
     version."""
     texts: dict[str, str] = {}
@@ -80,4 +80,4 @@ def source_of(schema: Schema, registry: Registry) -> Source:
         raise InvalidSchema(
             f"The schema needs more than {REFERENCED_CHARS_MAX >> 20} MB of others."
         )
-    return Source(schema.kind, schema.text, tuple(texts.items()))
+    return SchemaSource(schema.kind, schema.text, tuple(texts.items()))

@@ -19,7 +19,7 @@ from aegis_cluster.wire import exact_json
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.schemas.decoder import Codec
-    from aegis_cluster.schemas.jobs import Source
+    from aegis_cluster.schemas.jobs import SchemaSource
 
 _IDS_AHEAD_MAX: Final = 100
 """Other bytes begin with a zero, too, and must not each cause a request."""
@@ -119,7 +119,7 @@ class Payloads(Decoder):
         if SCHEMAS_TOPIC in cluster.metadata.topics and not self._tried:
             await self.load()
 
-    def source_of(self, schema_id: int, subject: str = "") -> Source | None:
+    def source_of(self, schema_id: int, subject: str = "") -> SchemaSource | None:
         """The schema with this id, if there is one. It needs `load`. Raises `InvalidSchema`."""
         if self._refusal:
             self._warn(0, f"Messages with a schema stay bytes. {self._refusal}")

@@ -260,7 +260,7 @@ class Registry:
             return new
         return replace(new, schema=self.pinned(self.in_context(new.schema, new.subject)))
 
-    def _make_room(self, new: Version) -> None:
+    def _free_number(self, new: Version) -> None:
         """Release 0.3 may have given the number of a version that it ignored to another one, and
         has acknowledged that. So that one counts."""
         key = new.subject, new.number
@@ -269,7 +269,7 @@ class Registry:
             self._forget(old)
 
     def _add(self, version: Version) -> str | None:
-        self._make_room(version)
+        self._free_number(version)
         if conflict := self.conflict(version):
             return conflict
         key = version.subject, version.number

@@ -37,7 +37,7 @@ from aegis_cluster.security.acl.sets import REGISTRY_ID
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
-    from aegis_cluster.schemas.decisions import Decision
+    from aegis_cluster.schemas.decisions import RegistryDecision
     from aegis_cluster.wire.records import Record
 
 T = TypeVar("T")
@@ -51,10 +51,10 @@ OWNER: Final = REGISTRY_ID
 """The transactional id of all gateways."""
 TRANSACTION_MS: Final = 5_000
 """The time after which the transaction of a gateway that has died is aborted."""
-PATIENCE: Final = 4
+WAIT_FACTOR: Final = 4
 """A gateway waits for another one this many times as long as its own attempt took. The other one
 may have died, or have found that there is nothing to change."""
-SENIORITY: Final = 0.025
+PAUSE_SHARE: Final = 0.025
 """The part of its wait so far for which a gateway then pauses, so that the oldest wins."""
 LOOK_S: Final = 0.01
 IGNORED_LOGGED_MAX: Final = 1_000
@@ -127,7 +127,7 @@ class SchemaStore(TopicFollower):
 
     # ---- writing
 
-    async def change(self, decide: Callable[[Registry], Decision[T]], deadline: float) -> T:
+    async def change(self, decide: Callable[[Registry], RegistryDecision[T]], deadline: float) -> T:
         """Store what `decide` returns for the present registry, and return its answer. `decide` may
         be called several times. Raises its errors, and those of `current`."""
         late = RequestTimeout("Other changes of schemas take too long.")
@@ -150,21 +150,21 @@ class SchemaStore(TopicFollower):
                             f"The change was not stored in time: {error}"
                         ) from error
                 await self._give_way(max(now() - began, LOOK_S), until())
-                await asyncio.sleep(SENIORITY * (now() - since))
+                await asyncio.sleep(PAUSE_SHARE * (now() - since))
 
     async def _give_way(self, attempt_s: float, deadline: float) -> None:
         """Wait until the gateway that has taken over has stored its change."""
         now = self._session.cluster.now
         # By chance, so that gateways that were refused together do not take over together again.
-        patience = Backoff(2 * PATIENCE * attempt_s, math.inf, jitter=1 / 2)
-        looks = Pauses(Backoff(1.5 * attempt_s / PATIENCE, math.inf, factor=1, jitter=2 / 3))
-        until = min(deadline, now() + patience.pause_s(0))
+        longest_wait = Backoff(2 * WAIT_FACTOR * attempt_s, math.inf, jitter=1 / 2)
+        looks = Pauses(Backoff(1.5 * attempt_s / WAIT_FACTOR, math.inf, factor=1, jitter=2 / 3))
+        until = min(deadline, now() + longest_wait.pause_s(0))
         while self._records == self._seen_as_owner and now() < until:
             await looks.wait()
             await self.current(deadline)
 
     async def _commit(
-        self, decide: Callable[[Registry], Decision[T]], until: Callable[[], float]
+        self, decide: Callable[[Registry], RegistryDecision[T]], until: Callable[[], float]
     ) -> T:
         if self._owner is None or self._records != self._seen_as_owner:
             options = ProducerConfig(acks="quorum").options(self._session.settings)

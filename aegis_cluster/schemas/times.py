@@ -52,8 +52,8 @@ def moment_text(nanos: int) -> str:
 
 
 def days_of(text: str) -> int:
-    year, month, day, era = _parts(_DATE, text, "date")
-    cycles, rest = divmod(-int(year) if era else int(year) - 1, _CYCLE_YEARS)
+    year, month, day, bc_suffix = _parts(_DATE, text, "date")
+    cycles, rest = divmod(-int(year) if bc_suffix else int(year) - 1, _CYCLE_YEARS)
     return date(rest + 1, int(month), int(day)).toordinal() + cycles * _CYCLE_DAYS - _EPOCH
 
 
@@ -66,8 +66,8 @@ def clock_of(text: str) -> int:
 
 def moment_of(text: str) -> tuple[int, bool]:
     """The nanoseconds since 1970, and whether the text has an offset from UTC."""
-    day, clock, zone, era = _parts(_MOMENT, text, "timestamp")
-    nanos = days_of(day + era) * DAY_NS + clock_of(clock or "00:00")
+    day, clock, zone, bc_suffix = _parts(_MOMENT, text, "timestamp")
+    nanos = days_of(day + bc_suffix) * DAY_NS + clock_of(clock or "00:00")
     if digits := zone[1:].replace(":", ""):
         offset = clock_of(f"{digits[:2]}:{digits[2:4] or '00'}:{digits[4:] or '00'}")
         nanos -= _sign(zone[0]) * offset

@@ -15,7 +15,7 @@ import msgspec
 
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.host import children
-from aegis_cluster.schemas.jobs import Answer, Job
+from aegis_cluster.schemas.jobs import Answer, SchemaJob
 from aegis_cluster.schemas.model import RegistryError
 
 WORKERS_MAX: Final = 4
@@ -37,7 +37,7 @@ class Workers:
         self._idle: dict[Process, asyncio.TimerHandle] = {}
         self._ending = Tasks()
 
-    async def answer(self, job: Job) -> Answer:
+    async def answer(self, job: SchemaJob) -> Answer:
         """Run a job in a worker. Raises `RegistryError` if no worker can run."""
         async with self._free_workers:
             worker = await self._take()
@@ -91,7 +91,7 @@ def main() -> None:
 
     sys.setrecursionlimit(_CALLS_MAX)
     for line in sys.stdin.buffer:
-        job = msgspec.json.decode(line, type=Job)
+        job = msgspec.json.decode(line, type=SchemaJob)
         sys.stdout.buffer.write(msgspec.json.encode(answer(job)) + b"\n")
         sys.stdout.buffer.flush()
 

@@ -8,7 +8,15 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 from aegis_cluster.basics.arguments import WHOLE_MAX
-from aegis_cluster.basics.options import ANY_SIZE, Kind, Options, integer, one_of, option, refusal
+from aegis_cluster.basics.options import (
+    ANY_SIZE,
+    OptionKind,
+    Options,
+    integer,
+    one_of,
+    option,
+    refusal,
+)
 from aegis_cluster.basics.options import given as options_of
 from aegis_cluster.basics.quantities import SECONDS_ALLOWED, duration_ms
 from aegis_cluster.errors import ConfigError, Misuse
@@ -19,7 +27,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.basics.quantities import Seconds
 
-ANY = Kind("any text", lambda value: value)
+ANY = OptionKind("any text", lambda value: value)
 
 
 def _names(value: Any) -> tuple[str, ...]:
@@ -29,10 +37,10 @@ def _names(value: Any) -> tuple[str, ...]:
     return names
 
 
-STEPS = Kind("a list with names of steps", _names, is_kept=True)
+STEPS = OptionKind("a list with names of steps", _names, is_kept=True)
 
 
-def span(least_ms: int) -> Kind:
+def span(least_ms: int) -> OptionKind:
     """A duration of at least `least_ms`, which is stored as a `timedelta`."""
 
     def parse(value: object) -> timedelta:
@@ -41,7 +49,7 @@ def span(least_ms: int) -> Kind:
             raise ValueError(value)
         return timedelta(milliseconds=span_ms)
 
-    return Kind(f"{SECONDS_ALLOWED}, {least_ms} ms or more", parse, is_kept=True)
+    return OptionKind(f"{SECONDS_ALLOWED}, {least_ms} ms or more", parse, is_kept=True)
 
 
 class ProcessorOptions(TypedDict, total=False):

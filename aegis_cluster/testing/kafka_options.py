@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster import limits
 from aegis_cluster.basics.options import (
     BOOLEAN,
-    Kind,
+    OptionKind,
     Options,
     duration,
     given,
@@ -36,7 +36,7 @@ def _topics(value: object) -> dict[str, dict[str, Any]]:
     }
 
 
-_TOPICS: Final = Kind(
+_TOPICS: Final = OptionKind(
     'names, such as ["orders"], or a dict with the partitions or the keywords of `create_topic`'
     ' for each: {"orders": 3, "prices": {"cleanup": "compact"}}',
     _topics,

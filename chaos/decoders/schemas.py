@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import Misuse
 from aegis_cluster.schemas import decisions, decoder, formats
-from aegis_cluster.schemas.jobs import Job, Source
+from aegis_cluster.schemas.jobs import SchemaJob, SchemaSource
 from aegis_cluster.schemas.model import AVRO, JSON, PROTOBUF, InvalidSchema
 from aegis_cluster.schemas.registry import Registry
 from chaos.decoders.inputs import Decoder, grafted, mixed, overwritten
@@ -59,14 +59,14 @@ RECORDS: Final = [
 
 def _examine(kind: str, valid: bytes) -> Callable[[bytes], None]:
     def decode(data: bytes) -> None:
-        new, old = (Source(kind, one.decode(errors="replace"), ()) for one in (data, valid))
-        formats.answer(Job("text", (new,))).result()
+        new, old = (SchemaSource(kind, one.decode(errors="replace"), ()) for one in (data, valid))
+        formats.answer(SchemaJob("text", (new,))).result()
         for job in (
-            Job("faults", (new,)),
-            Job("normal", (new,)),
-            Job("serialized", (new,)),
-            Job("problems", (new, old)),
-            Job("problems", (old, new)),
+            SchemaJob("faults", (new,)),
+            SchemaJob("normal", (new,)),
+            SchemaJob("serialized", (new,)),
+            SchemaJob("problems", (new, old)),
+            SchemaJob("problems", (old, new)),
         ):
             json.dumps(formats.answer(job), ensure_ascii=False).encode()
 
@@ -91,7 +91,7 @@ def _apply(data: bytes) -> None:
 
 def _messages(kind: str, schema: bytes, value: str) -> Decoder:
     """What is decoded can be written again, or is refused with a sentence."""
-    codecs = decoder.Decoder(lambda *_: Source(kind, schema.decode(), ()))
+    codecs = decoder.Decoder(lambda *_: SchemaSource(kind, schema.decode(), ()))
     sample = codecs.encoded_like(b"\0\0\0\0\1", value)
     prefix, samples = sample[: decoder.PREFIX_BYTES], [sample[decoder.PREFIX_BYTES :]]
 
@@ -103,7 +103,7 @@ def _messages(kind: str, schema: bytes, value: str) -> Decoder:
 
 
 def _descriptor() -> bytes:
-    job = Job("serialized", (Source(PROTOBUF, PROTO.decode(), ()),))
+    job = SchemaJob("serialized", (SchemaSource(PROTOBUF, PROTO.decode(), ()),))
     return b64decode(formats.answer(job).result()[0])
 
 

@@ -12,7 +12,7 @@ from aegis_cluster.client.connection.delays import Delays
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.errors import ProducerFenced, RequestTimeout
 from aegis_cluster.event import transactions as module
-from aegis_cluster.event.append_group import Group
+from aegis_cluster.event.append_group import AppendGroup
 from aegis_cluster.event.transactions import EventTransactions
 from aegis_cluster.wire.messages.transactions import EndResult, Identity
 from tests.places import run_simulated
@@ -42,11 +42,11 @@ def test_an_append_waits_for_a_writer_only_until_its_deadline(
         monkeypatch.setattr(module, "WRITERS_MAX", 1)
         monkeypatch.setattr(transaction_calls, "begin_producer", begin_producer)
         appends = transactions()
-        first = loop.create_task(appends.append(Group(), loop.time() + 30))
+        first = loop.create_task(appends.append(AppendGroup(), loop.time() + 30))
         await asked.wait()
         async with asyncio.timeout(100):
             with pytest.raises(RequestTimeout):
-                await appends.append(Group(), loop.time() + 0.01)
+                await appends.append(AppendGroup(), loop.time() + 0.01)
         first.cancel()
 
     run_simulated(run())
@@ -70,7 +70,7 @@ def test_a_writer_that_was_fenced_is_not_used_again(monkeypatch: pytest.MonkeyPa
     async def run() -> None:
         loop = asyncio.get_running_loop()
         appends = transactions()
-        assert await appends.append(Group(), loop.time() + 5) == {}
+        assert await appends.append(AppendGroup(), loop.time() + 5) == {}
 
     monkeypatch.setattr(transaction_calls, "begin_producer", begin_producer)
     monkeypatch.setattr(transaction_calls, "join", join)
@@ -102,12 +102,12 @@ def test_a_cancelled_append_does_not_wait_for_a_silent_coordinator(
     async def run() -> None:
         loop = asyncio.get_running_loop()
         appends = transactions()
-        first = loop.create_task(appends.append(Group(), loop.time() + 30))
+        first = loop.create_task(appends.append(AppendGroup(), loop.time() + 30))
         await joining.wait()
         first.cancel()
         await asyncio.wait({first}, timeout=15)
         assert first.cancelled()
-        assert await appends.append(Group(), loop.time() + 5) == {}
+        assert await appends.append(AppendGroup(), loop.time() + 5) == {}
         ended.set()
 
     monkeypatch.setattr(module, "ABORT_WAIT_S", 0.01)

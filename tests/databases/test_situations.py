@@ -288,7 +288,7 @@ def hurry(monkeypatch):
     def shorten():
         monkeypatch.setattr(watch, "QUIET_S", 1.0)
         monkeypatch.setattr(watch, "ANSWER_S", 1.0)
-        monkeypatch.setitem(postgres.PATIENCE, "connect_timeout", 2)
+        monkeypatch.setitem(postgres.TIMEOUTS, "connect_timeout", 2)
 
     for settings in postgres.IDLE_LIMIT, postgres_target.SETTINGS:
         monkeypatch.setitem(settings, "idle_in_transaction_session_timeout", "10s")

@@ -38,7 +38,7 @@ def test_a_cluster_refuses_the_directory_of_an_engine(tmp_path: Path) -> None:
 def test_an_engine_that_waits_for_its_cluster_logs_that(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(streaming_engine, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(streaming_engine, "CONNECT_NOTICE_S", 0.0)
     address = f"tcp://127.0.0.1:{free_base_port()}"
     with pytest.raises(Unavailable):
         asyncio.run(enter(StreamingEngine.connect(address, request_timeout=0.5)))

@@ -125,7 +125,7 @@ def test_reads_to_the_end_wait_for_what_lies_behind_an_open_transaction(store_ru
 def test_a_prefix_is_read_and_listed_through_the_index(store_run, monkeypatch):
     monkeypatch.setattr(stream_index, "FRAMES_AT_ONCE", 2)
     monkeypatch.setattr(link, "READ_BYTES", 1)
-    records, right = [], reader.Reader._arrived
+    records, right = [], reader.EventReader._arrived
 
     def arrived(self, partition, batches):
         records.extend(map(len, batches))
@@ -139,7 +139,7 @@ def test_a_prefix_is_read_and_listed_through_the_index(store_run, monkeypatch):
             await asyncio.gather(
                 *(store.append(f"ab-{n}", [Event("E") for _ in range(35)]) for n in range(8))
             )
-        monkeypatch.setattr(reader.Reader, "_arrived", arrived)
+        monkeypatch.setattr(reader.EventReader, "_arrived", arrived)
         async with store.subscribe("a%*", order="global") as live:
             assert [(await anext(live)).data for _ in range(4)] == [0, 1, 2, 3]
             assert await ordered(store, "a%*", position=live.checkpoint) == [4, 5, 6, 7, 8]

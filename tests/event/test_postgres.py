@@ -34,7 +34,7 @@ def shared():
 @pytest.fixture
 def server(shared, monkeypatch):
     monkeypatch.setattr(projection, "EVENTS_PER_COMMIT", 2)
-    monkeypatch.setattr(reader, "PIECE_EVENTS", 1)
+    monkeypatch.setattr(reader, "CHUNK_EVENTS", 1)
     sql(shared, "DROP SCHEMA public CASCADE; CREATE SCHEMA public")
     return shared
 

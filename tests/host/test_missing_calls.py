@@ -261,7 +261,7 @@ def test_a_thread_watches_sockets_for_a_loop_that_cannot(ends):
 
     with asyncio.Runner(loop_factory=imitations.Proactor) as runner:
         watcher = runner.run(asyncio.wait_for(test(), PATIENCE_S))
-        wait_until(lambda: watcher._bell is None, "the thread has ended")
+        wait_until(lambda: watcher._wakeup is None, "the thread has ended")
 
 
 @pytest.mark.parametrize("can_tell", [True, False])

@@ -26,7 +26,7 @@ from aegis_cluster.http.ui.local import dashboard
 from aegis_cluster.http.ui.routes import dashboard_routes
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.schemas.decoder import Decoder
-from aegis_cluster.schemas.jobs import Source
+from aegis_cluster.schemas.jobs import SchemaSource
 from aegis_cluster.stream.deployments.layout import create_internal
 from aegis_cluster.wire.messages.moves import ChangeNode
 from tests.http.route_table import all_but
@@ -309,7 +309,7 @@ AVRO = {
     ],
 )
 def test_an_encoded_value_decodes_equal_and_an_unknown_field_is_refused(kind, text, value):
-    source, stored = Source(kind, text, ()), b"\0\0\0\0\1\0"
+    source, stored = SchemaSource(kind, text, ()), b"\0\0\0\0\1\0"
     decoder = Decoder(lambda *_: source)
     assert decoder.value_of(decoder.encoded_like(stored, json.dumps(value))) == value
     with pytest.raises(Misuse, match="typo"):

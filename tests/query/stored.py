@@ -77,7 +77,7 @@ class StoredTopic:
             for number, (offsets, stored) in enumerate(self._logs)
         }
 
-    def pieces(self, _info, ranges, *, is_counted=True):
+    def chunks(self, _info, ranges, *, is_counted=True):
         wanted = {number: offsets for number, offsets in ranges.items() if offsets}
         (self.readings if is_counted else self.samples).append(wanted)
         for number, offsets in wanted.items():

@@ -79,8 +79,8 @@ def test_progress_counts_the_offsets_that_were_asked_for(engine):
 
 def test_an_error_of_reading_keeps_its_class():
     class Damaged(StoredTopic):
-        def pieces(self, *arguments, is_counted=True):
-            yield from super().pieces(*arguments)
+        def chunks(self, *arguments, is_counted=True):
+            yield from super().chunks(*arguments)
             if is_counted:
                 raise CorruptRecord("The checksum is wrong.")
 

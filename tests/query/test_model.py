@@ -12,7 +12,7 @@ from aegis_cluster import Message
 from aegis_cluster.errors import QueryFailed
 from aegis_cluster.query import records, table
 from aegis_cluster.query.bounds import Bounds
-from aegis_cluster.query.wanted import Wanted
+from aegis_cluster.query.wanted import WantedColumns
 from aegis_cluster.wire.batch import with_append_time
 from aegis_cluster.wire.descriptions import FEED_KIND
 from tests.query.plain import CHANGED, TYPICAL, PlainTable, counted, moment, some_payload
@@ -75,7 +75,7 @@ def test_random_queries(seed):
 
 def check_bounds(seed):
     chance, topic, plain = some_topic(seed)
-    read = table.TopicTable(records.Records(topic, "t"), Wanted())
+    read = table.TopicTable(records.Records(topic, "t"), WantedColumns())
     for _ in range(60):
         edges = [
             chance.choice(plain.rows)[name] + chance.randrange(2) if chance.random() < 0.4 else None

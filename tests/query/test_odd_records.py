@@ -9,7 +9,7 @@ import pytest
 from aegis_cluster.client.message import from_record, to_row
 from aegis_cluster.client.message_json import message_from_json, message_to_json
 from aegis_cluster.schemas.decoder import Decoder
-from aegis_cluster.schemas.jobs import Source
+from aegis_cluster.schemas.jobs import SchemaSource
 from aegis_cluster.wire.records import Record
 
 PAIRS = [("a", b"1"), ("b", None), ("a", b"\xff"), ("c", b"3")]
@@ -31,7 +31,9 @@ def test_repeated_headers_read_back_whole_and_a_change_wins():
 
 
 def decoded(schema, data):
-    return Decoder(lambda *_: Source("AVRO", json.dumps(schema), ())).value_of(b"\0\0\0\0\1" + data)
+    return Decoder(lambda *_: SchemaSource("AVRO", json.dumps(schema), ())).value_of(
+        b"\0\0\0\0\1" + data
+    )
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from aegis_cluster.query.fields import Fields
 from aegis_cluster.query.parser import Parser, in_threads
 from aegis_cluster.query.remarks import Losses
 from aegis_cluster.query.rows import Binaries
-from aegis_cluster.query.wanted import Wanted
+from aegis_cluster.query.wanted import WantedColumns
 from tests.query.test_sql import some_value
 
 USUAL = [b"null", b"true", b"7", b"0.5", b'"a"', b"[]", b"[0.5]", b'{"x":0.5}', b'[{"x":null}]']
@@ -30,7 +30,7 @@ ODD = [
 
 
 def is_parsed(known, payloads, misses_none, declared=None):
-    fields, values = Fields(Wanted(frozenset("n"), misses_none)), Binaries.of(payloads)
+    fields, values = Fields(WantedColumns(frozenset("n"), misses_none)), Binaries.of(payloads)
     fields.declare([{"n": declared}])
     fields.learn(Binaries.of(known), Losses(), all_fields=True)
     version, quick = fields.version, fields.parser.columns(values)

@@ -15,7 +15,7 @@ from google.protobuf.type_pb2 import Field
 
 from aegis_cluster import StreamingEngine
 from aegis_cluster.client.message_json import message_from_json, message_to_json
-from aegis_cluster.schemas.decisions import Decision
+from aegis_cluster.schemas.decisions import RegistryDecision
 from aegis_cluster.schemas.model import Reference, Schema, Version
 from aegis_cluster.schemas.records import version_record
 from aegis_cluster.schemas.store import SchemaStore
@@ -43,7 +43,9 @@ async def register(engine, client):
         ours = Schema(schema.schema_str, schema.schema_type, references)
         records.append(version_record(Version(subject, known.version, known.schema_id, ours)))
     store = SchemaStore(engine.session)
-    await store.change(lambda _: Decision(records=records, answer=None), engine.deadline(30))
+    await store.change(
+        lambda _: RegistryDecision(records=records, answer=None), engine.deadline(30)
+    )
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -14,7 +14,7 @@ import pytest
 from aegis_cluster import Message, StreamingEngine
 from aegis_cluster.errors import Forbidden, Misuse, QueryFailed, TopicNotFound
 from aegis_cluster.event import Event, EventStore, SubjectKeys
-from aegis_cluster.query.source import Source
+from aegis_cluster.query.source import ClusterSource
 
 FLIGHTS = Path(__file__).parents[1] / "data" / "flights-sample.csv.gz"
 NOON = datetime(2026, 1, 31, 12, tzinfo=UTC)
@@ -232,7 +232,7 @@ def test_mistakes_get_a_sentence(engine, timed, query, kind, words):
 
 
 def test_names_that_are_no_topics_need_no_right(engine, timed, monkeypatch, tmp_path):
-    refused, described = [], Source.topic
+    refused, described = [], ClusterSource.topic
 
     def only_timed(source, name):
         if name != "timed":
@@ -240,7 +240,7 @@ def test_names_that_are_no_topics_need_no_right(engine, timed, monkeypatch, tmp_
             raise Forbidden(f"This user has no right on topic {name!r}.")
         return described(source, name)
 
-    monkeypatch.setattr(Source, "topic", only_timed)
+    monkeypatch.setattr(ClusterSource, "topic", only_timed)
     query = "WITH timed AS (FROM timed WHERE n < 3), Few AS (FROM timed) SELECT count(*) FROM few"
     assert (rows(engine, query), refused) == ([(3,)], [])
     (tmp_path / "n.csv").write_text("n\n7\n")

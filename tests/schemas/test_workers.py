@@ -8,23 +8,23 @@ import json
 import pytest
 
 from aegis_cluster.schemas import workers
-from aegis_cluster.schemas.jobs import Job, Source
+from aegis_cluster.schemas.jobs import SchemaJob, SchemaSource
 
 pytestmark = pytest.mark.processes
 
 
-def endless() -> Job:
+def endless() -> SchemaJob:
     """Each level of this default doubles the work of checking it."""
     kinds = {"type": "record", "name": "B", "fields": [{"name": "a", "type": ["A", "B"]}]}
     inner = {"type": "record", "name": "A", "fields": [{"name": "a", "type": ["A", kinds]}]}
     default = json.loads('{"a":' * 80 + "0" + "}" * 80)
     field = {"name": "a", "type": inner, "default": default}
     text = json.dumps({"type": "record", "name": "R", "fields": [field]})
-    return Job("text", (Source("AVRO", text, ()),))
+    return SchemaJob("text", (SchemaSource("AVRO", text, ()),))
 
 
 def test_a_schema_that_takes_too_long_holds_up_no_other_and_is_refused(monkeypatch):
-    quick = Job("text", (Source("AVRO", '{"type": "int"}', ()),))
+    quick = SchemaJob("text", (SchemaSource("AVRO", '{"type": "int"}', ()),))
 
     async def run() -> None:
         pool = workers.Workers()

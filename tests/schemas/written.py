@@ -6,7 +6,7 @@ import json
 import fastavro
 
 from aegis_cluster.schemas.decoder import Decoder
-from aegis_cluster.schemas.jobs import Source
+from aegis_cluster.schemas.jobs import SchemaSource
 from aegis_cluster.schemas.model import Schema, Version
 from aegis_cluster.schemas.records import version_record
 
@@ -36,7 +36,7 @@ def avro(schema, value, schema_id=1):
 def decoder_of(*schemas, kind="AVRO", references=()):
     """Their ids begin at 1."""
     sources = {
-        number: Source(kind, schema if kind == "PROTOBUF" else json.dumps(schema), references)
+        number: SchemaSource(kind, schema if kind == "PROTOBUF" else json.dumps(schema), references)
         for number, schema in enumerate(schemas, 1)
     }
     return Decoder(lambda number, _: sources.get(number), lambda _: len(schemas))

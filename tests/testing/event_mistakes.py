@@ -18,7 +18,7 @@ from aegis_cluster.event import subscription
 from aegis_cluster.event.append_queue import AppendQueue
 from aegis_cluster.event.link import EventLink
 from aegis_cluster.event.projection import ProjectionRunner
-from aegis_cluster.event.reader import Piece
+from aegis_cluster.event.reader import EventChunk
 from aegis_cluster.event.shared_requests import SharedRequests
 from aegis_cluster.event.subscription import EventSubscription
 
@@ -96,7 +96,7 @@ def the_parts_of_an_append_get_stamps_of_their_own(patch: pytest.MonkeyPatch) ->
 
 
 def a_projection_takes_partitions_as_they_come(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(subscription, "MergingReader", subscription.Reader)
+    patch.setattr(subscription, "MergingReader", subscription.EventReader)
 
 
 def a_subscription_goes_on_one_too_far(patch: pytest.MonkeyPatch) -> None:
@@ -116,7 +116,7 @@ def what_came_behind_the_index_is_skipped(patch: pytest.MonkeyPatch) -> None:
         async for piece in right(self, name, partition):
             yield piece
         await asyncio.sleep(0.1)
-        yield Piece([], {partition: [Span.before(Point(await self._store.end_of(partition)))]})
+        yield EventChunk([], {partition: [Span.before(Point(await self._store.end_of(partition)))]})
 
     patch.setattr(EventSubscription, "_stream_so_far", so_far)
 

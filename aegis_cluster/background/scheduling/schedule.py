@@ -257,9 +257,9 @@ class Ticker(Work):
         return not is_due
 
     async def run(self) -> None:
-        telling = Failure(self.label, log).reporting()
+        reporting_failures = Failure(self.label, log).reporting()
         reported = self._session.reporter.running(self._subject, self._look)
-        with self._session.work.having(self), telling, reported:
+        with self._session.work.having(self), reporting_failures, reported:
             await self._run()
 
     def _look(self) -> Report:

@@ -33,7 +33,7 @@ NAMES: Final = "names"
 log = logging.getLogger("aegis_cluster.scheduling.store")
 
 
-class Stored(NamedTuple):
+class StoredSchedule(NamedTuple):
     """A schedule as it was read.
 
     leader_ms: the time by the clock of the node, if it tells it.
@@ -80,16 +80,18 @@ class ScheduleStore:
             config = TopicConfig(partitions=1, kind=EVENT_STORE)
             await create_topic(session, name, config, deadline, exist_ok=True, role=SCHEDULES)
 
-    async def read(self, name: str) -> Stored:
+    async def read(self, name: str) -> StoredSchedule:
         page = await self._events._page(_stream(name), None, self._engine.deadline(None))
         head = page.head
         state = None
         for version, record in page.records:
             state = self._events.decode(_stream(name), version, 0, record).data_as(ScheduleState)
-        return Stored(state, ExpectedVersion.NO_STREAM if head.deleted else head.last, head.time_ms)
+        return StoredSchedule(
+            state, ExpectedVersion.NO_STREAM if head.deleted else head.last, head.time_ms
+        )
 
     async def write(
-        self, name: str, before: Stored, state: ScheduleState, messages: Sequence[Outgoing]
+        self, name: str, before: StoredSchedule, state: ScheduleState, messages: Sequence[Outgoing]
     ) -> None:
         """Store a state and publish messages atomically. Raises `WrongExpectedVersion` if another
         process was faster."""
@@ -108,7 +110,7 @@ class ScheduleStore:
     async def delete(self, name: str) -> None:
         await self._events.delete(_stream(name))
 
-    async def read_all(self) -> dict[str, Stored]:
+    async def read_all(self) -> dict[str, StoredSchedule]:
         """Return all schedules that were ever stored; a deleted one has no state."""
         names = sorted({str(event.data) for event in await self._events.load(NAMES)})
         return dict(zip(names, await together(self.read, names), strict=True))

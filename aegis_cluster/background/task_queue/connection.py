@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Connection(NamedTuple):
+class TaskConnection(NamedTuple):
     """An asyncio engine or transaction.
 
     portal: that of its blocking form, if it has one.
@@ -29,7 +29,7 @@ class Connection(NamedTuple):
     portal: Portal | None = None
 
     @classmethod
-    def of(cls, sender: Any) -> Connection:
+    def of(cls, sender: Any) -> TaskConnection:
         """Take an engine or a transaction of either form. A `LazyEngine` connects, which blocks."""
         if not isinstance(sender, Blocking):
             return cls(sender)
@@ -37,7 +37,7 @@ class Connection(NamedTuple):
         return cls(inner_of(sender), portal)
 
     @classmethod
-    async def open(cls, sender: Any) -> Connection:
+    async def open(cls, sender: Any) -> TaskConnection:
         """Like `of`, without blocking the event loop."""
         if isinstance(sender, Blocking):
             return await asyncio.to_thread(cls.of, sender)

@@ -6,7 +6,7 @@ import functools
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack
 
-from aegis_cluster.background.task_queue.connection import Connection
+from aegis_cluster.background.task_queue.connection import TaskConnection
 from aegis_cluster.background.task_queue.handle import BlockingTaskHandle, TaskHandle
 from aegis_cluster.basics.options import check_names
 from aegis_cluster.client.tasks.options import EnqueueOptions
@@ -29,7 +29,7 @@ Result = TypeVar("Result")
 FUNCTION_HEADER: Final = "function"
 
 
-class Queue(Protocol):
+class FunctionQueue(Protocol):
     """What a function needs of its `TaskQueue`."""
 
     topic: str
@@ -49,7 +49,7 @@ class TaskFunction(Generic[P, Returned, Result]):
 
     def __init__(
         self,
-        queue: Queue,
+        queue: FunctionQueue,
         signature: TaskSignature,
         options: dict[str, Any],
         sender: object = None,
@@ -109,7 +109,7 @@ class TaskFunction(Generic[P, Returned, Result]):
         payload = self.signature.encode_arguments(args, kwargs)  # before the caller changes them
 
         async def send() -> TaskHandle[Result]:
-            connection = await Connection.open(self._chosen_sender())
+            connection = await TaskConnection.open(self._chosen_sender())
             task = await connection.call(partial(self._send, connection.sender, payload))
             return TaskHandle(connection, task, self.signature)
 
@@ -118,7 +118,7 @@ class TaskFunction(Generic[P, Returned, Result]):
     def enqueue_blocking(self, /, *args: P.args, **kwargs: P.kwargs) -> BlockingTaskHandle[Result]:
         """Like `enqueue`, for code that blocks."""
         payload = self.signature.encode_arguments(args, kwargs)
-        connection = Connection.of(self._chosen_sender())
+        connection = TaskConnection.of(self._chosen_sender())
         task = connection.call_blocking(partial(self._send, connection.sender, payload))
         return BlockingTaskHandle(connection, task, self.signature)
 
@@ -130,12 +130,12 @@ class TaskFunction(Generic[P, Returned, Result]):
     async def handle(self, task: str | OutboxTask) -> TaskHandle[Result]:
         """Return the handle for the ID of a call that any process has enqueued, or for a row of an
         outbox."""
-        connection = await Connection.open(self._chosen_sender())
+        connection = await TaskConnection.open(self._chosen_sender())
         return TaskHandle(connection, handle_of(connection.sender.session, task), self.signature)
 
     def handle_blocking(self, task: str | OutboxTask) -> BlockingTaskHandle[Result]:
         """Like `handle`, for code that blocks."""
-        connection = Connection.of(self._chosen_sender())
+        connection = TaskConnection.of(self._chosen_sender())
         return BlockingTaskHandle(
             connection, handle_of(connection.sender.session, task), self.signature
         )

@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Generic, TypeVar, cast
 
 if TYPE_CHECKING:
-    from aegis_cluster.background.task_queue.connection import Connection
+    from aegis_cluster.background.task_queue.connection import TaskConnection
     from aegis_cluster.background.task_queue.signature import TaskSignature
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.tasks.status import TaskStatus
@@ -16,7 +16,7 @@ R_co = TypeVar("R_co", covariant=True)
 
 
 class _Handle:
-    def __init__(self, connection: Connection, task: Task, signature: TaskSignature) -> None:
+    def __init__(self, connection: TaskConnection, task: Task, signature: TaskSignature) -> None:
         self.id = task.id
         """See `Task.id`."""
         self.is_new = task.is_new

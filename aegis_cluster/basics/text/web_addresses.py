@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from aegis_cluster.basics.options import Kind, list_from_text
+from aegis_cluster.basics.options import OptionKind, list_from_text
 
 _URL: Final = re.compile(
     r"(https?)://([\w.-]+|\[[0-9a-f:]+\])(?::(\d{1,5}))?((?:/[\w~-][\w.~-]*)*)/?",
@@ -47,15 +47,15 @@ def _origin(text: str) -> str:
     return address.origin
 
 
-def _list_of(allowed: str, parse: Callable[[str], object]) -> Kind:
+def _list_of(allowed: str, parse: Callable[[str], object]) -> OptionKind:
     def each(value: object) -> tuple[str, ...]:
         items = value if isinstance(value, list) else [value]
         return tuple(str(parse(str(item))) for item in items)
 
-    return Kind(allowed, each, list_from_text)
+    return OptionKind(allowed, each, list_from_text)
 
 
-PUBLIC_URL: Final = Kind(
+PUBLIC_URL: Final = OptionKind(
     'the URL that browsers open, without "/ui", such as "https://ops.example.com/aegis"',
     lambda text: str(web_address(text)),
 )

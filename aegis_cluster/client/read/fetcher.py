@@ -510,7 +510,7 @@ class Fetcher:
     def answered(
         self, cursor: _FetchCursor, outcome: FetchResult | AegisError, frames: Part | None
     ) -> None:
-        """See `sessions.Reader`, also for the next two."""
+        """See `SessionReader`, also for the next two."""
         if frames is not None:
             self._idle[cursor.partition] = cursor
         if isinstance(outcome, AegisError):

@@ -12,7 +12,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import (
     BOOLEAN,
     TEXT,
-    Kind,
+    OptionKind,
     Options,
     duration,
     integer,
@@ -42,9 +42,9 @@ if TYPE_CHECKING:
     from aegis_cluster.client.message import StartAt
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 
-RATE: Final = Kind(RATE_ALLOWED, lambda value: str(Rate.of(value)), is_kept=True)
+RATE: Final = OptionKind(RATE_ALLOWED, lambda value: str(Rate.of(value)), is_kept=True)
 IF_NEW: Final = "if_new"
-KEEPING: Final = Kind(
+KEEPING: Final = OptionKind(
     f'true, false or "{IF_NEW}"', lambda value: value if value == IF_NEW else BOOLEAN.parse(value)
 )
 

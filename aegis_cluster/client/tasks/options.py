@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Final, Literal, TypeAlias, TypedDict
 
 from aegis_cluster.basics.options import (
-    Kind,
+    OptionKind,
     Options,
     duration,
     integer,
@@ -40,7 +40,7 @@ class TaskConfig(Options):
 
     priority: str | None = option(one_of(*PRIORITIES))
     expires: Seconds | datetime | None = option(
-        Kind(f"a datetime with a time zone, or {_SPAN.allowed}", _expiry)
+        OptionKind(f"a datetime with a time zone, or {_SPAN.allowed}", _expiry)
     )
     max_deliveries: int | None = option(integer(1, DELIVERIES_MAX))
     time_limit: Seconds | None = option(duration(1, NACK_DELAY_MS_MAX))

@@ -18,12 +18,12 @@ from typing import Final, TypeAlias
 from aegis_cluster.databases.catalog import (
     RELATIONS,
     Catalog,
+    CreationOrder,
+    DefinitionPart,
     Execute,
     Key,
     Lost,
     Object,
-    Part,
-    Step,
     label,
 )
 from aegis_cluster.databases.errors import described, is_drivers, is_unavailable, sqlstate_of
@@ -68,7 +68,7 @@ WHERE confrelid = ANY (%s::oid[]) AND conparentid = 0
 """
 
 
-def layout_of(parts: Mapping[Key, Part]) -> Layout:
+def layout_of(parts: Mapping[Key, DefinitionPart]) -> Layout:
     return {key: _IMPLICIT if part.is_implicit else part.digest for key, part in parts.items()}
 
 
@@ -162,7 +162,7 @@ class Rebuild:
                 n for n, item in self._there.items() if item in written
             }
 
-    def _look(self, new: Collection[str]) -> dict[Key, Part]:
+    def _look(self, new: Collection[str]) -> dict[Key, DefinitionPart]:
         """Return the parts of the projection's objects, and of the views on them."""
         names = {*new, *(name for name, _ in self._old)}
         names |= {name for name in self._dropped if name.startswith(("table ", "sequence "))}
@@ -170,7 +170,9 @@ class Rebuild:
         self._views = self._catalog.views_on(self._own)
         return self._catalog.parts([*self._own, *self._views])
 
-    def _guessed(self, new: Mapping[Key, Part], live: Mapping[Key, Part]) -> Layout:
+    def _guessed(
+        self, new: Mapping[Key, DefinitionPart], live: Mapping[Key, DefinitionPart]
+    ) -> Layout:
         """Releases up to 0.4 store no layout. What is as old as its table came from `create`."""
         old = layout_of(new)
         if self._is_same_revision:
@@ -179,7 +181,7 @@ class Rebuild:
         births = {live[key].made_by for key in tables} - {None}
         for key in {*new, *live}:
             if key not in live:
-                if new[key].step != Step.GRANT or (key[0], "") not in live:
+                if new[key].step != CreationOrder.GRANT or (key[0], "") not in live:
                     del old[key]
             elif live[key].made_by in births:
                 old[key] = live[key].digest
@@ -191,7 +193,9 @@ class Rebuild:
                     old[key] = live[key].digest if key in new or (name, what) not in new else ""
         return old
 
-    def _refuse_foreign(self, new: Mapping[Key, Part], live: Mapping[Key, Part]) -> None:
+    def _refuse_foreign(
+        self, new: Mapping[Key, DefinitionPart], live: Mapping[Key, DefinitionPart]
+    ) -> None:
         """Refuse to overwrite a table or view that only has the same name as a new one."""
         if not self._has_layout and self._claimed is None:
             return
@@ -207,14 +211,14 @@ class Rebuild:
                     f"the {name} exists, and is not the projection's, since `drop` leaves it"
                 )
 
-    def _is_revised(self, key: Key, new: Mapping[Key, Part]) -> bool:
+    def _is_revised(self, key: Key, new: Mapping[Key, DefinitionPart]) -> bool:
         """Whether the new `create` differs from the old one in a part."""
         is_adopted = (key[0], "") not in self._old and key[0] in (self._claimed or ())
         if (is_adopted and self._has_layout) or self._old.get(key) == _IMPLICIT:
             return False
         return not (key in new and new[key].is_implicit) and self._old.get(key) != _digest(new, key)
 
-    def _fits(self, new: Mapping[Key, Part], live: Mapping[Key, Part]) -> bool:
+    def _fits(self, new: Mapping[Key, DefinitionPart], live: Mapping[Key, DefinitionPart]) -> bool:
         """Whether the live objects have all that the new revision needs."""
         names = {name for name, _ in new}
         for name in {name for name, what in live if not what} - names:
@@ -225,7 +229,7 @@ class Rebuild:
             if is_own and is_dropped and not self._is_partition(name):
                 return False
         for key in {*new, *self._old}:
-            is_needed = key in new and new[key].step <= Step.OBJECT
+            is_needed = key in new and new[key].step <= CreationOrder.OBJECT
             differs = _digest(live, key) != _digest(new, key)
             if (is_needed and key not in live) or (
                 key[0] in names and differs and self._is_revised(key, new)
@@ -273,8 +277,8 @@ class Rebuild:
     def _carry_over(
         self,
         created: Mapping[str, Object],
-        new: Mapping[Key, Part],
-        live: Mapping[Key, Part],
+        new: Mapping[Key, DefinitionPart],
+        live: Mapping[Key, DefinitionPart],
         *,
         checks_rows: bool,
     ) -> None:
@@ -299,9 +303,11 @@ class Rebuild:
         self._welcome([item for name, item in created.items() if (name, "") not in live], live)
         self._catalog.restore(wanted, checks_rows=checks_rows)
 
-    def _merged(self, key: Key, new: Mapping[Key, Part], live: Mapping[Key, Part]) -> Part | None:
+    def _merged(
+        self, key: Key, new: Mapping[Key, DefinitionPart], live: Mapping[Key, DefinitionPart]
+    ) -> DefinitionPart | None:
         """Return a part as the revision has changed it, and otherwise as it is now."""
-        is_column = (new.get(key) or live[key]).step == Step.COLUMN
+        is_column = (new.get(key) or live[key]).step == CreationOrder.COLUMN
         if is_column and key not in new and key not in self._old:
             raise Lost(f"{label(key)} is not the projection's, and would lose its values")
         if not self._is_revised(key, new):
@@ -315,7 +321,7 @@ class Rebuild:
             raise Lost(f"{label(key)} was changed both in the database and in `create`")
         return new.get(key)
 
-    def _welcome(self, objects: list[Object], live: Mapping[Key, Part]) -> None:
+    def _welcome(self, objects: list[Object], live: Mapping[Key, DefinitionPart]) -> None:
         """Give objects that are new in this revision the old tables' owner, with the privileges
         that the owner's new objects get in this schema."""
         owners = {
@@ -326,7 +332,7 @@ class Rebuild:
         if len(owners) == 1:
             for part in self._catalog.parts(objects).values():
                 alter, _, owner = str(part.make).rpartition(" OWNER TO ")
-                if part.step == Step.OWNER and owner not in owners:
+                if part.step == CreationOrder.OWNER and owner not in owners:
                     self._execute(f"{alter} OWNER TO {min(owners)}")
         for given in objects:
             for (grant,) in self._execute(_DEFAULT_GRANTS, given).fetchall():
@@ -356,7 +362,7 @@ def as_lost() -> Iterator[None]:
         raise Lost(described(error)) from error
 
 
-def _digest(parts: Mapping[Key, Part], key: Key) -> str | None:
+def _digest(parts: Mapping[Key, DefinitionPart], key: Key) -> str | None:
     return parts[key].digest if key in parts else None
 
 

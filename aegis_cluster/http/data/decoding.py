@@ -12,7 +12,7 @@ from aegis_cluster.schemas.payloads import Payloads
 
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import Call
-    from aegis_cluster.schemas.jobs import Source
+    from aegis_cluster.schemas.jobs import SchemaSource
 
 
 class UsersPayloads(Payloads):
@@ -23,6 +23,6 @@ class UsersPayloads(Payloads):
         super().__init__(gate.session, partial(call.engine.deadline, None))
         self._visibility = Visibility(visit_of(call.request))
 
-    def source_of(self, schema_id: int, subject: str = "") -> Source | None:
+    def source_of(self, schema_id: int, subject: str = "") -> SchemaSource | None:
         may_read = self._visibility.reads_whole(self._registry, schema_id, subject)
         return super().source_of(schema_id, subject) if may_read else None

@@ -19,7 +19,7 @@ from aegis_cluster.http.responses import posted as posted_json
 from aegis_cluster.http.schemas.visibility import IMPORT, WITHHELD, Visibility
 from aegis_cluster.schemas import decisions
 from aegis_cluster.schemas.decisions import Posted, number_in
-from aegis_cluster.schemas.jobs import Job, source_of
+from aegis_cluster.schemas.jobs import SchemaJob, source_of
 from aegis_cluster.schemas.model import (
     AVRO,
     KINDS,
@@ -143,14 +143,14 @@ class SchemaRoutes:
     async def _change(
         self,
         request: Request,
-        decide: Callable[..., decisions.Decision[Any]],
+        decide: Callable[..., decisions.RegistryDecision[Any]],
         *given: Any,
         **more: Any,
     ) -> Any:
         """Store what a function of `decisions` decides."""
         changes: list[str] = []
 
-        def noted(registry: Registry) -> decisions.Decision[Any]:
+        def noted(registry: Registry) -> decisions.RegistryDecision[Any]:
             decided = decide(registry, *given, **more)
             changes[:] = [_detail(decided.answer, request)] if decided.records else []
             return decided
@@ -372,7 +372,7 @@ class SchemaRoutes:
         _visibility(request).require_references(schema)
         text = schema.text
         if request.query_params.get("format") == "serialized" and schema.kind == PROTOBUF:
-            job = Job("serialized", (source_of(schema, registry),))
+            job = SchemaJob("serialized", (source_of(schema, registry),))
             (text,) = await self._examined(lambda ask: ask([job])[0].result())
         described: dict[str, Any] = {"schema": text}
         if schema.kind != AVRO:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.fetcher import FetchedBatch
     from aegis_cluster.client.read.scan import ScanChunk
     from aegis_cluster.http.data.calls import Call
-    from aegis_cluster.schemas.jobs import Source
+    from aegis_cluster.schemas.jobs import SchemaSource
     from aegis_cluster.wire.descriptions import TopicInfo
 
 SCANS_MAX: Final = 4
@@ -99,7 +99,7 @@ class Reading:
             await self._payloads.load()
         return self._payloads
 
-    async def _schema(self, schema_id: int, subject: str) -> Source | None:
+    async def _schema(self, schema_id: int, subject: str) -> SchemaSource | None:
         try:
             return (await self._registry()).source_of(schema_id, subject)
         except InvalidSchema:

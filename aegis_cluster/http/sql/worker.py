@@ -25,7 +25,7 @@ from aegis_cluster.query.calls import require
 from aegis_cluster.schemas.catalog import Catalog
 from aegis_cluster.schemas.decoder import Decoder
 from aegis_cluster.schemas.feed_notes import FeedNotes
-from aegis_cluster.schemas.jobs import Source
+from aegis_cluster.schemas.jobs import SchemaSource
 from aegis_cluster.wire.descriptions import TopicInfo
 from aegis_cluster.wire.exact_json import decimal_of, number
 from aegis_cluster.wire.messages.records import FoundOffsets
@@ -82,8 +82,10 @@ class Gateway:
         notes: FeedNotes = self._ask(protocol.AskFeedNotes(feed), FeedNotes)
         return notes
 
-    def _schema(self, schema_id: int, subject: str) -> Source | None:
-        source: Source | None = self._ask(protocol.AskSchema(schema_id, subject), Source | None)
+    def _schema(self, schema_id: int, subject: str) -> SchemaSource | None:
+        source: SchemaSource | None = self._ask(
+            protocol.AskSchema(schema_id, subject), SchemaSource | None
+        )
         return source
 
     def _latest_id(self, subject: str) -> int | None:
@@ -93,7 +95,7 @@ class Gateway:
     def registry(self, *, is_needed: bool = True) -> Decoder:
         return self._decoder
 
-    def pieces(
+    def chunks(
         self, info: TopicInfo, ranges: Ranges, *, is_counted: bool = True
     ) -> Iterator[ScanChunk[FetchedBatch]]:
         scan = next(self._scans)

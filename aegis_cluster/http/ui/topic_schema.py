@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 from aegis_cluster.client.read.search import Search, Searcher
 from aegis_cluster.errors import Forbidden, Misuse
-from aegis_cluster.schemas.avro.codec import Cursor
+from aegis_cluster.schemas.avro.codec import ByteCursor
 from aegis_cluster.schemas.decoder import PREFIX_BYTES, names_a_schema
 from aegis_cluster.schemas.model import JSON, PROTOBUF
 from aegis_cluster.wire import exact_json
@@ -89,7 +89,7 @@ class TopicSchema:
 
 def _head(data: bytes) -> bytes:
     """An empty Protobuf message of the same type, unless that is the first of its file."""
-    cursor = Cursor(data[PREFIX_BYTES:])
+    cursor = ByteCursor(data[PREFIX_BYTES:])
     try:
         path = [cursor.count() for _ in range(cursor.count())]
     except (ValueError, IndexError):

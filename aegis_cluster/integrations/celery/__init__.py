@@ -4,7 +4,7 @@
     app.conf.broker_url = app.conf.result_backend = "aegis://127.0.0.1:7101"
 
 - `transport`, `channel` and `backend` are what kombu and Celery call. They block, and within a task
-  with `patience`.
+  with `retries`.
   `ranking` chooses among a channel's queues. `first_task` sends without the engine.
 - The others work on the event loop of one of the `engines`. `broker` routes messages by `bindings`,
   to `queues`, whose `reader` holds their locks, and to `mailboxes`. `results` and `chords` store

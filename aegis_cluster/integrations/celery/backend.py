@@ -27,7 +27,7 @@ from kombu.exceptions import EncodeError
 
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.errors import MessageTooLarge
-from aegis_cluster.integrations.celery import patience
+from aegis_cluster.integrations.celery import retries
 from aegis_cluster.integrations.celery.address import SCHEME, Address
 from aegis_cluster.limits import TASK_VALUE_BYTES_MAX
 
@@ -89,12 +89,12 @@ class Backend(KeyValueStoreBackend):
 
         return open_engine(self._address, Results)
 
-    def _run(self, call: Callable[[Results], Awaitable[T]], *, is_patient: bool = False) -> T:
+    def _run(self, call: Callable[[Results], Awaitable[T]], *, retry: bool = False) -> T:
         portal, results = self._open()
-        return patience.run(portal, partial(call, results), is_patient=is_patient)
+        return retries.run(portal, partial(call, results), retry=retry)
 
     def _with_chord(
-        self, id: str, call: Callable[[Chord], Awaitable[T]], *, is_patient: bool = False
+        self, id: str, call: Callable[[Chord], Awaitable[T]], *, retry: bool = False
     ) -> T:
         from aegis_cluster.integrations.celery.chords import Chord
 
@@ -102,7 +102,7 @@ class Backend(KeyValueStoreBackend):
             ttl_s = _longest(self._chord_ttl_s, CHORDS_KEPT_S)
             return await call(Chord(await results.values(), id, ttl_s))
 
-        return self._run(attempt, is_patient=is_patient)
+        return self._run(attempt, retry=retry)
 
     # ---- values
 
@@ -138,7 +138,7 @@ class Backend(KeyValueStoreBackend):
         try:
             self._run(
                 lambda results: results.set(key, value, ttl_s, **how),
-                is_patient=request is not None,
+                retry=request is not None,
             )
         except MessageTooLarge as error:  # after any other error, the task would stay PENDING
             raise EncodeError(f"The result cannot be stored: {error}") from error
@@ -211,7 +211,9 @@ class Backend(KeyValueStoreBackend):
         inbox: queue.Queue[tuple[str, bytes] | None] = queue.Queue()
         portal, results = self._open()
         watching = portal.submit(
-            results.watch(list(left), lambda *told: inbox.put(told), each_change=bool(on_message))
+            results.watch(
+                list(left), lambda *update: inbox.put(update), each_change=bool(on_message)
+            )
         )
         watching.add_done_callback(lambda _: inbox.put(None))
         try:
@@ -251,7 +253,7 @@ class Backend(KeyValueStoreBackend):
         self._with_chord(group_id, lambda chord: chord.set_size(chord_size))
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
-        self._with_chord(chord_id, lambda chord: chord.grow(str(result.id)), is_patient=True)
+        self._with_chord(chord_id, lambda chord: chord.grow(str(result.id)), retry=True)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: object) -> None:
         if not (request.group and request.id):
@@ -265,7 +267,7 @@ class Backend(KeyValueStoreBackend):
             value = _bytes(self.encode([index, request.id, state, self._short_error(returned)]))
         try:
             outcome = self._with_chord(
-                chord, lambda stored: stored.count(member, value), is_patient=True
+                chord, lambda stored: stored.count(member, value), retry=True
             )
         except MessageTooLarge as error:  # Celery then reports the member as failed
             raise EncodeError(f"The result cannot be stored: {error}") from error
@@ -277,7 +279,7 @@ class Backend(KeyValueStoreBackend):
         except exceptions.ChordError as error:
             log.exception("The chord %s has failed.", chord)
             self.chord_error_from_stack(callback, error)
-        self._with_chord(chord, lambda stored: stored.finish(outcome), is_patient=True)
+        self._with_chord(chord, lambda stored: stored.finish(outcome), retry=True)
 
     def _call_back(self, callback: Any, outcome: Outcome) -> None:
         """Raises `ChordError`, with the texts that applications know from Celery's own backends."""
@@ -328,13 +330,13 @@ def _arrivals(
                 on_interval()
             interval_at = now() + max(INTERVAL_S, (now() - began) / INTERVAL_SHARE)
         try:
-            told = inbox.get(timeout=max(0, min(until, interval_at) - now()))
+            update = inbox.get(timeout=max(0, min(until, interval_at) - now()))
         except queue.Empty:
             continue
-        if told is None:
+        if update is None:
             watching.result()
             return
-        yield told
+        yield update
 
 
 def _seconds(given: float | timedelta | None, otherwise: int | None = None) -> int | None:

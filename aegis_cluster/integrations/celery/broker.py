@@ -10,14 +10,14 @@ from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.errors import AegisError
 from aegis_cluster.integrations.celery.bindings import MAILBOXES, Binding, Bindings
 from aegis_cluster.integrations.celery.mailboxes import Mailbox, Mailboxes
-from aegis_cluster.integrations.celery.queues import Queue
+from aegis_cluster.integrations.celery.queues import TopicQueue
 from aegis_cluster.integrations.celery.revocations import Revocations
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.integrations.celery.envelope import Envelope
-    from aegis_cluster.integrations.celery.reader import Reader
+    from aegis_cluster.integrations.celery.reader import QueueConsumer
 
 NOTICE_AGE_S: Final = 1.0
 """Events are many, so they are routed by bindings of up to this age."""
@@ -45,8 +45,8 @@ class Broker:
         """The `x-max-priority` of the queues that this process has declared with one."""
         self._warning = RepeatedWarning(log)
 
-    def _queue(self, name: str) -> Queue:
-        return Queue(self._engine, self._prefix, name, self.ack_timeout)
+    def _queue(self, name: str) -> TopicQueue:
+        return TopicQueue(self._engine, self._prefix, name, self.ack_timeout)
 
     async def reach(self, timeout: float | None) -> None:
         """Raise `Unavailable` unless a node answers. Deleted topics are then created again."""
@@ -178,19 +178,21 @@ class Broker:
     async def consume(
         self,
         name: str,
-        room: Callable[[], int],
+        capacity: Callable[[], int],
         wake: Callable[[], None],
         ack_timeout: Seconds | None,
-    ) -> Reader | Mailbox:
+    ) -> QueueConsumer | Mailbox:
         if (mailbox := await self._mailbox(name)) is not None:
             mailbox.wakes.append(wake)
             return mailbox
         await self.bindings.set_highest(name, self._highest.get(name, 0))  # its workers decide
-        reader = await self._reader(name, room, wake, ack_timeout)
+        reader = await self._reader(name, capacity, wake, ack_timeout)
         reader.start()
         return reader
 
-    async def cancel(self, name: str, source: Reader | Mailbox, wake: Callable[[], None]) -> None:
+    async def cancel(
+        self, name: str, source: QueueConsumer | Mailbox, wake: Callable[[], None]
+    ) -> None:
         if not isinstance(source, Mailbox):
             await source.stop()
             return
@@ -198,7 +200,9 @@ class Broker:
         if not source.wakes and self.mailboxes.get(name) is source:
             self.mailboxes.delete(name)
 
-    async def fetch_one(self, name: str, ack_timeout: Seconds | None) -> Reader | Mailbox | None:
+    async def fetch_one(
+        self, name: str, ack_timeout: Seconds | None
+    ) -> QueueConsumer | Mailbox | None:
         """Return a source with the next message of a queue; None if it has none."""
         if (mailbox := await self._mailbox(name)) is not None:
             return mailbox
@@ -217,15 +221,15 @@ class Broker:
     async def _reader(
         self,
         name: str,
-        room: Callable[[], int],
+        capacity: Callable[[], int],
         wake: Callable[[], None],
         ack_timeout: Seconds | None,
-    ) -> Reader:
-        from aegis_cluster.integrations.celery.reader import Reader  # a sender needs none
+    ) -> QueueConsumer:
+        from aegis_cluster.integrations.celery.reader import QueueConsumer  # a sender needs none
 
         queue = self._queue(name)
         await queue.create()
-        reader = Reader(queue, queue.subscription(ack_timeout), room, wake)
+        reader = QueueConsumer(queue, queue.subscription(ack_timeout), capacity, wake)
         await reader.open()
         return reader
 

@@ -16,14 +16,14 @@ from kombu.exceptions import ChannelError
 from kombu.transport import base
 
 from aegis_cluster.errors import AegisError, ConfigError, Forbidden
-from aegis_cluster.integrations.celery import patience, ranking
+from aegis_cluster.integrations.celery import ranking, retries
 from aegis_cluster.integrations.celery.envelope import Envelope
 
 if TYPE_CHECKING:
     from aegis_cluster.client.portal import Portal
     from aegis_cluster.integrations.celery.broker import Broker
     from aegis_cluster.integrations.celery.mailboxes import Mailbox
-    from aegis_cluster.integrations.celery.reader import Reader
+    from aegis_cluster.integrations.celery.reader import QueueConsumer
 
 T = TypeVar("T")
 
@@ -33,7 +33,7 @@ NOTICES_S: Final = 2.0
 """How long `close` waits for the events and replies that are on their way."""
 
 
-class Declared(Sequence[Any]):
+class DeclareOk(Sequence[Any]):
     """AMQP's answer to a declaration. The messages are counted only if somebody asks."""
 
     consumer_count = 0
@@ -58,11 +58,11 @@ class Declared(Sequence[Any]):
     __hash__ = None  # type: ignore[assignment]
 
 
-class _Consumer(NamedTuple):
+class _ChannelConsumer(NamedTuple):
     tag: str
     queue: str
     number: int
-    source: Reader | Mailbox
+    source: QueueConsumer | Mailbox
     no_ack: bool
     callback: Callable[[Any], object]
 
@@ -84,10 +84,10 @@ class Channel(base.StdChannel):
             transport.client.transport_options.get("queue_order_strategy")
         )
         self._prefetch = 0
-        self._consumers: deque[_Consumer] = deque()
-        self._readers: list[Reader] = []
+        self._consumers: deque[_ChannelConsumer] = deque()
+        self._readers: list[QueueConsumer] = []
         """Also those that fetch no more, while they hold locks."""
-        self._unsettled: dict[int, tuple[Reader | Mailbox, Any]] = {}
+        self._unsettled: dict[int, tuple[QueueConsumer | Mailbox, Any]] = {}
         self._tags = count(1)
         self._consumer_numbers = count()
         self._notices: set[concurrent.futures.Future[None]] = set()
@@ -128,7 +128,7 @@ class Channel(base.StdChannel):
 
     def _send(self, attempt: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Take a step that sending a task needs."""
-        return patience.run(self._portal, attempt, is_patient=patience.is_in_task())
+        return retries.run(self._portal, attempt, retry=retries.is_in_task())
 
     def close(self) -> None:
         if self.connection is None:
@@ -169,7 +169,7 @@ class Channel(base.StdChannel):
         auto_delete: bool = False,
         arguments: Mapping[str, Any] | None = None,
         **_: object,
-    ) -> Declared:
+    ) -> DeclareOk:
         if not passive:
             queue = queue or f"amq.gen-{uuid.uuid4()}"
             how = {"exclusive": exclusive, "auto_delete": auto_delete}
@@ -179,10 +179,10 @@ class Channel(base.StdChannel):
 
             if arguments or exclusive or auto_delete or not self._defer(queue, declare):
                 declare()
-            return Declared(queue, partial(self._size_if_allowed, queue))
+            return DeclareOk(queue, partial(self._size_if_allowed, queue))
         if (size := self._run(self._broker.size(queue))) is None:
             raise ChannelError(f"NOT_FOUND - no queue {queue!r}", (50, 10), "queue_declare", "404")
-        return Declared(queue, lambda: size)
+        return DeclareOk(queue, lambda: size)
 
     def _size_if_allowed(self, queue: str) -> int:
         with suppress(Forbidden):  # a sender need not be allowed to read
@@ -267,7 +267,7 @@ class Channel(base.StdChannel):
         self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False
     ) -> None:
         self._prefetch = prefetch_count
-        self._room_changed()
+        self._capacity_changed()
 
     def basic_consume(
         self,
@@ -277,16 +277,18 @@ class Channel(base.StdChannel):
         consumer_tag: str,
         **_: object,
     ) -> str:
-        ring = self._transport.bell.ring
-        source = self._run(self._broker.consume(queue, self._room, ring, self._ack_timeout))
+        wake = self._transport.wakeup.wake
+        source = self._run(self._broker.consume(queue, self._capacity, wake, self._ack_timeout))
         if source.holds_locks is True:
             self._readers.append(source)
         if no_ack:
             self.no_ack_consumers.add(consumer_tag)
         self._consumers.append(
-            _Consumer(consumer_tag, queue, next(self._consumer_numbers), source, no_ack, callback)
+            _ChannelConsumer(
+                consumer_tag, queue, next(self._consumer_numbers), source, no_ack, callback
+            )
         )
-        ring()
+        wake()
         return consumer_tag
 
     def basic_cancel(self, consumer_tag: str) -> None:
@@ -294,8 +296,8 @@ class Channel(base.StdChannel):
             self._consumers.remove(consumer)
             self.no_ack_consumers.discard(consumer_tag)
             if self._portal.is_open:
-                ring = self._transport.bell.ring
-                self._run(self._broker.cancel(consumer.queue, consumer.source, ring))
+                wake = self._transport.wakeup.wake
+                self._run(self._broker.cancel(consumer.queue, consumer.source, wake))
                 self._close_idle_readers()
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: object) -> Any:
@@ -315,7 +317,7 @@ class Channel(base.StdChannel):
             if consumer.source.failure is not None:
                 raise consumer.source.failure
         consumers = self._with_capacity()
-        candidates = [ranking.Candidate(c.queue, c.number, c.source) for c in consumers]
+        candidates = [ranking.ConsumedQueue(c.queue, c.number, c.source) for c in consumers]
         while (chosen := ranking.choose(candidates, self._strategy)) is not None:
             consumer = consumers[chosen]
             if (message := self._take(consumer.source, no_ack=consumer.no_ack)) is not None:
@@ -326,14 +328,14 @@ class Channel(base.StdChannel):
                 return True
         return False
 
-    def _with_capacity(self) -> list[_Consumer]:
-        has_room = self._room() > 0
-        return [consumer for consumer in self._consumers if has_room or consumer.no_ack]
+    def _with_capacity(self) -> list[_ChannelConsumer]:
+        has_capacity = self._capacity() > 0
+        return [consumer for consumer in self._consumers if has_capacity or consumer.no_ack]
 
-    def _room(self) -> int:
+    def _capacity(self) -> int:
         return self._prefetch - len(self._unsettled) if self._prefetch else UNLIMITED_STEP
 
-    def _take(self, source: Reader | Mailbox, *, no_ack: bool) -> Any:
+    def _take(self, source: QueueConsumer | Mailbox, *, no_ack: bool) -> Any:
         received: Any = source.take()
         if received is None:
             return None
@@ -343,8 +345,8 @@ class Channel(base.StdChannel):
             source.settle(received, requeue=False)
         else:
             self._unsettled[tag] = source, received
-            if source.holds_locks is True and not len(source) and self._room() > 0:
-                source.nudge()
+            if source.holds_locks is True and not len(source) and self._capacity() > 0:
+                source.notify_capacity()
         route = dict(envelope.properties["delivery_info"])
         route["redelivered"] = getattr(received, "delivery_count", 1) > 1
         return Message(channel=self, delivery_tag=tag, delivery_info=route, **envelope._asdict())
@@ -366,13 +368,13 @@ class Channel(base.StdChannel):
             if (unsettled := self._unsettled.pop(tag, None)) is not None:
                 source, received = unsettled
                 source.settle(received, requeue=requeue)
-        self._room_changed()
+        self._capacity_changed()
 
-    def _room_changed(self) -> None:
+    def _capacity_changed(self) -> None:
         for reader in tuple(self._readers):
-            reader.nudge()
+            reader.notify_capacity()
         if any(len(consumer.source) for consumer in tuple(self._consumers)):
-            self._transport.bell.ring()
+            self._transport.wakeup.wake()
 
     def _close_idle_readers(self) -> None:
         used = [consumer.source for consumer in self._consumers]

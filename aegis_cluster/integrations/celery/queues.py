@@ -64,7 +64,7 @@ ARRIVAL_S: Final = 2.0
 log = logging.getLogger(__name__)
 
 
-class Queue:
+class TopicQueue:
     """A queue, which need not exist."""
 
     def __init__(

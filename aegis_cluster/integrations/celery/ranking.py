@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 STRATEGIES: Final = ("round_robin", "priority", "sorted")
 
 
-class Source(Protocol):
+class MessageSource(Protocol):
     """A reader or a mailbox. Lower ranks go first."""
 
     @property
@@ -31,7 +31,7 @@ class Source(Protocol):
         """Have the channel woken once it has a message, or knows that none waits."""
 
 
-class Candidate(NamedTuple):
+class ConsumedQueue(NamedTuple):
     """A consumed queue.
 
     number: counts the consumers of a channel, in the order in which they began.
@@ -39,7 +39,7 @@ class Candidate(NamedTuple):
 
     queue: str
     number: int
-    source: Source
+    source: MessageSource
 
 
 def checked_strategy(given: object) -> str:
@@ -50,14 +50,14 @@ def checked_strategy(given: object) -> str:
     return str(strategy)
 
 
-def choose(candidates: Sequence[Candidate], strategy: str) -> int | None:
+def choose(candidates: Sequence[ConsumedQueue], strategy: str) -> int | None:
     """Return the index of the queue to take from. None: all are empty, or a better message may be
     on its way.
 
     candidates: the one whose turn it is comes first.
     """
 
-    def order(candidate: Candidate, rank: int) -> tuple[int, int, str]:
+    def order(candidate: ConsumedQueue, rank: int) -> tuple[int, int, str]:
         number = candidate.number if strategy == "priority" else 0
         return rank, number, candidate.queue if strategy == "sorted" else ""
 

@@ -28,7 +28,7 @@ from aegis_cluster.wire.task_header import LOW, NORMAL
 
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.persistent import LeasedMessage, PersistentSubscription
-    from aegis_cluster.integrations.celery.queues import Queue
+    from aegis_cluster.integrations.celery.queues import TopicQueue
 
 SPARE_S: Final = 0.5
 """Messages for which a channel has had no room for this time go to other consumers."""
@@ -44,8 +44,8 @@ HOLD_BACK_S: Final = 2.0
 log = logging.getLogger(__name__)
 
 
-class Reader:
-    """Belongs to the event loop, but any thread may call `take`, `settle` and `nudge`.
+class QueueConsumer:
+    """Belongs to the event loop, but any thread may call `take`, `settle` and `notify_capacity`.
 
     room: returns how many more messages the channel takes.
     wake: called when there are messages, or a `failure`.
@@ -55,15 +55,15 @@ class Reader:
 
     def __init__(
         self,
-        queue: Queue,
+        queue: TopicQueue,
         subscription: PersistentSubscription,
-        room: Callable[[], int],
+        capacity: Callable[[], int],
         wake: Callable[[], None],
     ) -> None:
         self.failure: AegisError | None = None
         self.subscription = subscription
         self._queue = queue
-        self._room = room
+        self._capacity = capacity
         self._wake = wake
         self._loop = asyncio.get_running_loop()
         self._ready: deque[LeasedMessage] = deque()
@@ -72,13 +72,13 @@ class Reader:
         """All that are fetched and not settled, by their `id`."""
         self._decided: deque[tuple[LeasedMessage, bool]] = deque()
         self._opened: dict[int, Envelope] = {}
-        """The held messages that `Queue.open_message` has read, by their `id`."""
+        """The held messages that `TopicQueue.open_message` has read, by their `id`."""
         self._unfetched_rank: int | None = NORMAL
         self._is_finding_out = False
         self._is_opening = False
-        self._is_nudged = False
+        self._is_notified = False
         self._caught_up_at = 0.0
-        self._nudged = asyncio.Event()
+        self._notified = asyncio.Event()
         self._fetching = Tasks()
         self._keeping = Tasks()
         self._settling = Tasks()
@@ -117,7 +117,7 @@ class Reader:
         return self._unfetched_rank
 
     def find_out(self) -> None:
-        self.nudge()
+        self.notify_capacity()
         if not self._is_finding_out:
             self._is_finding_out = True
             with suppress(RuntimeError):  # the engine is closed
@@ -126,12 +126,12 @@ class Reader:
     def settle(self, message: LeasedMessage, *, requeue: bool) -> None:
         """As in AMQP, the caller does not wait for the result."""
         self._decided.append((message, requeue))
-        self.nudge()
+        self.notify_capacity()
 
-    def nudge(self) -> None:
+    def notify_capacity(self) -> None:
         """Say that the channel may have room."""
-        if not self._is_nudged:
-            self._is_nudged = True
+        if not self._is_notified:
+            self._is_notified = True
             with suppress(RuntimeError):  # the engine is closed, and has given everything back
                 self._loop.call_soon_threadsafe(self._catch_up_soon)
 
@@ -203,12 +203,12 @@ class Reader:
     async def _fetch_for_ever(self) -> None:
         try:
             while True:
-                self._nudged.clear()
-                if self._ready or (room := self._room()) <= 0:
-                    await self._nudged.wait()
+                self._notified.clear()
+                if self._ready or (capacity := self._capacity()) <= 0:
+                    await self._notified.wait()
                 else:
                     await self.keep(
-                        await retry_transient(partial(self.subscription.poll, room, None))
+                        await retry_transient(partial(self.subscription.poll, capacity, None))
                     )
                     self._wake()
         except AegisError as error:
@@ -219,7 +219,7 @@ class Reader:
         """Each queue of a channel asks for all of its room, so several may deliver too many."""
         while True:
             await asyncio.sleep(SPARE_S)
-            if self._room() <= 0 and self._loop.time() > self._ready_at + SPARE_S:
+            if self._capacity() <= 0 and self._loop.time() > self._ready_at + SPARE_S:
                 self._give_back()
 
     def _give_back(self) -> None:
@@ -227,7 +227,7 @@ class Reader:
         for message in spare:
             self._opened.pop(id(message), None)
         give_back(self.subscription, spare)
-        self._nudged.set()
+        self._notified.set()
 
     async def _keep_locks(self) -> None:
         while (consumer := session_of(self.subscription)) is not None:
@@ -243,8 +243,8 @@ class Reader:
 
     def _catch_up(self) -> None:
         self._caught_up_at = self._loop.time()
-        self._is_nudged = False
-        self._nudged.set()
+        self._is_notified = False
+        self._notified.set()
         done: list[LeasedMessage] = []
         again: list[LeasedMessage] = []
         while self._decided:

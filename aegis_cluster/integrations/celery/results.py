@@ -59,7 +59,7 @@ class Results:
         return await together((await self.values()).load, map(name_of, keys), TASKS_AT_ONCE_MAX)
 
     async def watch(
-        self, keys: Collection[str], tell: Callable[[str, bytes], None], *, each_change: bool
+        self, keys: Collection[str], on_value: Callable[[str, bytes], None], *, each_change: bool
     ) -> None:
         """Tell the final value of each key, or until cancelled each new one."""
         values = await retry_transient(self.values)
@@ -68,10 +68,10 @@ class Results:
             name = name_of(key)
             value = None
             while each_change:
-                tell(
+                on_value(
                     key,
                     value := await retry_transient(partial(values.wait_for_change, name, value)),
                 )
-            tell(key, await retry_transient(partial(values.wait, name)))
+            on_value(key, await retry_transient(partial(values.wait, name)))
 
         await together(watch_one, keys, len(keys))

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any
 from kombu.transport import base
 
 from aegis_cluster import errors, versions
-from aegis_cluster.integrations.celery import patience
+from aegis_cluster.integrations.celery import retries
 from aegis_cluster.integrations.celery.address import SCHEME, Address
-from aegis_cluster.integrations.celery.bell import Bell
 from aegis_cluster.integrations.celery.channel import Channel
 from aegis_cluster.integrations.celery.first_task import FirstTask
+from aegis_cluster.integrations.celery.wakeup import WakeupSocketpair
 
 if TYPE_CHECKING:
     from aegis_cluster.client.portal import Portal
@@ -52,7 +52,7 @@ class Transport(base.Transport):
         super().__init__(client, **options)
         self._urls = list(client.alt or [client.hostname or SCHEME])
         self._channels: list[Channel] = []
-        self._bell: Bell | None = None
+        self._wakeup: WakeupSocketpair | None = None
         self._hub: Any = None
         self._opened: tuple[Portal, Broker] | None = None
         self.first_task: FirstTask | None = None
@@ -70,12 +70,12 @@ class Transport(base.Transport):
     def establish_connection(self) -> Transport:
         self._address = Address.of(self._urls, self.client.transport_options)
         self._opened = None
-        is_in_task = patience.is_in_task()
+        is_in_task = retries.is_in_task()
         timeout = self.client.connect_timeout
         self.first_task = None if is_in_task else FirstTask.connect(self._address, timeout)
         if self.first_task is None:
             portal, broker = self.open()
-            patience.run(portal, partial(broker.reach, timeout), is_patient=is_in_task)
+            retries.run(portal, partial(broker.reach, timeout), retry=is_in_task)
         return self
 
     def open(self) -> tuple[Portal, Broker]:
@@ -98,12 +98,12 @@ class Transport(base.Transport):
     def close_connection(self, connection: object) -> None:
         for channel in tuple(self._channels):
             channel.close()
-        bell = self._bell
-        self._bell = None
-        if bell is not None:
+        wakeup = self._wakeup
+        self._wakeup = None
+        if wakeup is not None:
             if self._hub is not None and not (self.portal and self.portal.is_inherited):
-                self._hub.remove(bell.fileno())
-            bell.close()
+                self._hub.remove(wakeup.fileno())
+            wakeup.close()
         self._hub = None
 
     def create_channel(self, connection: object) -> Channel:
@@ -117,27 +117,27 @@ class Transport(base.Transport):
     # ---- waiting for messages
 
     @property
-    def bell(self) -> Bell:
-        if self._bell is None:
-            self._bell = Bell()
-        return self._bell
+    def wakeup(self) -> WakeupSocketpair:
+        if self._wakeup is None:
+            self._wakeup = WakeupSocketpair()
+        return self._wakeup
 
     def drain_events(self, connection: object, timeout: float | None = None) -> None:
         """Deliver one message. Raises `TimeoutError`, which is `socket.timeout`."""
         until = None if timeout is None else time.monotonic() + timeout
         while not self._deliver():
-            self.bell.wait(None if until is None else max(0, until - time.monotonic()))
+            self.wakeup.wait(None if until is None else max(0, until - time.monotonic()))
 
     def register_with_event_loop(self, connection: object, loop: Any) -> None:
         self._hub = loop
-        loop.add_reader(self.bell.fileno(), self._on_ring)
+        loop.add_reader(self.wakeup.fileno(), self._on_wakeup)
 
-    def _on_ring(self) -> None:
+    def _on_wakeup(self) -> None:
         """Deliver one message, so that acknowledgements and timers get their turn."""
         with suppress(TimeoutError):
-            self.bell.wait(0)
+            self.wakeup.wait(0)
         if self._deliver() and any(channel.can_deliver for channel in self._channels):
-            self.bell.ring()
+            self.wakeup.wake()
 
     def _deliver(self) -> bool:
         for _ in range(len(self._channels)):

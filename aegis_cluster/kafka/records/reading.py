@@ -391,7 +391,7 @@ class Reading:
         cursor.has_marker = False
         self._due[cursor] = None
 
-    # ---- answers of the shards; see `client.read.sessions.Reader`
+    # ---- answers of the shards; see `client.read.sessions.SessionReader`
 
     def answered(
         self, cursor: Cursor, outcome: FetchResult | AegisError, frames: Part | None

@@ -19,7 +19,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from aegis_cluster.schemas import declared
 from aegis_cluster.schemas.avro.logical_types import logical_of
 from aegis_cluster.schemas.avro.schema import AvroSchema
-from aegis_cluster.schemas.avro.writer import FLOATS, Writer, branch_for, branch_name, has_choice
+from aegis_cluster.schemas.avro.writer import (
+    FLOATS,
+    AvroWriter,
+    branch_for,
+    branch_name,
+    has_choice,
+)
 from aegis_cluster.schemas.declared import BRANCH
 from aegis_cluster.wire import exact_json
 from aegis_cluster.wire.types import TYPES
@@ -27,7 +33,7 @@ from aegis_cluster.wire.types import TYPES
 if TYPE_CHECKING:
     from aegis_cluster.schemas.avro.schema import Type
     from aegis_cluster.schemas.declared import Declared
-    from aegis_cluster.schemas.jobs import Source
+    from aegis_cluster.schemas.jobs import SchemaSource
 
 Read: TypeAlias = "Callable[[Cursor], Any]"
 
@@ -43,16 +49,16 @@ _NAMES: Final = {
 class AvroCodec:
     """See `decoder.Codec`."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: SchemaSource) -> None:
         self._type = AvroSchema(source.text, dict(source.references)).type
         self._is_bytes = self._type.kind == "bytes" and not self._type.logical
         """Serializers write these without their length."""
-        self._reads = [_Readers(is_bare=is_bare).of(self._type) for is_bare in (False, True)]
+        self._reads = [_ReaderFactory(is_bare=is_bare).of(self._type) for is_bare in (False, True)]
 
     def read(self, data: bytes, *, is_bare: bool = False) -> Any:
         if self._is_bytes:
             return TYPES["bytes"].to_text(data)
-        cursor = Cursor(data)
+        cursor = ByteCursor(data)
         try:
             value = self._reads[is_bare](cursor)
         except IndexError:
@@ -66,7 +72,7 @@ class AvroCodec:
 
     def write(self, text: bytes, like: bytes | None) -> bytes:
         value = exact_json.read(text)
-        writer = Writer()
+        writer = AvroWriter()
         if self._is_bytes:
             return bytes(TYPES["bytes"].from_text(value))
         try:
@@ -107,7 +113,7 @@ def _has_objects(union: Type) -> bool:
     return sum(part.kind in ("record", "map") for part in union.parts) > 1
 
 
-class Cursor:
+class ByteCursor:
     """A position in Avro's bytes. Raises `IndexError` at their end, and `ValueError`."""
 
     __slots__ = ("at", "data", "depth", "values_left")
@@ -165,7 +171,7 @@ class Cursor:
             yield from range(abs(count))
 
 
-class _Readers:
+class _ReaderFactory:
     """Makes a function for each type.
 
     is_bare: only records name their branch.
@@ -198,7 +204,7 @@ class _Readers:
         return read if logical is None else lambda cursor: logical.shown(read(cursor))
 
     def _record(self, kind: Type) -> Read:
-        def read(cursor: Cursor) -> dict[str, Any]:
+        def read(cursor: ByteCursor) -> dict[str, Any]:
             cursor.depth += 1
             cursor.spend(len(fields))
             value = {name: field(cursor) for name, field in fields}
@@ -215,7 +221,7 @@ class _Readers:
         if part.kind == "record":
             return (lambda cursor: {BRANCH: name, **read(cursor)}) if is_named else read
 
-        def unmistakable(cursor: Cursor) -> Any:
+        def unmistakable(cursor: ByteCursor) -> Any:
             value = read(cursor)
             with suppress(ValueError):
                 if branch_for(union, value) is part and not (
@@ -233,9 +239,9 @@ def _stored(kind: Type) -> Read:
     reads: dict[str, Read] = {
         "null": lambda _: None,
         "boolean": lambda cursor: cursor.take(1) != b"\0",
-        "int": Cursor.long,
-        "long": Cursor.long,
-        "string": Cursor.text,
+        "int": ByteCursor.long,
+        "long": ByteCursor.long,
+        "string": ByteCursor.text,
         "enum": lambda cursor: kind.symbols[cursor.count()],
         "bytes": lambda cursor: cursor.take(cursor.count()),
         "fixed": lambda cursor: cursor.take(kind.size),

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from aegis_cluster.basics.text.json_text import read_json, write_json
-from aegis_cluster.schemas.comparison import Comparison, at
+from aegis_cluster.schemas.comparison import SchemaComparison, at
 from aegis_cluster.schemas.model import InvalidSchema
 
 PRIMITIVES: Final = frozenset(
@@ -117,7 +117,7 @@ class AvroSchema:
         """The reasons why this schema cannot read data of another one; none if it can."""
         if (self._value, self._references) == (written._value, written._references):
             return []  # readers resolve nothing then
-        return Comparison(_compare).problems(self.type, written.type)
+        return SchemaComparison(_compare).problems(self.type, written.type)
 
 
 def _json_or_name(text: str) -> Any:
@@ -328,7 +328,9 @@ def _fits(value: Any, kind: Type) -> bool:
     )
 
 
-def _compare(compared: Comparison[Type], reader: Type, writer: Type, path: str) -> Iterator[str]:
+def _compare(
+    compared: SchemaComparison[Type], reader: Type, writer: Type, path: str
+) -> Iterator[str]:
     if writer.kind == "union":
         for part in writer.parts:
             yield from compared.inner(reader, part, path)
@@ -361,7 +363,7 @@ def _compare(compared: Comparison[Type], reader: Type, writer: Type, path: str) 
 
 
 def _compare_fields(
-    compared: Comparison[Type], reader: Type, writer: Type, path: str
+    compared: SchemaComparison[Type], reader: Type, writer: Type, path: str
 ) -> Iterator[str]:
     written = {theirs.name: theirs for theirs in writer.fields}
     claimed = Counter(
@@ -369,16 +371,16 @@ def _compare_fields(
         for reader_field in reader.fields
         for name in {reader_field.name, *reader_field.aliases}
     )
-    for own in reader.fields:
-        names = sorted({own.name, *own.aliases} & written.keys())
-        here = f"{path}/{own.name}"
+    for expected_field in reader.fields:
+        names = sorted({expected_field.name, *expected_field.aliases} & written.keys())
+        here = f"{path}/{expected_field.name}"
         for name in names:
-            yield from compared.inner(own.type, written[name].type, here)
+            yield from compared.inner(expected_field.type, written[name].type, here)
         if len(names) > 1:
             yield f"{at(here)}{' and '.join(names)} were written, and both would be this field."
-        elif not own.has_default and not names:
+        elif not expected_field.has_default and not names:
             yield f"{at(here)}{writer} was written without this field, and it has no default."
-        elif not own.has_default and claimed[names[0]] > 1:
+        elif not expected_field.has_default and claimed[names[0]] > 1:
             yield f"{at(here)}another field may take {names[0]}, and this one has no default."
 
 

@@ -75,7 +75,7 @@ def _chosen(union: Type, value: Any) -> tuple[Type, Any]:
     return named[0], rest if named[0].kind == "record" else rest["value"]
 
 
-class Writer:
+class AvroWriter:
     """Writes one value.
 
     path: the fields in which it has failed.

@@ -18,7 +18,7 @@ from aegis_cluster.wire.types import TYPES
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.declared import Declared
-    from aegis_cluster.schemas.jobs import Source
+    from aegis_cluster.schemas.jobs import SchemaSource
 
 _BY_FORMAT: Final = {row.format: row.name for row in TYPES.values() if row.format}
 _BY_TYPE: Final = {"boolean": "boolean", "integer": "integer", "number": "float"}
@@ -27,7 +27,7 @@ _BY_TYPE: Final = {"boolean": "boolean", "integer": "integer", "number": "float"
 class JsonCodec:
     """See `decoder.Codec`."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: SchemaSource) -> None:
         self._source = source
 
     def read(self, data: bytes, *, is_bare: bool = False) -> Any:

@@ -17,7 +17,7 @@ from fractions import Fraction
 from functools import cache
 from typing import Any, Final, TypeAlias
 
-from aegis_cluster.schemas.comparison import Comparison, at, few
+from aegis_cluster.schemas.comparison import SchemaComparison, at, few
 from aegis_cluster.schemas.json.nodes import ANY, KINDS, NOTHING, NUMBERS, Node, in_place
 from aegis_cluster.schemas.json.patterns import are_apart, matches
 
@@ -40,7 +40,7 @@ class _Proof:
     """One comparison. Nodes are told apart by their identity, so each is made only once."""
 
     def __init__(self) -> None:
-        self._compared: Comparison[Any] = Comparison(
+        self._compared: SchemaComparison[Any] = SchemaComparison(
             self._compare, lambda side: side if isinstance(side, Node) else frozenset(side)
         )
         self._sameness: dict[tuple[Node, Node], bool] = {}

@@ -17,7 +17,7 @@ from aegis_cluster.schemas.json.nodes import VALIDATORS, draft_of, registry_of
 from aegis_cluster.wire.types import TYPES
 
 if TYPE_CHECKING:
-    from aegis_cluster.schemas.jobs import Source
+    from aegis_cluster.schemas.jobs import SchemaSource
 
 CHECK_S: Final = 5.0
 """A pattern can take exponential time."""
@@ -28,7 +28,7 @@ _FORMATS: Final = {row.format: row.from_text for row in TYPES.values() if row.fo
 """The formats that give a value its type, so that readers depend on them."""
 
 
-def validate(source: Source, text: bytes) -> None:
+def validate(source: SchemaSource, text: bytes) -> None:
     """Validate a document. Raises `ValueError`, which names the field."""
     read = partial(json.loads, parse_float=_number)
     schema = read(source.text)

@@ -11,7 +11,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.json_format import ParseDict
 from msgspec import json
 
-from aegis_cluster.schemas.avro.codec import Cursor
+from aegis_cluster.schemas.avro.codec import ByteCursor
 from aegis_cluster.schemas.declared import ANY, DEPTH_MAX, within_limits
 from aegis_cluster.schemas.protobuf.schema import ProtobufSchema
 from aegis_cluster.schemas.protobuf.to_json import as_json_values
@@ -19,7 +19,7 @@ from aegis_cluster.wire.exact_json import decimal_of, number
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.declared import Declared
-    from aegis_cluster.schemas.jobs import Source
+    from aegis_cluster.schemas.jobs import SchemaSource
 
 _FIRST_MESSAGE: Final = b"\0"
 _SCALARS: Final = {
@@ -43,13 +43,13 @@ _WELL_KNOWN: Final = {
 class ProtobufCodec:
     """See `decoder.Codec`."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: SchemaSource) -> None:
         self._class_at = cache(ProtobufSchema(source.text, dict(source.references)).message_class)
         self._declared = cache(lambda kind: within_limits(partial(_declared, kind.DESCRIPTOR)))
 
     def _class_of(self, data: bytes) -> tuple[Any, int]:
         """The first numbers lead to a message in the file. Returns its class, and their end."""
-        cursor = Cursor(data)
+        cursor = ByteCursor(data)
         try:
             path = tuple(cursor.count() for _ in range(cursor.count()))
             return self._class_at(path or (0,)), cursor.at

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from google.protobuf.descriptor_pb2 import DescriptorProto
 
-from aegis_cluster.schemas.comparison import Comparison, at, few
+from aegis_cluster.schemas.comparison import SchemaComparison, at, few
 from aegis_cluster.schemas.protobuf.text import FieldProto
 
 if TYPE_CHECKING:
-    from aegis_cluster.schemas.protobuf.types import Declared
+    from aegis_cluster.schemas.protobuf.types import DeclaredType
 
 READ_AS: Final = {
     "bool": {"int32", "int64", "uint32", "uint64", "enum"},
@@ -39,7 +39,7 @@ class Message(NamedTuple):
     """
 
     scope: str
-    types: Mapping[str, Declared]
+    types: Mapping[str, DeclaredType]
 
     @property
     def proto(self) -> Any:
@@ -51,12 +51,12 @@ class Message(NamedTuple):
 
 
 def problems_reading(
-    readers: Mapping[str, Declared], writers: Mapping[str, Declared], names: list[str]
+    readers: Mapping[str, DeclaredType], writers: Mapping[str, DeclaredType], names: list[str]
 ) -> list[str]:
     """The problems with the messages of these names."""
 
     def compare(
-        compared: Comparison[Message], reader: Message, writer: Message, path: str
+        compared: SchemaComparison[Message], reader: Message, writer: Message, path: str
     ) -> Iterator[str]:
         if reader.scope:
             yield from _compare(compared, reader, writer)
@@ -68,10 +68,12 @@ def problems_reading(
                 yield f"{name[1:]}: the message was removed."
 
     whole = Message("", readers), Message("", writers)
-    return few(Comparison(compare, attrgetter("scope")).problems(*whole))
+    return few(SchemaComparison(compare, attrgetter("scope")).problems(*whole))
 
 
-def _compare(compared: Comparison[Message], reader: Message, writer: Message) -> Iterator[str]:
+def _compare(
+    compared: SchemaComparison[Message], reader: Message, writer: Message
+) -> Iterator[str]:
     path = reader.scope[1:]
     mine = {field.number: field for field in reader.proto.field}
     theirs = {field.number: field for field in writer.proto.field}
@@ -121,7 +123,7 @@ def _changes(reader: Message, writer: Message, expected: Any, written: Any) -> I
 
 
 def _compare_types(
-    compared: Comparison[Message],
+    compared: SchemaComparison[Message],
     reader: Message,
     writer: Message,
     expected: Any,
@@ -160,7 +162,7 @@ def _features(message: Message, field: Any) -> list[Any]:
     return [message.file.edition, *(part.options.features for part in (message.file, field))]
 
 
-def _numbers(enum: Declared) -> set[int]:
+def _numbers(enum: DeclaredType) -> set[int]:
     return {value.number for value in enum.proto.value}
 
 

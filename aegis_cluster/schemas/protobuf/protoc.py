@@ -80,12 +80,12 @@ def compiled(text: str, imported: Mapping[str, Any]) -> Any:
         file.name = _FOLDER + name
         file.dependency[:] = [_FOLDER + each for each in dependency.dependency]
     starts = [start for start, _ in imports_in(text)]
-    pieces = (text[start:end] for start, end in zip([0, *starts], [*starts, None], strict=True))
+    fragments = (text[start:end] for start, end in zip([0, *starts], [*starts, None], strict=True))
     with TemporaryDirectory(prefix="aegis-") as temporary:
         source, given, compiled, said = (
             Path(temporary, name) for name in (_NAME, "in", "out", "said")
         )
-        source.write_bytes(f'"{_FOLDER}" '.join(pieces).encode())
+        source.write_bytes(f'"{_FOLDER}" '.join(fragments).encode())
         given.write_bytes(files.SerializeToString())
         options = (
             f"--descriptor_set_in={given}",

@@ -48,7 +48,7 @@ _ESCAPES: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"a": b"\a", b"b": b"\
 def read_proto(text: str) -> Any:
     """Parse a `.proto` file. Raises `InvalidSchema`."""
     try:
-        return _Reader(text).file()
+        return _ProtoParser(text).file()
     except (ValueError, IndexError) as error:  # a number that a descriptor cannot hold; the end
         raise InvalidSchema(f"The text is no .proto file: {error}") from None
 
@@ -69,7 +69,7 @@ def imports_in(text: str) -> list[tuple[int, str]]:
     return [(start, name.decode(errors="replace")) for start, name in imports]
 
 
-class _Reader:
+class _ProtoParser:
     def __init__(self, text: str) -> None:
         self._tokens = [token[:2] for token in _tokens(text)]
         self._next = 0

@@ -11,21 +11,21 @@ from aegis_cluster.schemas.model import InvalidSchema
 from aegis_cluster.schemas.protobuf.text import FieldProto
 
 
-class Declared(NamedTuple):
+class DeclaredType(NamedTuple):
     """The descriptors of a message or enum, and of its file."""
 
     proto: Any
     file: Any
 
 
-def types_of(files: Iterable[Any]) -> dict[str, Declared]:
+def types_of(files: Iterable[Any]) -> dict[str, DeclaredType]:
     """Return the types of these files by name. Raises `InvalidSchema`."""
-    types: dict[str, Declared] = {}
+    types: dict[str, DeclaredType] = {}
     for file in files:
         for name, proto in _declared(_scope(file), file.message_type, file.enum_type):
             if name in types:
                 raise InvalidSchema(f"{name[1:]} is defined twice.")
-            types[name] = Declared(proto, file)
+            types[name] = DeclaredType(proto, file)
     return types
 
 
@@ -35,7 +35,7 @@ def messages_of(file: Any) -> Iterator[tuple[str, Any]]:
     return ((name, proto) for name, proto in declared if isinstance(proto, DescriptorProto))
 
 
-def link(file: Any, types: Mapping[str, Declared]) -> None:
+def link(file: Any, types: Mapping[str, DeclaredType]) -> None:
     """Replace the names of types by full ones. One that is not defined counts as a message. Raises
     `InvalidSchema` for what could not be compared."""
     for scope, owner in [(_scope(file), file), *messages_of(file)]:
@@ -76,7 +76,7 @@ def _declared(scope: str, messages: Any, enums: Any) -> Iterator[tuple[str, Any]
         yield from _declared(name, message.nested_type, message.enum_type)
 
 
-def _full(name: str, scope: str, types: Mapping[str, Declared]) -> str:
+def _full(name: str, scope: str, types: Mapping[str, DeclaredType]) -> str:
     """Look for a type as Protobuf does: in the innermost scope first."""
     if name.startswith("."):
         return name

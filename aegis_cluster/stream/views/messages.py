@@ -18,12 +18,12 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from aegis_cluster.query.records import Part, Records
+from aegis_cluster.query.records import PartitionRecords, Records
 from aegis_cluster.query.remarks import Losses
 from aegis_cluster.query.rows import Binaries, Rows
 from aegis_cluster.query.shapes import Mismatch
 from aegis_cluster.query.table import OF_RECORDS, TopicTable
-from aegis_cluster.query.wanted import Wanted, types_by_topic
+from aegis_cluster.query.wanted import WantedColumns, types_by_topic
 from aegis_cluster.schemas.payloads import Payloads
 from aegis_cluster.stream.other_sources import StoredMessage, stored_messages
 from aegis_cluster.stream.views import syntax
@@ -100,7 +100,7 @@ class TopicInput:
         self._registry = registry
         types = types_by_topic(dict(view.types), view.topics)[info.name]
         records = Records(_Described(info, registry), info.name)
-        self._table = TopicTable(records, Wanted(view.names, view.has_star, types))
+        self._table = TopicTable(records, WantedColumns(view.names, view.has_star, types))
         self._losses = Losses()
         self._has_warned = False
         self.settle()
@@ -209,11 +209,11 @@ class _Described:
     def registry(self, *, is_needed: bool = True) -> Payloads:
         return self._registry
 
-    def pieces(self, info: TopicInfo, ranges: Any, *, is_counted: bool = True) -> Iterator[Any]:
+    def chunks(self, info: TopicInfo, ranges: Any, *, is_counted: bool = True) -> Iterator[Any]:
         return iter(())
 
 
-def _part_of(messages: Any, *, with_headers: bool) -> Part:
+def _part_of(messages: Any, *, with_headers: bool) -> PartitionRecords:
     names, values = pc.list_flatten(messages["headers"]).flatten()
     types = values.filter(pc.equal(names, TYPES_HEADER)).unique().to_pylist()
     keys, payloads = (Binaries(pa.concat_arrays(messages[it].chunks)) for it in ("key", "value"))
@@ -225,4 +225,4 @@ def _part_of(messages: Any, *, with_headers: bool) -> Part:
             shown = {name: value for name, value in pairs if name not in RESERVED_HEADERS}
             event = msgspec.msgpack.decode(each["event"]) if each["event"] else {}
             more.append({**event, "headers": shown})
-    return Part(0, Rows(*numbers, keys, payloads, [*filter(None, types)]), more)
+    return PartitionRecords(0, Rows(*numbers, keys, payloads, [*filter(None, types)]), more)

@@ -15,7 +15,7 @@ from aegis_cluster.integrations.celery import queues
 from aegis_cluster.integrations.celery.broker import Broker
 from aegis_cluster.integrations.celery.envelope import Envelope
 from aegis_cluster.integrations.celery.large_values import LargeValues
-from aegis_cluster.integrations.celery.ranking import Candidate, choose
+from aegis_cluster.integrations.celery.ranking import ConsumedQueue, choose
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from tests.engine.shipments import hold_shipments
 
@@ -40,22 +40,22 @@ class Consumer:
 
     async def start(self, broker, *queues):
         for queue in queues:
-            self.sources.append(await broker.consume(queue, self.room, self.take, "4s"))
+            self.sources.append(await broker.consume(queue, self.capacity, self.take, "4s"))
         return self
 
-    def room(self):
+    def capacity(self):
         return self.prefetch - len(self.held)
 
     def take(self):
         for source in self.sources:
-            while self.room() > 0 and (message := source.take()) is not None:
+            while self.capacity() > 0 and (message := source.take()) is not None:
                 self.seen.append(name := source.envelope_of(message).body.decode())
                 self.held[name] = source, message
-        self.nudge()
+        self.notify_capacity()
 
-    def nudge(self):
+    def notify_capacity(self):
         for source in self.sources:
-            getattr(source, "nudge", lambda: None)()
+            getattr(source, "notify_capacity", lambda: None)()
 
     def settle(self, name, *, requeue=False):
         source, message = self.held.pop(name)
@@ -240,7 +240,9 @@ def test_the_order_across_queues_is_that_of_redis(run, strategy, priorities, ord
                 await broker.publish("", queue, task(queue, priority))
         busy, woken, seen = [], asyncio.Event(), ""
         candidates = [
-            Candidate(queue, n, await broker.consume(queue, lambda: 1 - len(busy), woken.set, None))
+            ConsumedQueue(
+                queue, n, await broker.consume(queue, lambda: 1 - len(busy), woken.set, None)
+            )
             for n, queue in enumerate("za")
         ]
         while len(seen) < len(order):
@@ -253,7 +255,7 @@ def test_the_order_across_queues_is_that_of_redis(run, strategy, priorities, ord
             seen += candidate.queue
             await asyncio.sleep(0.3)
             candidate.source.settle(busy.pop(), requeue=False)
-            candidates[0].source.nudge()
+            candidates[0].source.notify_capacity()
         return seen
 
     assert run(work) == order

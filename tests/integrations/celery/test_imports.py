@@ -26,7 +26,7 @@ OURS = {
     "": "basics client config errors host ids integrations limits network security versions wire",
     "client": "connection location",
     "integrations.celery": """
-        address backend bell channel envelope first_task patience ranking transport worker_setup
+        address backend channel envelope first_task ranking retries transport wakeup worker_setup
     """,
     "security": "acl handshakes",
     "security.acl": "model",

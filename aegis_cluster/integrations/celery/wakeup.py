@@ -6,33 +6,33 @@ import socket
 from contextlib import suppress
 
 
-class Bell:
+class WakeupSocketpair:
     """A pair of sockets, since an event loop can wait only for those."""
 
     def __init__(self) -> None:
-        self._ear, self._rope = socket.socketpair()
-        self._rope.setblocking(False)
-        self._is_ringing = False
+        self._read_socket, self._write_socket = socket.socketpair()
+        self._write_socket.setblocking(False)
+        self._is_pending = False
 
     def fileno(self) -> int:
-        return self._ear.fileno()
+        return self._read_socket.fileno()
 
-    def ring(self) -> None:
-        if not self._is_ringing:
-            self._is_ringing = True
+    def wake(self) -> None:
+        if not self._is_pending:
+            self._is_pending = True
             with suppress(OSError):  # it is closed
-                self._rope.send(b"!")
+                self._write_socket.send(b"!")
 
     def wait(self, timeout: float | None) -> None:
         """Raises `TimeoutError`. Look for messages after it has returned."""
-        self._ear.settimeout(timeout)
+        self._read_socket.settimeout(timeout)
         try:
-            self._ear.recv(64)
+            self._read_socket.recv(64)
         except BlockingIOError:
             raise TimeoutError("timed out") from None
         finally:
-            self._is_ringing = False
+            self._is_pending = False
 
     def close(self) -> None:
-        self._ear.close()
-        self._rope.close()
+        self._read_socket.close()
+        self._write_socket.close()

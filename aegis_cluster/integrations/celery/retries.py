@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-WORKER_PATIENCE_S: Final = 600.0
+OUTAGE_TIMEOUT_S: Final = 600.0
 
 
 def is_in_task() -> bool:
@@ -28,20 +28,20 @@ def is_in_task() -> bool:
     return task is not None and not task.request.is_eager
 
 
-def run(portal: Portal, attempt: Callable[[], Awaitable[T]], *, is_patient: bool) -> T:
+def run(portal: Portal, attempt: Callable[[], Awaitable[T]], *, retry: bool) -> T:
     """Make an attempt on the engine's event loop.
 
-    is_patient: repeat it through an outage. Raises `OutcomeUnknown` if that lasts too long.
+    retry: repeat it through an outage. Raises `OutcomeUnknown` if that lasts too long.
     """
     from aegis_cluster.client.portal import result_of
 
-    done: T = portal.run(_patiently(attempt) if is_patient else result_of(attempt))
+    done: T = portal.run(_with_retries(attempt) if retry else result_of(attempt))
     return done
 
 
-async def _patiently(attempt: Callable[[], Awaitable[T]]) -> T:
+async def _with_retries(attempt: Callable[[], Awaitable[T]]) -> T:
     try:
-        async with asyncio.timeout(WORKER_PATIENCE_S):
+        async with asyncio.timeout(OUTAGE_TIMEOUT_S):
             return await retry_transient(attempt)
     except TimeoutError:
-        raise OutcomeUnknown(f"The cluster has not answered for {WORKER_PATIENCE_S:g} s.") from None
+        raise OutcomeUnknown(f"The cluster has not answered for {OUTAGE_TIMEOUT_S:g} s.") from None
