@@ -101,7 +101,8 @@ PACKAGES = {
     " kafka.login_dialogues=sasl_mechanisms kafka.needs=permissions kafka.quotas"
     " kafka.pacing=throttling kafka.users",
     "monitoring": "http.metrics.moments=append_times http.metrics.append_times"
-    " http.ui.letter_counts",
+    " http.ui.letter_counts"
+    " monitoring.census=consumer_collector",
     "monitoring.explain": "cli.explain=__init__ cli.explain.findings cli.explain.gather"
     " cli.explain.groups cli.explain.partitions cli.explain.subscriptions cli.explain.topics"
     " cli.explain.transactions explain=__init__ explain.findings explain.gather explain.groups"

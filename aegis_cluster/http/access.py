@@ -70,7 +70,7 @@ Needs: TypeAlias = Open | Right
 Handler: TypeAlias = "Callable[[Request], Awaitable[Response]]"
 
 
-class Declared(Route):
+class DeclaredRoute(Route):
     """A route.
 
     methods: for each, what it needs and its handler.
@@ -83,7 +83,7 @@ class Declared(Route):
 
     async def _respond(self, request: Request) -> Response:
         method = "GET" if request.method == "HEAD" else request.method
-        entrance: Entrance = request.app.state.entrance
+        entrance: HttpListener = request.app.state.entrance
         await entrance.admit(request, f"{method} {self.path}", self.needs[method])
         return await self.handlers[method](request)
 
@@ -164,7 +164,7 @@ class Gate:
         await self.logins.close()
 
 
-class Entrance(NamedTuple):
+class HttpListener(NamedTuple):
     """One address of a gateway.
 
     has_users: the node has `http_users`; without that, logins are passed over.

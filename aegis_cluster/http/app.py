@@ -15,7 +15,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
 from aegis_cluster.errors import AegisError, Forbidden, Refused, RequestTimeout, invariant
-from aegis_cluster.http.access import Declared
+from aegis_cluster.http.access import DeclaredRoute
 from aegis_cluster.http.guards import Guards
 from aegis_cluster.http.health import HealthRoutes
 from aegis_cluster.http.metrics.routes import MetricRoutes
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from aegis_cluster.client.session import Session
-    from aegis_cluster.http.access import Entrance
+    from aegis_cluster.http.access import HttpListener
     from aegis_cluster.http.own_node import OwnNode
     from aegis_cluster.schemas.examiner import Examiner
 
@@ -44,7 +44,7 @@ def routes(
     node: OwnNode,
     examiner: Examiner,
     table_sizes: Callable[[], dict[str, int]] = dict,
-) -> list[Declared]:
+) -> list[DeclaredRoute]:
     """The routes of all subjects.
 
     table_sizes: see `MetricRoutes`.
@@ -58,10 +58,12 @@ def routes(
     return [route for subject in subjects for route in subject.routes()]
 
 
-def application(table: Sequence[Declared], entrance: Entrance, *, host: str) -> ASGIApp:
+def application(table: Sequence[DeclaredRoute], entrance: HttpListener, *, host: str) -> ASGIApp:
     """The application at one address of a gateway, which listens at this host."""
     for route in table:
-        invariant(isinstance(route, Declared), "a route does not say what it needs", route=route)
+        invariant(
+            isinstance(route, DeclaredRoute), "a route does not say what it needs", route=route
+        )
     if entrance.is_monitor:
         table = [route for route in table if route.path in MONITORED]
     handlers: Any = {

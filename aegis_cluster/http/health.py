@@ -17,7 +17,7 @@ from aegis_cluster.basics.text.stuck import stuck_reason
 from aegis_cluster.client.admin.readiness import sentences, shortfalls
 from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.errors import AegisError
-from aegis_cluster.http.access import Declared, Open
+from aegis_cluster.http.access import DeclaredRoute, Open
 from aegis_cluster.http.cache import Cached
 from aegis_cluster.http.keeping_up import KeepingUp
 from aegis_cluster.http.responses import json_answer
@@ -47,20 +47,24 @@ class HealthRoutes:
         self._keeping_up = KeepingUp()
         self._unhealthy = Cached(self._against_health, fresh_s=FRESH_S)
         self._unready = {
-            needs_room: Cached(partial(self._against_use, needs_room=needs_room), fresh_s=FRESH_S)
-            for needs_room in (True, False)
+            needs_space: Cached(
+                partial(self._against_use, needs_space=needs_space), fresh_s=FRESH_S
+            )
+            for needs_space in (True, False)
         }
 
-    def routes(self) -> list[Declared]:
+    def routes(self) -> list[DeclaredRoute]:
         handlers = {"/health": self._health, "/ready": self._ready}
-        return [Declared(path, {"GET": (Open.TO_ALL, each)}) for path, each in handlers.items()]
+        return [
+            DeclaredRoute(path, {"GET": (Open.TO_ALL, each)}) for path, each in handlers.items()
+        ]
 
     async def _health(self, _: Request) -> Response:
         return await self._respond("healthy", self._unhealthy)
 
     async def _ready(self, request: Request) -> Response:
-        needs_room = request.query_params.get("exclude") != "disk"
-        return await self._respond("ready", self._unready[needs_room])
+        needs_space = request.query_params.get("exclude") != "disk"
+        return await self._respond("ready", self._unready[needs_space])
 
     async def _respond(self, word: str, against: Cached[list[str]]) -> Response:
         reasons = await against.get()
@@ -73,7 +77,7 @@ class HealthRoutes:
         shards = await self._node.status(cluster, deadline, brief=True)
         return not_answering(shards, self._node.stuck_ms())
 
-    async def _against_use(self, *, needs_room: bool) -> list[str]:
+    async def _against_use(self, *, needs_space: bool) -> list[str]:
         cluster = self._session.cluster
         first_shard = self._node.shards[0]
         deadline = cluster.deadline_in(ANSWER_S)
@@ -86,7 +90,7 @@ class HealthRoutes:
             ).nodes
             if all(node_from_fields(fields).node != self._node.id for fields in nodes):
                 return [f"Node {self._node.id} has not joined the cluster yet."]
-            if reasons := not_ready(shards, len(nodes), needs_room=needs_room):
+            if reasons := not_ready(shards, len(nodes), needs_space=needs_space):
                 return reasons
             await cluster.ask(
                 first_shard, AskMetadata(0, []), deadline
@@ -100,17 +104,17 @@ class HealthRoutes:
         boot_ids = tuple(shard.identity["boot_id"] for shard in shards)
         if boot_ids != self._keeping_up.boot_ids:
             self._keeping_up = KeepingUp(boot_ids)
-        if not self._keeping_up.needs_survey(cluster.now()):
+        if not self._keeping_up.needs_snapshot(cluster.now()):
             return []
         await cluster.catch_up(None, cluster.deadline_in(ANSWER_S))
         heard = {self._node.id, *(node for shard in shards for node in shard.linked)}
-        survey = await take_status_snapshot(
+        snapshot = await take_status_snapshot(
             cluster, cluster.deadline_in(ANSWER_S), is_down=lambda info, _: info.node not in heard
         )
-        me = next((info for info in survey.nodes if info.node == self._node.id), None)
+        me = next((info for info in snapshot.nodes if info.node == self._node.id), None)
         if me is None:
             return [f"Node {self._node.id} is no member of the cluster."]
-        found = self._keeping_up.judge(shortfalls(survey, me), cluster.now())
+        found = self._keeping_up.judge(shortfalls(snapshot, me), cluster.now())
         return [f"Not ready: {sentence}." for sentence in sentences(found)]
 
 
@@ -123,11 +127,13 @@ def not_answering(shards: Sequence[Status | None], stuck_ms: Sequence[int]) -> l
     ]
 
 
-def not_ready(shards: Sequence[Status | None], nodes: int, *, needs_room: bool = True) -> list[str]:
+def not_ready(
+    shards: Sequence[Status | None], nodes: int, *, needs_space: bool = True
+) -> list[str]:
     """The reasons against readiness of a node whose shards all answer.
 
     nodes: the number of nodes in the cluster.
-    needs_room: whether a full disk is a reason.
+    needs_space: whether a full disk is a reason.
     """
     reasons: dict[str, Any] = {}
     for shard in filter(None, shards):
@@ -136,7 +142,7 @@ def not_ready(shards: Sequence[Status | None], nodes: int, *, needs_room: bool =
             reasons[
                 f"This node hears only {heard - 1} of {nodes - 1} others, which is no majority."
             ] = 1
-        for trouble in shard.damaged:
-            if needs_room and trouble.get("about") == "disk":
-                reasons[trouble["why"]] = 1
+        for damage in shard.damaged:
+            if needs_space and damage.get("about") == "disk":
+                reasons[damage["why"]] = 1
     return list(reasons)

@@ -26,7 +26,7 @@ class KeepingUp:
         self._since: dict[Shortfall, float] = {}
         self._calm_until = 0.0
 
-    def needs_survey(self, now: float) -> bool:
+    def needs_snapshot(self, now: float) -> bool:
         return now >= self._calm_until
 
     def judge(self, found: Iterable[Shortfall], now: float) -> list[Shortfall]:
@@ -40,5 +40,5 @@ class KeepingUp:
         if not self._since:
             self._was_ready = True
             self._calm_until = now + AGAIN_S
-        patience_s = LASTING_S if self._was_ready else 0.0
-        return [shortfall for shortfall, since in self._since.items() if now - since >= patience_s]
+        timeout_s = LASTING_S if self._was_ready else 0.0
+        return [shortfall for shortfall, since in self._since.items() if now - since >= timeout_s]

@@ -19,7 +19,7 @@ from aegis_cluster.client.gateway_start import cluster_of
 from aegis_cluster.client.session import Session
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.host import system
-from aegis_cluster.http.access import Entrance, Gate, Open
+from aegis_cluster.http.access import Gate, HttpListener, Open
 from aegis_cluster.http.app import application, routes
 from aegis_cluster.http.guards import HAS_LEFT, REQUESTS_MAX
 from aegis_cluster.http.own_node import OwnNode
@@ -46,7 +46,7 @@ UNSENT_BYTES_MAX: Final = 128 * 1_024
 """The system would take megabytes, which the gateway then prepares for each slow reader."""
 
 
-class Connection(H11Protocol):
+class HttpConnection(H11Protocol):
     """Closes a connection that brings no complete request in time. uvicorn waits for ever for the
     first request, and for the rest of one that has begun."""
 
@@ -57,7 +57,7 @@ class Connection(H11Protocol):
         self.app_state = {HAS_LEFT: partial(system.has_ended, transport, handle)}
         self.idle_timer = self.loop.call_later(IDLE_S, self._close_if_idle)
         if len(self.connections) > CONNECTIONS_MAX:
-            idle = (c for c in self.connections if isinstance(c, Connection) and c.is_idle)
+            idle = (c for c in self.connections if isinstance(c, HttpConnection) and c.is_idle)
             oldest = min(idle, key=lambda connection: connection.idle_timer.when())
             self.connections.discard(oldest)
             oldest.transport.abort()
@@ -134,7 +134,7 @@ class HttpGateway:
 
     def configured(self, host: str, *, is_monitor: bool = False) -> uvicorn.Config:
         """The application and limits of an address at this host."""
-        entrance = Entrance(
+        entrance = HttpListener(
             self.gate, self._has_users, is_monitor, NO_PROXY if is_monitor else self._proxy
         )
         return config_of(application(self._routes, entrance, host=host))
@@ -144,7 +144,7 @@ def config_of(app: ASGIApp) -> uvicorn.Config:
     """The limits for the connections of an application."""
     config = uvicorn.Config(
         app,
-        http=Connection,
+        http=HttpConnection,
         ws="none",
         lifespan="off",
         log_config=None,
@@ -181,7 +181,7 @@ async def serve(start: GatewayStart) -> None:
             # It has limits of its own, so the network cannot use up those of the first address.
             listener = socket.socket(fileno=other.descriptor)
             config = configured(listener, is_monitor=True)
-            accept = partial(Connection, config, ServerState(), {})
+            accept = partial(HttpConnection, config, ServerState(), {})
             await asyncio.get_running_loop().create_server(accept, sock=listener, ssl=config.ssl)
         await server.serve(sockets=[start.listener])
     finally:

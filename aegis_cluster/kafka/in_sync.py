@@ -79,10 +79,10 @@ class InSync:
         cluster = self._gateway.cluster
         is_down = self._gateway.brokers.is_down
         deadline = self._now() + SHARD_S
-        survey = await take_status_snapshot(
+        snapshot = await take_status_snapshot(
             cluster, deadline, topics, lambda info, _: is_down(info.node)
         )
-        rows = [row for rows in survey.topics.values() for row in rows]
+        rows = [row for rows in snapshot.topics.values() for row in rows]
         now = self._now()
         self._fresh_until = now + FRESH_S * (1 + len(rows) // 1_000)
         if topics is None:

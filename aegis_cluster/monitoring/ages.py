@@ -59,10 +59,10 @@ class Ages:
         """The time of day by the nodes' clocks, as far as they have shown it."""
         return time.time_ns() // 1_000_000 + self._ahead_ms
 
-    def begin(self, survey: StatusSnapshot) -> None:
+    def begin(self, snapshot: StatusSnapshot) -> None:
         """Begin a collection."""
         now_ms = self._now_ms()
-        rows = [row for rows in survey.topics.values() for row in rows]
+        rows = [row for rows in snapshot.topics.values() for row in rows]
         for row in rows:
             if bounds := row.bounds:
                 self._ends[row.log].note(bounds.end, now_ms)
@@ -73,10 +73,10 @@ class Ages:
         self._lookups = 0
 
     async def of(
-        self, survey: StatusSnapshot, at: TopicPartition, position: int, deadline: float
+        self, snapshot: StatusSnapshot, at: TopicPartition, position: int, deadline: float
     ) -> Age:
         """The age at a position in a partition that has a leader."""
-        row = survey.topics[at.topic][at.partition]
+        row = snapshot.topics[at.topic][at.partition]
         assert row.bounds is not None
         position = min(max(position, row.bounds.start), row.bounds.end - 1)
         key = (row.log, position)

@@ -67,7 +67,7 @@ class Groups(NamedTuple):
     unknown: str | None = None
 
 
-class _Group(NamedTuple):
+class _GroupAnswer(NamedTuple):
     """A group's last answer, and its time."""
 
     described: GroupDescription
@@ -87,20 +87,20 @@ class GroupCollector:
         self.ages = Ages(session)
         self._members: dict[str, int] = {}
         """The groups of the last list, with the numbers of their members."""
-        self._groups: dict[str, _Group] = {}
+        self._groups: dict[str, _GroupAnswer] = {}
         """The last answer of each group, the oldest first."""
         self._not_asked: set[str] = set()
 
     async def groups_at(
-        self, survey: StatusSnapshot, is_wanted: Callable[[ListedGroup], bool] = lambda _: True
+        self, snapshot: StatusSnapshot, is_wanted: Callable[[ListedGroup], bool] = lambda _: True
     ) -> Groups:
         """Return the consumer groups, with their lags at the ends of a survey.
 
-        survey: of all topics.
+        snapshot: of all topics.
         is_wanted: other groups are left out.
         """
         unknown = None
-        self.ages.begin(survey)
+        self.ages.begin(snapshot)
         try:
             await self._ask_groups(is_wanted)
         except AegisError:  # its text may name what some users must not see
@@ -110,7 +110,9 @@ class GroupCollector:
                 self._forget_if_old(name)
         deadline = self._session.cluster.deadline_in(GROUPS_S)
         names = list(self._members)
-        found = await together(lambda n: self._figures(n, survey, deadline), names, GROUPS_AT_ONCE)
+        found = await together(
+            lambda n: self._figures(n, snapshot, deadline), names, GROUPS_AT_ONCE
+        )
         return Groups(dict(zip(names, found, strict=True)), unknown)
 
     async def _ask_groups(self, is_wanted: Callable[[ListedGroup], bool]) -> None:
@@ -161,7 +163,7 @@ class GroupCollector:
 
     def _note(self, group: GroupDescription, queues: QueueProgress) -> None:
         self._groups.pop(group.name, None)
-        self._groups[group.name] = _Group(group, queues, self._session.cluster.now())
+        self._groups[group.name] = _GroupAnswer(group, queues, self._session.cluster.now())
 
     def _forget_if_old(self, name: str) -> None:
         """A group has not answered. Its coordinator may be moving, which takes a moment."""
@@ -169,17 +171,17 @@ class GroupCollector:
         if group and self._session.cluster.now() - group.asked_at > FIGURES_OLD_S_MAX:
             del self._groups[name]
 
-    async def _figures(self, name: str, survey: StatusSnapshot, deadline: float) -> GroupFigures:
+    async def _figures(self, name: str, snapshot: StatusSnapshot, deadline: float) -> GroupFigures:
         members = self._members.get(name, 0)
         if (group := self._groups.get(name)) is None:
             why = NOT_ASKED if name in self._not_asked else SILENT
             return GroupFigures(members, GroupLag({}, why))
         await asyncio.sleep(0)  # thousands of groups must not let other requests time out
-        lag = group_lag(group.described, group.queues, survey.bounds)
+        lag = group_lag(group.described, group.queues, snapshot.bounds)
         ages = {}
         for source, row in lag.partitions.items():
             if row.lag:
-                ages[source] = (await self.ages.of(survey, source, row.offset, deadline)).seconds
+                ages[source] = (await self.ages.of(snapshot, source, row.offset, deadline)).seconds
             elif row.lag == 0 and row.offset >= 0:
                 ages[source] = 0.0
         age_s = self._session.cluster.now() - group.asked_at

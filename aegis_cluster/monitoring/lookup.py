@@ -16,31 +16,35 @@ from aegis_cluster.cdc import control_topic
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.errors import AegisError, Misuse, Unavailable, UnsupportedVersion
 from aegis_cluster.monitoring import causes
-from aegis_cluster.monitoring.census import census_of
+from aegis_cluster.monitoring.consumer_collector import collector_of
 from aegis_cluster.monitoring.explain import gather
 from aegis_cluster.monitoring.explain.findings import listed
 from aegis_cluster.monitoring.model import kind_of, name_of
-from aegis_cluster.monitoring.states import judged
+from aegis_cluster.monitoring.states import summary_of
 from aegis_cluster.wire.messages.reports import IN_GROUP, ForgetReports, Subject
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.monitoring.census import Census, Found
+    from aegis_cluster.monitoring.consumer_collector import ConsumerCollector, ConsumerList
     from aegis_cluster.monitoring.explain.findings import Explanation
-    from aegis_cluster.monitoring.model import ConsumerSummary, Facts
+    from aegis_cluster.monitoring.model import ConsumerSummary, ObservedConsumer
 
 STUCK_S_MIN = 5.0
 """`explain` is asked when something seems wrong, so it is less patient than the monitoring."""
 _SAME: Final = {"view": "processor", "subscription": "queue"}
 
 
-def named(found: Found, name: str, kind: str | None = None) -> Facts:
+def named(found: ConsumerList, name: str, kind: str | None = None) -> ObservedConsumer:
     """Find a consumer by its whole name, or by a part that only one has: `balances` for
     `events/balances@views.sqlite`. Raises `Misuse` and `Unavailable`."""
     wanted = _SAME.get(kind or "", kind)
-    candidates = [facts for facts in found.facts if wanted in (None, facts.subject.kind)]
-    matches = [facts for facts in candidates if name_of(facts.subject) == name]
-    matches = matches or [facts for facts in candidates if name in _parts(name_of(facts.subject))]
+    candidates = [
+        observed for observed in found.observed if wanted in (None, observed.subject.kind)
+    ]
+    matches = [observed for observed in candidates if name_of(observed.subject) == name]
+    matches = matches or [
+        observed for observed in candidates if name in _parts(name_of(observed.subject))
+    ]
     if len(matches) == 1:
         return matches[0]
     if matches:
@@ -57,8 +61,8 @@ def _parts(name: str) -> set[str]:
     return {short_name, topic, short, target, name.partition("/")[2]} - {""}
 
 
-def _labels(facts: Sequence[Facts]) -> str:
-    return listed((f"{kind_of(consumer)} {name_of(consumer.subject)}" for consumer in facts), 10)
+def _labels(observed: Sequence[ObservedConsumer]) -> str:
+    return listed((f"{kind_of(consumer)} {name_of(consumer.subject)}" for consumer in observed), 10)
 
 
 async def explain(
@@ -68,24 +72,24 @@ async def explain(
 
     watch_s: the time between two looks, if it has a lag.
     """
-    async with census_of(engine.session) as census:
-        found = await _look_for(census, name, kind)
-        first = judged(named(found, name, kind))
+    async with collector_of(engine.session) as collector:
+        found = await _look_for(collector, name, kind)
+        first = summary_of(named(found, name, kind))
         if first.state == "running" and first.lag:
             await asyncio.sleep(watch_s)
-            found = await _look_for(census, name, kind)
+            found = await _look_for(collector, name, kind)
     return explain_in(found, name, kind, max(STUCK_S_MIN, watch_s))
 
 
-async def _look_for(census: Census, name: str, kind: str | None) -> Found:
+async def _look_for(collector: ConsumerCollector, name: str, kind: str | None) -> ConsumerList:
     """Find the consumers that bear on this one, or all if the error has to name them."""
-    found = await census.take(partial(_may_mean, name))
+    found = await collector.take(partial(_may_mean, name))
     try:
         named(found, name, kind)
     except Unavailable:
         pass
     except Misuse:
-        return await census.take()
+        return await collector.take()
     return found
 
 
@@ -94,33 +98,33 @@ def _may_mean(name: str, group: str) -> bool:
 
 
 def explain_in(
-    found: Found, name: str, kind: str | None, stuck_s: float | None = None
+    found: ConsumerList, name: str, kind: str | None, stuck_s: float | None = None
 ) -> dict[str, Any]:
-    consumer = judged(named(found, name, kind), stuck_s)
-    explained = causes.explain_consumer(consumer, list(map(judged, found.facts)))
+    consumer = summary_of(named(found, name, kind), stuck_s)
+    explained = causes.explain_consumer(consumer, list(map(summary_of, found.observed)))
     return explained.as_json() | {"consumer": msgspec.to_builtins(consumer)}
 
 
-async def take(engine: StreamingEngine, name: str | None = None) -> Found:
+async def take(engine: StreamingEngine, name: str | None = None) -> ConsumerList:
     """Find all consumers.
 
     name: leave out the unused groups that have another one.
     """
-    async with census_of(engine.session) as census:
-        return await census.take(None if name is None else partial(_may_mean, name))
+    async with collector_of(engine.session) as collector:
+        return await collector.take(None if name is None else partial(_may_mean, name))
 
 
 async def completed(
-    explaining: Awaitable[Explanation], taking: Coroutine[Any, Any, Found]
+    explaining: Awaitable[Explanation], taking: Coroutine[Any, Any, ConsumerList]
 ) -> dict[str, Any]:
     """Add what the monitoring knows to the explanation of a group, a subscription or a topic. That
     stands by itself if the census fails, or is late."""
-    facts: list[Facts] = []
-    async with meanwhile(taking) as (census,):
+    observed: list[ObservedConsumer] = []
+    async with meanwhile(taking) as (collector,):
         explained = await explaining
         with suppress(AegisError, TimeoutError):
-            facts = (await asyncio.wait_for(census, gather.ANSWER_S)).facts
-    found = {consumer.subject: judged(consumer) for consumer in facts}
+            observed = (await asyncio.wait_for(collector, gather.ANSWER_S)).observed
+    found = {consumer.subject: summary_of(consumer) for consumer in observed}
     name = explained.name
     if explained.kind == "topic":
         return _with_readers(explained, found).as_json()
@@ -171,15 +175,15 @@ def _with_state(
 async def forget(engine: StreamingEngine, name: str, kind: str | None) -> ConsumerSummary:
     """Remove a retired consumer from the monitoring. Raises `Misuse` if it runs, or if it would
     stay because the cluster has its offsets."""
-    async with census_of(engine.session) as census:
-        facts = named(await _look_for(census, name, kind), name, kind)
-    consumer = judged(facts)
-    subject = facts.subject
+    async with collector_of(engine.session) as collector:
+        observed = named(await _look_for(collector, name, kind), name, kind)
+    consumer = summary_of(observed)
+    subject = observed.subject
     if consumer.processes:
         raise Misuse(f"A process still runs the {consumer.label}. Stop it first.")
-    if facts.unknown:
-        raise Unavailable(f"The state of the {consumer.label} is unknown. {facts.unknown}")
-    if facts.is_stored:
+    if observed.unknown:
+        raise Unavailable(f"The state of the {consumer.label} is unknown. {observed.unknown}")
+    if observed.is_stored:
         raise Misuse(
             f"The cluster stores the position of the {consumer.label}. To delete that too, run"
             f" `{causes.retiring(consumer)}`."

@@ -58,7 +58,7 @@ class Tasks(Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Facts:
+class ObservedConsumer:
     """All that is known of a consumer.
 
     members: its processes, as far as the cluster knows them without reports.
@@ -82,7 +82,7 @@ class Facts:
     is_stored: bool = False
     is_paused: bool = False
 
-    def seen_by(self, permits: Permits) -> Facts | None:
+    def seen_by(self, permits: Permits) -> ObservedConsumer | None:
         """The facts for a user of a gateway, which has collected them with its own key."""
         if not may(Operation.DESCRIBE, self.subject, permits):
             return None
@@ -161,6 +161,6 @@ def name_of(subject: Subject) -> str:
     return f"{topic}/{name}" if topic and name and not name.startswith("@") else topic + name
 
 
-def kind_of(facts: Facts) -> str:
-    report = facts.reported and facts.reported.report
-    return "view" if report and report.is_view else facts.subject.kind
+def kind_of(observed: ObservedConsumer) -> str:
+    report = observed.reported and observed.reported.report
+    return "view" if report and report.is_view else observed.subject.kind

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.monitoring.model import HIDDEN, Behind, Facts, Tasks
+from aegis_cluster.monitoring.model import HIDDEN, Behind, ObservedConsumer, Tasks
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status_snapshot import StatusSnapshot
@@ -26,47 +26,47 @@ class _Expiry(NamedTuple):
     used: float
 
 
-class Readers:
+class LagMeter:
     """Measures against one survey."""
 
     def __init__(
-        self, survey: StatusSnapshot, ages: Ages, stillness: Stillness, deadline: float
+        self, snapshot: StatusSnapshot, ages: Ages, stillness: Stillness, deadline: float
     ) -> None:
-        self._survey = survey
+        self._snapshot = snapshot
         self._ages = ages
         self._stillness = stillness
         self._deadline = deadline
 
     async def _behind(self, at: TopicPartition, position: int, still_s: float) -> Behind:
-        row = self._survey.topics[at.topic][at.partition]
+        row = self._snapshot.topics[at.topic][at.partition]
         if row.report is None or (bounds := row.bounds) is None:
             return Behind(*at, None, None, still_s, "no_leader")
         if not (lag := bounds.lag(position)):
             return Behind(*at, 0, 0.0, still_s)
-        age = await self._ages.of(self._survey, at, position, self._deadline)
+        age = await self._ages.of(self._snapshot, at, position, self._deadline)
         is_held = row.report.last_stable <= age.offset
         seconds = None if age.is_bound and age.seconds < 1 else age.seconds
         return Behind(*at, lag, seconds, still_s, "transaction" if is_held else "")
 
     def _is_deleted(self, at: TopicPartition, position: int) -> bool:
-        bounds = self._survey.topics[at.topic][at.partition].bounds
+        bounds = self._snapshot.topics[at.topic][at.partition].bounds
         return bounds is not None and 0 <= position < bounds.start
 
     def _partitions(self, topic: str) -> list[TopicPartition]:
-        return [TopicPartition(topic, n) for n in range(len(self._survey.topics.get(topic, ())))]
+        return [TopicPartition(topic, n) for n in range(len(self._snapshot.topics.get(topic, ())))]
 
     # ---- groups
 
     async def of_group(
         self, subject: Subject, row: Reported | None, group: GroupFigures | None
-    ) -> Facts:
+    ) -> ObservedConsumer:
         """A group, or what reads by one.
 
         group: None if there is none yet.
         """
         described = group.described if group else None
         if group is not None and described is None:
-            return Facts(subject, row, unknown=group.lag.missing)
+            return ObservedConsumer(subject, row, unknown=group.lag.missing)
         report = row and row.report
         named = report.reads or (subject.topic,) if report else ()
         topics = [*dict.fromkeys((*named, *self._followed(described, is_declared=bool(report))))]
@@ -74,18 +74,18 @@ class Readers:
         behind = [Behind(t, 0, None, None, 0, "no_topic") for t in named if self._is_missing(t)]
         for at in (at for topic in topics for at in self._partitions(topic)):
             position = positions.get(at, -1)
-            told_s = self._commit_s(described, at)
-            if told_s is None:
-                told_s = row.still_ms / 1000 if row and report else 0.0
+            reported_s = self._commit_s(described, at)
+            if reported_s is None:
+                reported_s = row.still_ms / 1000 if row and report else 0.0
             # Kafka's clients commit the same offset again and again.
-            still_s = max(told_s, self._stillness.of((subject, at), position).seconds)
+            still_s = max(reported_s, self._stillness.of((subject, at), position).seconds)
             found = await self._behind(at, position, still_s)
             if position < 0 and found.records and not report:  # only its member knows its start
                 found = Behind(*at, None, None, 0, "not_committed")
             behind.append(found._replace(is_overtaken=self._is_deleted(at, position)))
         is_hidden = HIDDEN_TOPIC in named or bool(described and described.has_hidden_topics)
         commits = (self._commit_s(described, at) for at in positions)
-        return Facts(
+        return ObservedConsumer(
             subject,
             row,
             len(described.members) if described else 0,
@@ -106,10 +106,10 @@ class Readers:
         return sorted(held) or group.topics
 
     def _is_internal(self, topic: str) -> bool:
-        return topic in self._survey.infos and not self._survey.infos[topic].role.is_listed
+        return topic in self._snapshot.infos and not self._snapshot.infos[topic].role.is_listed
 
     def _is_missing(self, topic: str) -> bool:
-        return topic not in (*self._survey.topics, HIDDEN_TOPIC, "")
+        return topic not in (*self._snapshot.topics, HIDDEN_TOPIC, "")
 
     def _commit_s(self, group: GroupDescription | None, at: TopicPartition) -> float | None:
         time_ms = group.committed_ms.get(at) if group else None
@@ -117,12 +117,12 @@ class Readers:
 
     # ---- projections and mirrors
 
-    async def of_offsets(self, row: Reported) -> Facts:
+    async def of_offsets(self, row: Reported) -> ObservedConsumer:
         """A reader that stores its offsets in its target, and so has to report them."""
         topic = row.subject.topic
         report = row.report
         offsets: Mapping[int, int] = dict(report.offsets or ()) if report else {}
-        info = self._survey.infos.get(topic)
+        info = self._snapshot.infos.get(topic)
         obstacle = ""
         if info is None:
             obstacle = "no_topic"
@@ -136,11 +136,11 @@ class Readers:
             if report and not obstacle and (at.partition in offsets or not report.is_partial)
         ]
         unknown = Behind(topic, 0, None, None, 0, obstacle)
-        return Facts(row.subject, row, behind=tuple(behind or [unknown]), reads=(topic,))
+        return ObservedConsumer(row.subject, row, behind=tuple(behind or [unknown]), reads=(topic,))
 
     def _is_beyond(self, row: Reported, offsets: Mapping[int, int]) -> bool:
         """A position that has just moved may be newer than the survey."""
-        ends = enumerate(self._survey.bounds[row.subject.topic])
+        ends = enumerate(self._snapshot.bounds[row.subject.topic])
         is_beyond = any(bounds and offsets.get(n, 0) > bounds.end for n, bounds in ends)
         return is_beyond and row.still_ms > 30_000
 
@@ -153,7 +153,7 @@ class Readers:
         state: SubscriptionState,
         dead: int | None,
         oldest_letter_ms: int | None = None,
-    ) -> Facts:
+    ) -> ObservedConsumer:
         mark = (
             state.token,
             [
@@ -174,7 +174,7 @@ class Readers:
         for at in self._partitions(subject.topic):
             done = progress.get(at.partition)
             found = await self._behind(at, done.position if done else 0, still_s)
-            if done and (bounds := self._survey.bounds[at.topic][at.partition]):
+            if done and (bounds := self._snapshot.bounds[at.topic][at.partition]):
                 lag = done.lag(bounds.end, bounds.start) if found.records else done.replayed
                 # A task that was replayed from before the position has no known age.
                 seconds = (found.seconds if found.records else None) if lag else 0.0
@@ -196,7 +196,7 @@ class Readers:
         expiries = await self._expiries(subject.topic, state, behind, oldest_letter_ms)
         left_s = min((expiry.left_s for expiry in expiries), default=None)
         used = max((expiry.used for expiry in expiries), default=None)
-        return Facts(
+        return ObservedConsumer(
             subject,
             row,
             len(state.consumers),
@@ -230,7 +230,7 @@ class Readers:
             ages.append((state.rules.dead_letter, (self._ages.time_ms() - oldest_letter_ms) / 1000))
         expiries = []
         for name, age_s in ages:
-            info = self._survey.infos.get(name)
+            info = self._snapshot.infos.get(name)
             if info and info.settings.deletes and info.settings.retention_ms and age_s is not None:
                 kept_s = info.settings.retention_ms / 1000
                 left_s = round(max(0.0, kept_s - age_s), 3)

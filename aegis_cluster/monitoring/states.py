@@ -12,7 +12,7 @@ from aegis_cluster.monitoring.model import ConsumerSummary, LastError, TopicLag,
 from aegis_cluster.wire.messages.reports import SILENT, Report
 
 if TYPE_CHECKING:
-    from aegis_cluster.monitoring.model import Behind, Facts, Tasks
+    from aegis_cluster.monitoring.model import Behind, ObservedConsumer, Tasks
 
 STUCK_S = 30.0
 """A consumer is stuck if it has not moved for this long, while a record has waited."""
@@ -44,39 +44,39 @@ class _Verdict(NamedTuple):
     why: str
 
 
-def judged(facts: Facts, stuck_s: float | None = None) -> ConsumerSummary:
+def summary_of(observed: ObservedConsumer, stuck_s: float | None = None) -> ConsumerSummary:
     """Summarize the state of one consumer.
 
     stuck_s: in the place of `STUCK_S`.
     """
-    row = facts.reported
-    tasks = facts.tasks
+    row = observed.reported
+    tasks = observed.tasks
     report = (row and row.report) or _UNREPORTED
-    lag, lag_s = _lag(facts.behind, is_partial=bool(facts.missing))
-    processes = _processes(facts, report)
-    verdict = _verdict(facts, report, processes, STUCK_S if stuck_s is None else stuck_s)
+    lag, lag_s = _lag(observed.behind, is_partial=bool(observed.missing))
+    processes = _processes(observed, report)
+    verdict = _verdict(observed, report, processes, STUCK_S if stuck_s is None else stuck_s)
     is_left = verdict.state == "stopped" and bool(lag or lag_s or verdict.cause == "overtaken")
     has_given_up = bool(tasks and (tasks.parked or tasks.dead))
     is_at_risk = has_given_up or bool(expiry_in_words(tasks))
     fault = row and row.fault
-    by_topic = groupby(sorted(facts.behind, key=lambda row: row.topic), lambda row: row.topic)
+    by_topic = groupby(sorted(observed.behind, key=lambda row: row.topic), lambda row: row.topic)
     return ConsumerSummary(
-        kind_of(facts),
-        name_of(facts.subject),
+        kind_of(observed),
+        name_of(observed.subject),
         *verdict,
         needs_attention=verdict.state in ("stuck", "failed") or is_left or is_at_risk,
         processes=processes,
         client=report.client or None,
         lag=lag,
         lag_seconds=lag_s,
-        unknown=facts.unknown or _why_unknown(facts),
+        unknown=observed.unknown or _why_unknown(observed),
         last_error=LastError(fault.type, fault.text, row.fault_ms / 1000)
         if row and fault
         else None,
         topics=[TopicLag(topic, *_lag(list(rows))) for topic, rows in by_topic],
         tasks=tasks,
-        reads=list(dict.fromkeys(report.reads or facts.reads)),
-        writes=list(dict.fromkeys((*facts.writes, *report.writes))),
+        reads=list(dict.fromkeys(report.reads or observed.reads)),
+        writes=list(dict.fromkeys((*observed.writes, *report.writes))),
         source=report.source or None,
         sinks=list(report.sinks),
     )
@@ -115,48 +115,50 @@ def _lag(rows: Sequence[Behind], *, is_partial: bool = False) -> tuple[int | Non
     )
 
 
-def _why_unknown(facts: Facts) -> str | None:
-    unknown = (row for row in facts.behind if row.records is None and row.obstacle)
-    return facts.missing or next(map(_obstacle, unknown), None)
+def _why_unknown(observed: ObservedConsumer) -> str | None:
+    unknown = (row for row in observed.behind if row.records is None and row.obstacle)
+    return observed.missing or next(map(_obstacle, unknown), None)
 
 
 def _obstacle(row: Behind) -> str:
     return OBSTACLES[row.obstacle].format(f"{row.topic}/{row.partition}")
 
 
-def _processes(facts: Facts, report: Report) -> int:
+def _processes(observed: ObservedConsumer, report: Report) -> int:
     """Members count too, since they may be of a release that does not report."""
-    reporting = facts.reported.processes if facts.reported else 0
+    reporting = observed.reported.processes if observed.reported else 0
     is_leaving = report.state == "failed" or (
-        report.state == "stopped" and facts.reported and facts.reported.silent_ms < 15_000
+        report.state == "stopped" and observed.reported and observed.reported.silent_ms < 15_000
     )
-    return reporting if is_leaving else max(reporting, facts.members or 0)
+    return reporting if is_leaving else max(reporting, observed.members or 0)
 
 
-def _verdict(facts: Facts, report: Report, processes: int, stuck_s: float) -> _Verdict:
-    row = facts.reported
-    if facts.unknown:
-        cause = "not_asked" if facts.unknown == NOT_ASKED else "no_answer"
-        return _Verdict("unknown", cause, facts.unknown)
-    if facts.is_paused:
+def _verdict(
+    observed: ObservedConsumer, report: Report, processes: int, stuck_s: float
+) -> _Verdict:
+    row = observed.reported
+    if observed.unknown:
+        cause = "not_asked" if observed.unknown == NOT_ASKED else "no_answer"
+        return _Verdict("unknown", cause, observed.unknown)
+    if observed.is_paused:
         return _Verdict("stopped", "queue_paused", "It is paused.")
     if row and report.state == SILENT:
         silence = f"{report.client} has not reported for {seconds(row.silent_ms)}"
         why = f"{silence}: its event loop is blocked, or it is frozen or cut off."
         return _Verdict("stuck", "silent", why)
     if not processes:
-        if report.state == "failed" or (not report.state and _has_crashed(facts, CRASHED_S)):
+        if report.state == "failed" or (not report.state and _has_crashed(observed, CRASHED_S)):
             return _Verdict("failed", "error", "It has ended with an error.")
-        if lost := _lost(facts.behind):
+        if lost := _lost(observed.behind):
             return _Verdict("stopped", "overtaken", f"No process runs it, and {lost}.")
         return _Verdict("stopped", "no_process", "No process runs it.")
     if report.state == "waiting":
         return _Verdict("stuck", "retrying", report.trouble)
     if report.state in ("starting", "standby"):
         return _Verdict("starting", "starting", "It connects, or restores or rebuilds its state.")
-    if any(row.records for row in facts.behind) and _has_crashed(facts, RESTARTING_S):
+    if any(row.records for row in observed.behind) and _has_crashed(observed, RESTARTING_S):
         return _Verdict("failed", "error", "It has made no progress since it ended with an error.")
-    return _stuck(facts, report, stuck_s + report.patience_ms / 1000) or _Verdict(
+    return _stuck(observed, report, stuck_s + report.patience_ms / 1000) or _Verdict(
         "running",
         "running",
         f"It runs in {processes} {'process' if processes == 1 else 'processes'}.",
@@ -168,27 +170,27 @@ def _lost(rows: Sequence[Behind]) -> str:
     return f"retention has deleted its position in {listed(lost)}" if lost else ""
 
 
-def _has_crashed(facts: Facts, within_s: float) -> bool:
+def _has_crashed(observed: ObservedConsumer, within_s: float) -> bool:
     """Whether a recent error has ended a process, and nothing has moved since."""
-    row = facts.reported
+    row = observed.reported
     if row is None or row.fault is None or not row.fault.is_fatal:
         return False
     ago_s = row.fault_ms / 1000
-    moved_s = facts.commit_s
+    moved_s = observed.commit_s
     if row.report and row.report.offsets is not None:
         moved_s = row.still_ms / 1000
-    elif facts.tasks and facts.members:
+    elif observed.tasks and observed.members:
         return False  # the cluster does not know when a queue has last moved
     return ago_s < within_s and (moved_s is None or moved_s + min(ago_s, _COMMIT_S) >= ago_s)
 
 
-def _stuck(facts: Facts, report: Report, stuck_s: float) -> _Verdict | None:
-    if offline := [row for row in facts.behind if row.obstacle == "no_leader"]:
+def _stuck(observed: ObservedConsumer, report: Report, stuck_s: float) -> _Verdict | None:
+    if offline := [row for row in observed.behind if row.obstacle == "no_leader"]:
         return _Verdict("stuck", "no_leader", _obstacle(offline[0]))
-    if lost := _lost([row for row in facts.behind if row.still_s >= stuck_s]):
+    if lost := _lost([row for row in observed.behind if row.still_s >= stuck_s]):
         return _Verdict("stuck", "overtaken", f"It is alive, but does not move, and {lost}.")
-    held = [row for row in facts.behind if min(row.seconds or 0, row.still_s) >= stuck_s]
-    if not held or (facts.tasks and not facts.tasks.waiting):
+    held = [row for row in observed.behind if min(row.seconds or 0, row.still_s) >= stuck_s]
+    if not held or (observed.tasks and not observed.tasks.waiting):
         return None
     worst = max(held, key=lambda row: (bool(row.obstacle), row.seconds))
     if worst.obstacle:

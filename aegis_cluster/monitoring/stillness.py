@@ -15,9 +15,9 @@ class Still(NamedTuple):
     seconds: float
     has_moved: bool
 
-    def at_least(self, told_s: float) -> float:
+    def at_least(self, reported_s: float) -> float:
         """Combine it with what the cluster tells, which counts only for the time before."""
-        return self.seconds if self.has_moved else max(self.seconds, told_s)
+        return self.seconds if self.has_moved else max(self.seconds, reported_s)
 
 
 class Stillness:

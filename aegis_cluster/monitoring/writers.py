@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.cdc.control_topic import sent_at
 from aegis_cluster.client.reporter import fault_of
 from aegis_cluster.limits import CONNECTOR_SILENT_S
-from aegis_cluster.monitoring.model import Behind, Facts
+from aegis_cluster.monitoring.model import Behind, ObservedConsumer
 from aegis_cluster.wire.messages.reports import Fault, Report, Reported, Subject
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ TICKS_MAX: Final = 1_000
 
 def of_schedule(
     subject: Subject, row: Reported | None, stored: StoredSchedule | None, now_ms: int
-) -> Facts:
+) -> ObservedConsumer:
     """Measure a schedule, whose lag is the ticks that are due.
 
     stored: None for a user who may not read it.
@@ -38,10 +38,12 @@ def of_schedule(
     behind = (Behind(subject.topic, 0, ticks, late_s, late_s),) if due_ms else ()
     # A process of an earlier release does not report, and shows only by its ticks.
     members = None if report else int(not late_s)
-    return Facts(subject, row, members, behind, writes=(subject.topic,), is_stored=bool(state))
+    return ObservedConsumer(
+        subject, row, members, behind, writes=(subject.topic,), is_stored=bool(state)
+    )
 
 
-def of_connector(row: Reported) -> Facts:
+def of_connector(row: Reported) -> ObservedConsumer:
     """How many changes wait in its database is known only if there are none."""
     report = row.report
     feed = row.subject.topic
@@ -49,7 +51,7 @@ def of_connector(row: Reported) -> Facts:
     if not row.processes:
         lag_ms = max(1, row.silent_ms + (lag_ms or 0))
     seconds = None if lag_ms is None else lag_ms / 1000
-    return Facts(
+    return ObservedConsumer(
         row.subject,
         row,
         None,

@@ -14,14 +14,14 @@ from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.errors import Unavailable, UnsupportedVersion
 from aegis_cluster.monitoring import lookup
 from aegis_cluster.monitoring.causes import retiring
-from aegis_cluster.monitoring.states import judged
+from aegis_cluster.monitoring.states import summary_of
 from aegis_cluster.removal.plan import Artifact, Removal
 from aegis_cluster.stream.topology import Topology
 from aegis_cluster.wire.messages.reports import ForgetReports
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.monitoring.model import ConsumerSummary, Facts
+    from aegis_cluster.monitoring.model import ConsumerSummary, ObservedConsumer
     from aegis_cluster.wire.messages.reports import Subject
 
 
@@ -88,8 +88,8 @@ class ConsumerIndex:
             await ask_coordinator(engine.cluster, ForgetReports(subject), engine.deadline(None))
 
 
-def _known(engine: StreamingEngine, row: Facts) -> KnownConsumer:
-    summary = judged(row)
+def _known(engine: StreamingEngine, row: ObservedConsumer) -> KnownConsumer:
+    summary = summary_of(row)
     is_running = summary.processes > 0
     if row.subject.kind == "schedule":  # without a report, one counts as running until it is late
         is_running &= row.reported is not None
@@ -97,7 +97,7 @@ def _known(engine: StreamingEngine, row: Facts) -> KnownConsumer:
     return KnownConsumer(row.subject, summary, has_position, row.reported is not None, is_running)
 
 
-def _has_position(engine: StreamingEngine, row: Facts) -> bool:
+def _has_position(engine: StreamingEngine, row: ObservedConsumer) -> bool:
     """A start that was rejected leaves only a report."""
     if row.subject.kind == "processor":
         topic = Topology(row.subject.name, ()).topology_topic

@@ -158,24 +158,24 @@ class Run:
             await cluster.refresh(None, cluster.deadline(SHARD_S))
         except AegisError as error:
             return [str(error)]
-        survey = await take_status_snapshot(cluster, cluster.deadline(SHARD_S))
-        rows = {f"{t}/{n}": row for t, its in survey.topics.items() for n, row in enumerate(its)}
+        snapshot = await take_status_snapshot(cluster, cluster.deadline(SHARD_S))
+        rows = {f"{t}/{n}": row for t, its in snapshot.topics.items() for n, row in enumerate(its)}
         if astray := [row.log for row in rows.values() if row.leader != row.replicas[0]]:
             for node in self._nodes.nodes.values():
                 with suppress(AegisError):  # leaders also return by themselves, only later
                     at = node.config.control_endpoint(ShardId(0))
                     await cluster.ask(at, ElectPreferred(astray), cluster.deadline(SHARD_S))
         found = [f"{name} is led elsewhere" for name, row in rows.items() if row.log in astray]
-        rows["the metadata"] = survey.metadata
+        rows["the metadata"] = snapshot.metadata
         found += [
             f"{name} lacks a replica" for name, row in rows.items() if row.is_under_replicated
         ]
-        found += [f"node-{node} does not answer" for node in survey.reached_by]
-        self._controller = int(survey.metadata.leader or 0)
+        found += [f"node-{node} does not answer" for node in snapshot.reached_by]
+        self._controller = int(snapshot.metadata.leader or 0)
         return found or [
             f"{name_of(self._controller)} leads no part of {topic}"
             for topic in (BUSY, IDLE, EVENTS, KAFKA)
-            if all(row.leader != self._controller for row in survey.topics[topic])
+            if all(row.leader != self._controller for row in snapshot.topics[topic])
         ]
 
     async def _wait(self, lacking: Callable[[], Awaitable[list[str]]]) -> list[str]:

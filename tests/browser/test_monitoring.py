@@ -18,7 +18,7 @@ import pytest
 from aegis_cluster import StreamingEngine
 from aegis_cluster.http.metrics import routes
 from aegis_cluster.http.ui.local import dashboard
-from aegis_cluster.monitoring import census, groups, lookup, states
+from aegis_cluster.monitoring import consumer_collector, groups, lookup, states
 from tests.browser.test_dashboard import faults_of
 from tests.monitoring.shop import NAMES, SECRET, Shop
 from tests.monitoring.test_alerts import RULES
@@ -116,7 +116,7 @@ def eventually(look, wanted):
 def test_consumers_are_stopped_starved_and_broken(kinds, browser, tmp_path, monkeypatch):
     for module, name in ((states, "STUCK_S"), (lookup, "STUCK_S_MIN")):
         monkeypatch.setattr(module, name, 2)
-    for module, name in ((census, "STEP_S"), (groups, "GROUPS_S")):
+    for module, name in ((consumer_collector, "STEP_S"), (groups, "GROUPS_S")):
         monkeypatch.setattr(module, name, PATIENCE_S)
     monkeypatch.setattr(routes, "SHARE", 0.5)
 
@@ -139,7 +139,7 @@ def test_consumers_are_stopped_starved_and_broken(kinds, browser, tmp_path, monk
         shop.start(*kinds)
 
     def are_well():
-        found = map(states.judged, scene.run(lookup.take(scene.engine)).facts)
+        found = map(states.summary_of, scene.run(lookup.take(scene.engine)).observed)
         return [(it.state, it.lag) for it in found] == [("running", 0)] * (len(NAMES) + 1)
 
     with ExitStack() as ends:

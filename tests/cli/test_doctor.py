@@ -112,9 +112,9 @@ def test_status_and_metrics_warn_and_give_the_reason():
         "see below",
     ]
     led = replica("leader", in_sync=[1], lagging=[(2, "no_link", 1)])
-    survey = snapshot_of(shard(led, machine={"disk": low}), shard(replica()))
-    survey.topics = {"t": [survey.partition(LOG, [1, 2])]}
-    text = render(cluster_metrics(ClusterFigures(survey, Groups({}), 0)))
+    snapshot = snapshot_of(shard(led, machine={"disk": low}), shard(replica()))
+    snapshot.topics = {"t": [snapshot.partition(LOG, [1, 2])]}
+    text = render(cluster_metrics(ClusterFigures(snapshot, Groups({}), 0)))
     assert 'aegis_disk_nearly_full{node="1"} 1' in text
     assert 'aegis_replica_out_of_sync{topic="t",partition="0",node="2",reason="no_link"} 1' in text
 

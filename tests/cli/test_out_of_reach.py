@@ -23,13 +23,13 @@ def seen(*, leader, silent, linked, behind=()):
         replicas = [replica(role, group=log, **fields) for log in (0, LOG)]
         return Status({"keepers": NODES}, list(linked), replicas, [], None)
 
-    survey = snapshot_of(*(None if node in silent else report(node) for node in NODES))
-    own = partition_json(survey, 0, survey.metadata)
-    orders = partition_json(survey, 0, survey.partition(LOG, NODES))
+    snapshot = snapshot_of(*(None if node in silent else report(node) for node in NODES))
+    own = partition_json(snapshot, 0, snapshot.metadata)
+    orders = partition_json(snapshot, 0, snapshot.partition(LOG, NODES))
     return {
         "controller": own["leader"],
         "metadata": own | {"wanted": own["replicas"]},
-        "nodes": [node_json(survey, info) for info in survey.nodes],
+        "nodes": [node_json(snapshot, info) for info in snapshot.nodes],
         "topics": [{"name": "orders", "partitions": [orders], "internal": False}],
     }
 

@@ -17,8 +17,8 @@ def status_of(*alive):
         own = replica(role, group=0, leader=alive[0], voters=VOTERS, in_sync=VOTERS)
         return shard(own, keepers=VOTERS)
 
-    survey = snapshot_of(*(report(n) if n in alive else None for n in VOTERS))
-    own = partition_json(survey, 0, survey.metadata)
+    snapshot = snapshot_of(*(report(n) if n in alive else None for n in VOTERS))
+    own = partition_json(snapshot, 0, snapshot.metadata)
     own["wanted"] = own["replicas"]
     leader = f"node-{alive[0]}"
     orders = own | {"group": 1, "leader": leader, "replicas": [leader], "in_sync": [leader]}

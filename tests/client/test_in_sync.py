@@ -22,7 +22,7 @@ def test_a_slower_replica_is_in_sync_and_one_that_stands_still_is_not():
     async def counts(engine):
         (whole,) = (await cluster_status(world.bootstrap, 5))["topics"]
         (alone,) = await topics_status(engine.cluster, engine.deadline(None))
-        figures = (await Collector(engine.session).collect()).survey.topics["busy"][0]
+        figures = (await Collector(engine.session).collect()).snapshot.topics["busy"][0]
         return [*(len(t["partitions"][0]["in_sync"]) for t in (whole, alone)), len(figures.in_sync)]
 
     async def main():
@@ -32,7 +32,7 @@ def test_a_slower_replica_is_in_sync_and_one_that_stands_still_is_not():
             async with meanwhile(write(engine)):
                 for _ in range(10):
                     assert await counts(engine) == [3, 3, 3]
-            leader = (await Collector(engine.session).collect()).survey.topics["busy"][0].leader
+            leader = (await Collector(engine.session).collect()).snapshot.topics["busy"][0].leader
             world.network.cut([(leader, leader % 3 + 1)], break_after_us=None)
             await engine.publish("busy", bytes(70_000))
             await asyncio.sleep(0.3)

@@ -8,14 +8,14 @@ from contextlib import asynccontextmanager, nullcontext
 
 import uvicorn
 
-from aegis_cluster.http.server import Connection
+from aegis_cluster.http.server import HttpConnection
 
 
 @asynccontextmanager
 async def listening(app):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         config = uvicorn.Config(
-            app, http=Connection, lifespan="off", log_config=None, timeout_graceful_shutdown=1
+            app, http=HttpConnection, lifespan="off", log_config=None, timeout_graceful_shutdown=1
         )
         server = uvicorn.Server(config)
         server.capture_signals = nullcontext  # pytest handles them

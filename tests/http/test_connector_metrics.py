@@ -7,12 +7,12 @@ import asyncio
 from aegis_cluster import StreamingEngine, TopicConfig
 from aegis_cluster.cdc.control_topic import separate, store
 from aegis_cluster.http.metrics import connectors
-from aegis_cluster.http.metrics.connectors import Connectors, Status, connector_metrics
+from aegis_cluster.http.metrics.connectors import ConnectorFigures, Connectors, connector_metrics
 from aegis_cluster.http.metrics.text import render
 
 
 def test_a_silent_connector_has_no_lag():
-    status = Status("running", last_ms=97_000, sent_ms=100_000)
+    status = ConnectorFigures("running", last_ms=97_000, sent_ms=100_000)
     lines = render(connector_metrics({"shop": status}, {"shop": 0}, 101)).splitlines()
     assert 'aegis_cdc_lag_seconds{feed="shop"} 3.0' in lines
     assert 'aegis_cdc_connector_state{feed="shop",state="running"} 1' in lines

@@ -16,7 +16,7 @@ from aegis_cluster.http.metrics.cluster import (
 )
 from aegis_cluster.http.metrics.text import Metric, render
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.monitoring import ages, census, groups
+from aegis_cluster.monitoring import ages, consumer_collector, groups
 from aegis_cluster.monitoring.append_times import POINTS_MAX, AppendTimes
 from aegis_cluster.monitoring.groups import GroupFigures, Groups
 from aegis_cluster.wire.messages.records import DeleteRecords
@@ -36,9 +36,9 @@ def test_text_of_users_stays_in_its_label():
 def test_what_has_no_offset_does_not_count_in_the_lag():
     rows = PartitionLag(7, 3), PartitionLag(-1, None, "not_committed")
     lag = GroupLag({TopicPartition("t", number): row for number, row in enumerate(rows)})
-    survey = snapshot_of(shard(replica("leader", in_sync=[1, 2])), shard(replica()))
-    survey.topics = {"t": [survey.partition(LOG, [2, 1, 3])]}
-    figures = ClusterFigures(survey, Groups({"g": GroupFigures(1, lag, "consumer")}), 0.1)
+    snapshot = snapshot_of(shard(replica("leader", in_sync=[1, 2])), shard(replica()))
+    snapshot.topics = {"t": [snapshot.partition(LOG, [2, 1, 3])]}
+    figures = ClusterFigures(snapshot, Groups({"g": GroupFigures(1, lag, "consumer")}), 0.1)
     lines = render(cluster_metrics(figures)).splitlines()
     assert 'kafka_consumergroup_lag{consumergroup="g",topic="t",partition="1"} -1' in lines
     assert 'kafka_consumergroup_lag_sum{consumergroup="g",topic="t"} 3' in lines
@@ -86,7 +86,7 @@ def test_a_scrape_of_a_cluster(tmp_path, monkeypatch):
     for module, name in (
         (collector, "SHARDS_S"),
         (groups, "GROUPS_S"),
-        (census, "STEP_S"),
+        (consumer_collector, "STEP_S"),
         (routes, "ANSWER_S"),
     ):
         monkeypatch.setattr(module, name, 25)  # what a busy machine delays would be left out

@@ -196,14 +196,14 @@ def test_the_history_keeps_an_hour_in_few_samples_with_every_message():
     history = History()
     for second in range(100, 4_000):
         led = replica("leader", voters=[1], high_watermark=second // 60 * 600)
-        survey = snapshot_of(shard(led))
-        survey.topics = {"t": [survey.partition(LOG, [1])]}
-        history.note(survey, second * 1000)
+        snapshot = snapshot_of(shard(led))
+        snapshot.topics = {"t": [snapshot.partition(LOG, [1])]}
+        history.note(snapshot, second * 1000)
     samples = history.samples
     assert len(samples) < 500
     assert 3_590_000 <= samples[-1].time_ms - samples[0].time_ms <= 3_600_000
     assert round(sum(it.rates.get("t", 0) * it.span_ms / 1000 for it in samples)) == 36_000
-    history.note(survey, 3_000_000)
+    history.note(snapshot, 3_000_000)
     assert 2_990_000 <= history.samples[-1].time_ms <= 3_000_000
 
 

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from aegis_cluster.monitoring import lookup
-from aegis_cluster.monitoring.census import census_of
-from aegis_cluster.monitoring.states import STUCK_S, judged
+from aegis_cluster.monitoring.consumer_collector import collector_of
+from aegis_cluster.monitoring.states import STUCK_S, summary_of
 from aegis_cluster.testing import simulated
 from tests.monitoring.shop import NAMES, SECRET, Shop
 from tests.places import SimulatedCluster
@@ -18,10 +18,10 @@ pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet"), pytest.m
 
 async def look(engine):
     """As a command sees them: without any earlier look."""
-    async with census_of(engine.session) as census:
-        found = await census.take()
+    async with collector_of(engine.session) as collector:
+        found = await collector.take()
     assert found.unknown is None
-    return {it.kind: it for it in map(judged, found.facts) if it.name == NAMES.get(it.kind)}
+    return {it.kind: it for it in map(summary_of, found.observed) if it.name == NAMES.get(it.kind)}
 
 
 def states(consumers):

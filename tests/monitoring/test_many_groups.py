@@ -19,7 +19,7 @@ from aegis_cluster.client.read import many_groups
 from aegis_cluster.errors import Misuse, UnsupportedVersion
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.monitoring import groups, lookup
-from aegis_cluster.monitoring.states import judged
+from aegis_cluster.monitoring.states import summary_of
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from aegis_cluster.wire.messages.groups import DescribeGroups
@@ -109,14 +109,14 @@ def test_a_spent_budget_blames_no_coordinator_and_later_lists_catch_up(world, mo
 
     async def work(engine):
         collector = groups.GroupCollector(engine.session)
-        survey = await take_status_snapshot(engine.cluster, engine.deadline(None))
-        first = (await collector.groups_at(survey)).by_name
+        snapshot = await take_status_snapshot(engine.cluster, engine.deadline(None))
+        first = (await collector.groups_at(snapshot)).by_name
         assert {group.lag.missing for group in first.values()} == {"", groups.NOT_ASKED}
         for _ in range(4):
-            last = (await collector.groups_at(survey)).by_name
+            last = (await collector.groups_at(snapshot)).by_name
         assert [last[name].lag.total for name in NAMES] == list(range(100, 19, -1))
-        listed = (await lookup.take(engine)).facts
-        assert sorted(judged(facts).lag for facts in listed) == list(range(20, 101))
+        listed = (await lookup.take(engine)).observed
+        assert sorted(summary_of(observed).lag for observed in listed) == list(range(20, 101))
 
     monkeypatch.setattr(many_groups, "GROUPS_DESCRIBED_MAX", 2)
     monkeypatch.setattr(many_groups, "ask_coordinator", slowly)

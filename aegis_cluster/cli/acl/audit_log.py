@@ -166,17 +166,17 @@ def _missing(rules: RuleSet, counts: Counter[tuple[Caller, Need]]) -> list[dict[
     planned = RuleSet(rules)
     grants: dict[Rule | None, Grant] = {}
     rows: dict[tuple[str, Need], dict[str, Any]] = {}
-    for (caller, need), refusals in sorted(
+    for (caller, need), attempts in sorted(
         advice.items(), key=lambda item: _rank(item[0][1], item[1])
     ):
         now = _decision(rules, caller, need)
         if now.is_allowed or need.name == HIDDEN_TOPIC:
             continue
         then = _decision(planned, caller, need)
-        if refusals and not then.is_allowed and not _denies(now, need):
-            planned.change(refusals.rules(), ())
-            grants.update(dict.fromkeys(refusals.rules(), refusals))
-        grant = None if _denies(now, need) else grants.get(then.rule, refusals)
+        if attempts and not then.is_allowed and not _denies(now, need):
+            planned.change(attempts.rules(), ())
+            grants.update(dict.fromkeys(attempts.rules(), attempts))
+        grant = None if _denies(now, need) else grants.get(then.rule, attempts)
         row = rows.setdefault((caller.user, need), _row(caller.user, need, now, grant))
         row["times"] += counts[caller, need]
     return [rows[key] for key in sorted(rows)]

@@ -85,7 +85,7 @@ async def add(engine: StreamingEngine, user: str, grants: list[Grant]) -> Output
         rules += dict.fromkeys(rule for grant in grants for rule in grant.former_rules())
     acls, user_rules, recorded = await _read(cluster, user, deadline)
     live = in_force(recorded, user_rules)
-    told = [*remarks.on_user(user, await credentials_of(cluster, user, deadline))]
+    warnings = [*remarks.on_user(user, await credentials_of(cluster, user, deadline))]
     await record_grants(cluster, recorded, live | to_record(grants, live, user_rules), deadline)
     await change_rules(cluster, rules, (), deadline)
     for feed in {grant.value for grant in grants if grant.option == "connector"}:
@@ -94,14 +94,14 @@ async def add(engine: StreamingEngine, user: str, grants: list[Grant]) -> Output
         await separate(engine, feed)
     acls.rules.change(rules, ())
     await cluster.catch_up(None, engine.deadline(None))
-    told += remarks.on_other_rules(acls.rules, user, rules, Effect.DENY)
-    told += remarks.on_prefixes(acls.rules, grants, cluster.metadata.topics)
+    warnings += remarks.on_other_rules(acls.rules, user, rules, Effect.DENY)
+    warnings += remarks.on_prefixes(acls.rules, grants, cluster.metadata.topics)
 
     def show() -> None:
         show_rules(rules)
-        note(*told, *[MODES[acls.mode]] * (acls.mode is Mode.OFF))
+        note(*warnings, *[MODES[acls.mode]] * (acls.mode is Mode.OFF))
 
-    return {"added": list(map(plain_rule, rules)), "warnings": told}, show
+    return {"added": list(map(plain_rule, rules)), "warnings": warnings}, show
 
 
 async def _read(
@@ -285,10 +285,10 @@ async def enable(engine: StreamingEngine, audit: bool, without_keys: bool) -> Ou
 
 async def _listener_warnings(cluster: ClusterClient) -> list[str]:
     """Return the warnings that the nodes that answer will write in their logs."""
-    survey = await take_status_snapshot(cluster, cluster.deadline_in(LISTENERS_S))
+    snapshot = await take_status_snapshot(cluster, cluster.deadline_in(LISTENERS_S))
     return [
         f"{shard.identity['name']}: {listener.what} {listener.do}"
-        for shard, *_ in survey.nodes.values()
+        for shard, *_ in snapshot.nodes.values()
         if shard is not None
         for listener in open_listeners(shard.identity.get("machine") or {})
     ]

@@ -71,7 +71,8 @@ async def create(engine: StreamingEngine, location: str, full: bool) -> Output:
         note(f"Warning: {location} is {place}. Copy it elsewhere, or back up to a volume.")
     return asdict(backup_info), (
         f"backup {backup_info.number} of {backup_info.time:%Y-%m-%d %H:%M:%S} UTC has"
-        f" {tables.size(backup_info.size_bytes)}; wrote {tables.size(backup_info.written_bytes)} to {location}"
+        f" {tables.size(backup_info.size_bytes)};"
+        f" wrote {tables.size(backup_info.written_bytes)} to {location}"
     )
 
 

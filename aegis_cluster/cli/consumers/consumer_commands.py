@@ -19,10 +19,10 @@ from aegis_cluster.config import StreamingConfig
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC
 from aegis_cluster.monitoring import causes, lookup
-from aegis_cluster.monitoring.census import INCOMPLETE, Found, census_of
+from aegis_cluster.monitoring.consumer_collector import INCOMPLETE, ConsumerList, collector_of
 from aegis_cluster.monitoring.explain.findings import counted, listed, seconds
 from aegis_cluster.monitoring.model import KINDS, ConsumerSummary
-from aegis_cluster.monitoring.states import expiry_in_words, judged
+from aegis_cluster.monitoring.states import expiry_in_words, summary_of
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 _HOMES: Final = (GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC)
 ROWS_IN_STATUS: Final = 20
-TOLD_IN_STATUS: Final = 5
+EXPLAINED_IN_STATUS: Final = 5
 
 kind_option = click.option(
     "--kind", type=click.Choice(KINDS), metavar="KIND", help=f"Only this kind: {', '.join(KINDS)}."
@@ -55,9 +55,11 @@ async def list_command(engine: StreamingEngine, kind: str | None) -> Output:
       aegis consumer list
       aegis consumer list --kind projection --json
     """
-    async with census_of(engine.session) as census:
-        found = await census.take()
-    consumers = [consumer for consumer in map(judged, found.facts) if kind in (None, consumer.kind)]
+    async with collector_of(engine.session) as collector:
+        found = await collector.take()
+    consumers = [
+        consumer for consumer in map(summary_of, found.observed) if kind in (None, consumer.kind)
+    ]
     empty = none_seen(engine, "consumers")
     if found.unknown:
         note(found.unknown)
@@ -90,7 +92,7 @@ async def status_with_consumers(
 ) -> dict[str, Any]:
     """`cluster_status`, with the consumers unless a coordinator is known to be down."""
     view = await cluster_status(bootstrap, timeout, **access)
-    found = Found([], INCOMPLETE)
+    found = ConsumerList([], INCOMPLETE)
     homes = (
         row for topic in view["topics"] if topic["name"] in _HOMES for row in topic["partitions"]
     )
@@ -99,9 +101,9 @@ async def status_with_consumers(
             async with client_for(bootstrap, timeout, **access) as (cluster, _):
                 session = Session(StreamingConfig(), timeout)
                 session.use(cluster, lambda: cluster)
-                async with census_of(session) as census:
-                    found = await census.take()
-    consumers = msgspec.to_builtins(list(map(judged, found.facts)))
+                async with collector_of(session) as collector:
+                    found = await collector.take()
+    consumers = msgspec.to_builtins(list(map(summary_of, found.observed)))
     return view | {"consumers": consumers, "consumers_unknown": found.unknown}
 
 
@@ -109,13 +111,13 @@ def _consumers_in(view: dict[str, Any]) -> list[ConsumerSummary]:
     return msgspec.convert(view.get("consumers", []), list[ConsumerSummary])
 
 
-def troubled_consumers(view: dict[str, Any]) -> Iterator[str]:
+def consumer_problems(view: dict[str, Any]) -> Iterator[str]:
     """The consumers' part of the verdict."""
-    if troubled := [consumer for consumer in _consumers_in(view) if consumer.needs_attention]:
-        yield listed(map(_trouble, troubled), 4)
+    if with_problems := [consumer for consumer in _consumers_in(view) if consumer.needs_attention]:
+        yield listed(map(_problem, with_problems), 4)
 
 
-def _trouble(consumer: ConsumerSummary) -> str:
+def _problem(consumer: ConsumerSummary) -> str:
     what = expiry_in_words(consumer.tasks) or _given_up(consumer) or causes.state_in_words(consumer)
     return f"{consumer.label} {what}"
 
@@ -136,7 +138,7 @@ def show_consumers(view: dict[str, Any]) -> None:
     shown = sorted(consumers, key=lambda consumer: not consumer.needs_attention)[:ROWS_IN_STATUS]
     if shown:
         say("")
-        _show(shown, "", TOLD_IN_STATUS)
+        _show(shown, "", EXPLAINED_IN_STATUS)
     if len(consumers) > len(shown):
         note(f"`aegis consumer list` shows all {len(consumers):,} consumers.")
     _advise_retention(consumers)
@@ -155,7 +157,9 @@ def _advise_retention(consumers: Sequence[ConsumerSummary]) -> None:
         note(f"{len(stopped):,} groups are stopped. {causes.EXPIRING}")
 
 
-def _show(consumers: Sequence[ConsumerSummary], empty: str, told: int | None = None) -> None:
+def _show(
+    consumers: Sequence[ConsumerSummary], empty: str, explained_max: int | None = None
+) -> None:
     columns = ("consumer", "kind", "state", "lag", "oldest", "last error")
     show(columns, map(_row, consumers), empty=empty)
     for queue in (consumer for consumer in consumers if consumer.tasks):
@@ -164,7 +168,7 @@ def _show(consumers: Sequence[ConsumerSummary], empty: str, told: int | None = N
         if running or parked or dead:
             known = "an unknown number" if dead is None else f"{dead:,}"
             say(f"{queue.name} has {running:,} running, {parked:,} parked and {known} dead.")
-    for queue in [consumer for consumer in consumers if consumer.needs_attention][:told]:
+    for queue in [consumer for consumer in consumers if consumer.needs_attention][:explained_max]:
         why = f"It {given_up}." if (given_up := _given_up(queue)) else queue.why
         if expiry := expiry_in_words(queue.tasks):
             why += f" It {expiry}."

@@ -86,7 +86,7 @@ def _memory(diagnostics: Diagnostics) -> Iterator[Check]:
         do = "Give it more, or fewer shards or listeners."
         yield Check("limits", "warning", "little_memory", what, do)
     if died := diagnostics.get("deaths"):
-        what = " ".join(deaths.told(died))
+        what = " ".join(deaths.sentences(died))
         if deaths.lacks_memory(died):
             yield Check("limits", "problem", "killed_for_memory", what, deaths.MORE_MEMORY)
         else:

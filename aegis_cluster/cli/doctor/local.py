@@ -114,8 +114,8 @@ def check_ports(config: NodeConfig, *, runs: bool) -> Iterator[Check]:
             "Choose lower ones in the configuration file.",
         )
     if not runs:
-        troubles = list(dict.fromkeys(filter(None, (_bind(*address) for address in addresses))))
-        yield from troubles or [Check("ports", "ok", "ports_free", "Its ports are free.")]
+        failures = list(dict.fromkeys(filter(None, (_bind(*address) for address in addresses))))
+        yield from failures or [Check("ports", "ok", "ports_free", "Its ports are free.")]
 
 
 def _bind(host: str, port: int) -> Check | None:

@@ -98,8 +98,8 @@ class _Node:
             do = "Upgrade it, or run `aegis doctor` on its machine while it is stopped."
             self.checks.append(Check("limits", "warning", "no_facts", what, do))
             return
-        troubles = [trouble for each in self.shards for trouble in each.damaged]
-        diagnostics["is_full"] = any(trouble.get("about") == "disk" for trouble in troubles)
+        damages = [damage for each in self.shards for damage in each.damaged]
+        diagnostics["is_full"] = any(damage.get("about") == "disk" for damage in damages)
         diagnostics["rules"] = shard.identity.get("rules", "off")
         self.checks += check_diagnostics(
             diagnostics, max(len(each.replicas) for each in self.shards)

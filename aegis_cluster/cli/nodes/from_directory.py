@@ -40,7 +40,7 @@ def is_unfinished() -> bool:
     return Path(UNFINISHED).exists()
 
 
-def finish(nodes: list[LocalNode], patience_s: float) -> None:
+def finish(nodes: list[LocalNode], timeout_s: float) -> None:
     """Replicate all topics of the running nodes, and say how the application goes on."""
     from aegis_cluster.cli.backup.progress import progress
     from aegis_cluster.client.admin.replication import replicate_all, spread_leaders
@@ -60,7 +60,7 @@ def finish(nodes: list[LocalNode], patience_s: float) -> None:
     if replicas > 1:
         note(f"replicating all topics to {replicas} nodes")
     try:
-        release = asyncio.run(ask_here(work, patience_s))
+        release = asyncio.run(ask_here(work, timeout_s))
     except BaseException:
         note(NOT_REPLICATED)
         raise

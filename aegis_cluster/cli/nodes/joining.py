@@ -146,7 +146,7 @@ class Cluster:
             end = client.deadline(self.seconds) if is_limited else math.inf
             await moves.follow(client, partial(_has_share, name), MoveProgressReport(), end)
             catching_up = CatchingUp(name)
-            tell_at = client.now() + STUCK_S
+            report_at = client.now() + STUCK_S
             while client.now() < end:
                 missing = ["no node answers"]
                 with suppress(Unavailable):
@@ -155,8 +155,8 @@ class Cluster:
                     missing = catching_up.missing(status) + _missing_metadata(name, status)
                 if not missing:
                     return
-                if client.now() >= tell_at:
-                    tell_at = client.now() + 10 * STUCK_S
+                if client.now() >= report_at:
+                    report_at = client.now() + 10 * STUCK_S
                     note(f"{name} is not in sync yet: {listed(missing, 5)}.")
                 await asyncio.sleep(moves.LOOK_EVERY_S)
         raise RequestTimeout(f"{name} is not in sync yet; `aegis cluster status` says why.")

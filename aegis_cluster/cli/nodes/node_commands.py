@@ -196,6 +196,7 @@ def format_command(config_files: tuple[Path, ...], join: str | None) -> Output:
         )
         role = "founder" if identity.initial_members else "joins"
         lines.append(
-            f"{config.name}: cluster {identity.cluster_id}, incarnation {identity.incarnation} ({role})"
+            f"{config.name}: cluster {identity.cluster_id},"
+            f" incarnation {identity.incarnation} ({role})"
         )
     return values, lines

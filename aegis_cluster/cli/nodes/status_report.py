@@ -8,7 +8,7 @@ from typing import Any
 
 from aegis_cluster.basics.text.stuck import stuck_reason
 from aegis_cluster.basics.text.wall_clock import clock_problem
-from aegis_cluster.cli.consumers.consumer_commands import show_consumers, troubled_consumers
+from aegis_cluster.cli.consumers.consumer_commands import consumer_problems, show_consumers
 from aegis_cluster.cli.nodes.from_directory import REPLICAS
 from aegis_cluster.cli.output.tables import Red, show, size
 from aegis_cluster.cli.output.terminal import note, say
@@ -17,9 +17,9 @@ from aegis_cluster.cli.topics.topic_report import (
     is_behind,
     is_led_elsewhere,
     note_hidden,
+    problem_of,
     show_partitions,
     show_topics,
-    trouble_of,
     why_behind,
 )
 from aegis_cluster.ids import INTERNAL_TOPICS, METADATA_TOPIC
@@ -37,10 +37,10 @@ def print_status(
     with_internal: also the internal topics that are well.
     partitions: a row for each.
     """
-    topics = [t for t in view["topics"] if with_internal or trouble_of(t) or not t["internal"]]
+    topics = [t for t in view["topics"] if with_internal or problem_of(t) or not t["internal"]]
     of_cluster = (*problems(view, expected), *_reduced(view), *_short_of_memory(view))
-    troubles = "; ".join([*of_cluster, *troubled_consumers(view)])
-    say(f"Needs attention: {troubles}." if troubles else f"All is well: {_whole(view, topics)}.")
+    failures = "; ".join([*of_cluster, *consumer_problems(view)])
+    say(f"Needs attention: {failures}." if failures else f"All is well: {_whole(view, topics)}.")
     say(*_details(view["nodes"]), colour="red")
     say(*_deaths(view["nodes"]), colour="yellow")
     if not view["nodes"]:
@@ -61,7 +61,7 @@ def print_status(
     say("")
     _show_nodes(view["nodes"])
     _show_leases(view.get("view", {}))
-    shown = [t for t in metadata_topic(view) if with_internal or trouble_of(t)] + topics
+    shown = [t for t in metadata_topic(view) if with_internal or problem_of(t)] + topics
     if shown:
         say("")
         if partitions:
@@ -108,7 +108,7 @@ def _deaths(nodes: list[dict[str, Any]]) -> Iterator[str]:
     for node in nodes:
         if node_deaths := node.get("deaths"):
             advice = [deaths.MORE_MEMORY] if deaths.lacks_memory(node_deaths) else []
-            yield " ".join([f"{node['name']}:", *deaths.told(node_deaths), *advice])
+            yield " ".join([f"{node['name']}:", *deaths.sentences(node_deaths), *advice])
 
 
 def _limit_of_sight(nodes: list[dict[str, Any]]) -> Iterator[str]:
@@ -268,8 +268,8 @@ def _details(nodes: list[dict[str, Any]]) -> list[str]:
 
 
 def _is_full(node: dict[str, Any]) -> bool:
-    troubles = (trouble for shard in node["shards"] for trouble in shard.get("damaged", ()))
-    return any(trouble.get("about") == "disk" for trouble in troubles)
+    failures = (damage for shard in node["shards"] for damage in shard.get("damaged", ()))
+    return any(damage.get("about") == "disk" for damage in failures)
 
 
 def _nearly_full(node: dict[str, Any]) -> str | None:

@@ -56,21 +56,21 @@ def _text(cell: object) -> str:
     return Red(text) if isinstance(cell, Red) else text
 
 
-def _widths(table: list[list[str]], room: int | None) -> list[int] | None:
+def _widths(table: list[list[str]], available: int | None) -> list[int] | None:
     """The width of each column, or None if they cannot stand side by side."""
     columns = list(zip_longest(*table, fillvalue=""))
     widths = [max(map(width_of, column)) for column in columns]
-    if room is None:
+    if available is None:
         return widths
     least = [max(map(width_of, " ".join(column).split(" "))) for column in columns]
-    room -= _GAP * (len(columns) - 1)
-    if sum(least) > room:
+    available -= _GAP * (len(columns) - 1)
+    if sum(least) > available:
         # The first column gives way, so the others need not.
         for others in (widths[1:], least[1:]):
-            if room - sum(others) >= width_of(table[0][0]):
-                return [room - sum(others), *others]
+            if available - sum(others) >= width_of(table[0][0]):
+                return [available - sum(others), *others]
         return None
-    while sum(widths) > room:
+    while sum(widths) > available:
         widths[max(range(len(widths)), key=lambda at: widths[at] - least[at])] -= 1
     return widths
 

@@ -1,8 +1,9 @@
 """Reads the records of a file (Parquet; CSV, JSON or plain lines, also gzipped) one at a time.
 
-The input is an open `Source` and the name of its format, or "auto". The output is rows, each of
-which becomes a message; `Source.read_as` describes the format that was found. Only the present rows
-are in memory, so a file may have any size. Progress is counted in bytes of the file on disk.
+The input is an open `InputSource` and the name of its format, or "auto". The output is rows, each
+of which becomes a message; `InputSource.read_as` describes the format that was found. Only the
+present rows are in memory, so a file may have any size. Progress is counted in bytes of the file on
+disk.
 
 The rule it protects: a file is published exactly as it is, or refused. Invalid input (bad UTF-8, a
 row with missing fields, broken JSON, an incomplete gzip stream) raises an error with the line's
@@ -18,7 +19,12 @@ from aegis_cluster.cli.records.kinds import AUTO, FORMATS, decided, format_of, m
 from aegis_cluster.cli.records.lines import from_line, numbered, text_rows
 from aegis_cluster.cli.records.parquet import parquet_rows
 from aegis_cluster.cli.records.row import BadInput, Row
-from aegis_cluster.cli.records.source import LINE_BYTES_MAX, STANDARD_INPUT, Source, open_source
+from aegis_cluster.cli.records.source import (
+    LINE_BYTES_MAX,
+    STANDARD_INPUT,
+    InputSource,
+    open_source,
+)
 from aegis_cluster.cli.records.table import CsvInput
 from aegis_cluster.cli.records.values import document_values, line_values
 
@@ -29,7 +35,7 @@ __all__ = [
 
 
 def read_rows(
-    source: Source,
+    source: InputSource,
     kind: str,
     *,
     separator: str | None = None,

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.cli.records.values import begins_a_document
 
 if TYPE_CHECKING:
-    from aegis_cluster.cli.records.source import Source
+    from aegis_cluster.cli.records.source import InputSource
 
 FORMATS: Final = ("csv", "tsv", "json", "jsonl", "lines", "parquet")
 AUTO: Final = "auto"
@@ -28,7 +28,7 @@ SUFFIXES: Final = {
     **dict.fromkeys((".json", ".geojson"), "json"),
     **dict.fromkeys((".jsonl", ".ndjson", ".ldjson", ".jsonlines", ".jl"), "jsonl"),
 }
-_TELLS_NOTHING: Final = re.compile(r"\.(gz|gzip|txt|bak|old|orig|\d+)")
+_NO_FORMAT_SUFFIX: Final = re.compile(r"\.(gz|gzip|txt|bak|old|orig|\d+)")
 """Suffixes that may follow the one that names the format."""
 _JSON: Final = re.compile(rb'\s*(\{\s*["}]|\[\s*\{)')
 _OPENS: Final = re.compile(rb"\s*[\[{]\s*\n")
@@ -40,12 +40,12 @@ _NONE: Final = object()
 def format_of(name: str) -> str:
     """The format by the name of a file; plain lines if the name has no known suffix."""
     suffixes = [suffix.lower() for suffix in Path(name).suffixes]
-    while suffixes and _TELLS_NOTHING.fullmatch(suffixes[-1]):
+    while suffixes and _NO_FORMAT_SUFFIX.fullmatch(suffixes[-1]):
         suffixes.pop()
     return SUFFIXES.get(suffixes[-1], "lines") if suffixes else "lines"
 
 
-def decided(source: Source, kind: str) -> str:
+def decided(source: InputSource, kind: str) -> str:
     """One of `FORMATS`, where "json" is a document: values that may span lines. Raises `BadInput`,
     as reading does."""
     if kind == AUTO and source.is_parquet:
@@ -60,12 +60,12 @@ def decided(source: Source, kind: str) -> str:
     return promised
 
 
-def format_of_objects(source: Source) -> str:
+def format_of_objects(source: InputSource) -> str:
     """For JSON objects: one in each line, unless `jq` or an editor has made a document of them."""
     return "json" if _OPENS.match(source.head) or source.head.lstrip()[:1] == b"[" else "jsonl"
 
 
-def might_be_json(source: Source) -> bool:
+def might_be_json(source: InputSource) -> bool:
     """Whether lines that are read as text look like JSON values."""
     return bool(_JSON.match(source.head))
 

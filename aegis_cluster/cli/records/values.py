@@ -23,7 +23,7 @@ from aegis_cluster.wire import exact_json
 
 if TYPE_CHECKING:
     from aegis_cluster.cli.records.lines import Line
-    from aegis_cluster.cli.records.source import Source, Stream
+    from aegis_cluster.cli.records.source import InputSource, Stream
 
 TWICE: Final = "name that an object has twice got its last value"
 
@@ -31,7 +31,7 @@ AS_TEXT: Final = "line that is not JSON was published as text"
 
 VALUE: Final = "value"
 """The unit of positions in a document, where one line may have many values."""
-_PIECE: Final = 64 * limits.KIB
+_CHUNK_BYTES: Final = 64 * limits.KIB
 _SPACE: Final = re.compile(r"[ \t\r\n]*")
 _HALF_ESCAPE: Final = re.compile(r"\\u[dD][89a-fA-F]")
 _HALF: Final = "has half a character, such as a cut emoji, which no text can hold"
@@ -81,7 +81,9 @@ def _has_half_characters(text: str, value: Any) -> bool:
 # ---- one value per line
 
 
-def line_values(source: Source, lines: Iterator[Line], *, is_guess: bool = False) -> Iterator[Row]:
+def line_values(
+    source: InputSource, lines: Iterator[Line], *, is_guess: bool = False
+) -> Iterator[Row]:
     """One row for each line that is not blank.
 
     is_guess: nobody has said that the lines are JSON, so one that is not is taken as text.
@@ -146,7 +148,7 @@ def _may_be_cut(error: json.JSONDecodeError) -> bool:
     return near_end or error.msg.startswith("Unterminated string")
 
 
-def document_values(source: Source, first: int) -> Iterator[Row]:
+def document_values(source: InputSource, first: int) -> Iterator[Row]:
     """The items of an array, or all values, from the one with that number on."""
     text = _Text(recoded(source.stream, UTF_8))
     decoder = _Decoder()
@@ -237,13 +239,13 @@ class _Text:
     def _read(self) -> None:
         """Read more text. For a long value, the text doubles each time."""
         self._line += self._text.count("\n", 0, self._at)
-        pieces = [self._text[self._at :]]
+        chunks = [self._text[self._at :]]
         self._at = 0
-        wanted = len(pieces[0]) if len(pieces[0]) > _PIECE else 1
+        wanted = len(chunks[0]) if len(chunks[0]) > _CHUNK_BYTES else 1
         while wanted > 0 and not self._ended:
             with readable(self._line):
-                piece = self._stream.read1(_PIECE)
-                self._ended = not piece
-                pieces.append(self._decoder.decode(piece, final=self._ended))
-            wanted -= len(pieces[-1])
-        self._text = "".join(pieces)
+                chunk = self._stream.read1(_CHUNK_BYTES)
+                self._ended = not chunk
+                chunks.append(self._decoder.decode(chunk, final=self._ended))
+            wanted -= len(chunks[-1])
+        self._text = "".join(chunks)

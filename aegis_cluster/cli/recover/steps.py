@@ -87,14 +87,14 @@ class Recovering:
         self._deadline = deadline
         await self._cluster.connect(deadline)
         self._known = list(self._cluster.metadata.nodes.values())
-        survivors = await self._survey(self._everywhere())
+        survivors = await self._ask_survivors(self._everywhere())
         source, table = await self._newest_table(survivors)
         if table.nodes.keys() - {info.node for info in self._known}:
             self._known = list(table.nodes.values())
-            source, table = await self._newest_table(await self._survey(self._everywhere()))
+            source, table = await self._newest_table(await self._ask_survivors(self._everywhere()))
         self._alive = {at: info for at, info in self._alive.items() if info.node in table.nodes}
         wishes = self._wishes._replace(only=self._logs(table))
-        plan = make_plan(table, await self._survey(self._alive), source, wishes)
+        plan = make_plan(table, await self._ask_survivors(self._alive), source, wishes)
         if plan.start is not None and self._targets is not None:
             raise Refused(
                 "The cluster's own metadata has lost its majority, so no single partition can be"
@@ -102,7 +102,7 @@ class Recovering:
                 " cluster recover`."
             )
         if plan.steps:  # this reads all committed offsets, so only now
-            survivors = await self._survey(self._alive, AskSurvey(with_positions=True))
+            survivors = await self._ask_survivors(self._alive, AskSurvey(with_positions=True))
             plan = make_plan(table, survivors, source, wishes)
         terms = [step.choice.term for step in plan.steps] + [plan.start.term if plan.start else 0]
         if max(terms) > TERM_MAX:
@@ -113,7 +113,9 @@ class Recovering:
         routes = self._cluster.metadata.routes
         return list(dict.fromkeys([*map(routes.control, self._known), *self._bootstrap]))
 
-    async def _survey(self, endpoints: Iterable[str], ask: AskSurvey | None = None) -> Survivors:
+    async def _ask_survivors(
+        self, endpoints: Iterable[str], ask: AskSurvey | None = None
+    ) -> Survivors:
         """Ask all shards of the nodes at these addresses."""
         answers = await asyncio.gather(
             *(self._ask_node(at, ask or AskSurvey()) for at in endpoints)
@@ -177,13 +179,13 @@ class Recovering:
                 " restore a backup; `aegis log salvage` saves the records of a stopped node."
             )
         endpoint = self._cluster.metadata.routes.control(survivors.nodes[source])
-        survey = await self._ask_shard(endpoint, AskSurvey(with_table=True))
+        inventory = await self._ask_shard(endpoint, AskSurvey(with_table=True))
         loader = TableLoader()
-        if survey is None:
+        if inventory is None:
             raise NotReady(f"The node at {endpoint} has stopped answering. Run the command again.")
         try:
-            for piece in unpack_body(survey.table):
-                loader.add(piece)
+            for chunk in unpack_body(inventory.table):
+                loader.add(chunk)
         except (TypeError, ValueError) as error:
             raise PeerViolation(f"The node at {endpoint} has sent no metadata: {error}") from error
         return source, loader.table
@@ -254,7 +256,7 @@ class Recovering:
         waiting[METADATA_LOG] = METADATA_TOPIC, plan.start.term if plan.start else 0
         while self._cluster.now() < deadline:
             try:
-                now = await self._survey(endpoints)
+                now = await self._ask_survivors(endpoints)
             except NotReady:
                 now = Survivors(())
             waiting = {log: row for log, row in waiting.items() if not now.serves(log, row[1])}

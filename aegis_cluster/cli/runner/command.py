@@ -170,7 +170,7 @@ def _run_parent(
             wait_for_cluster=partial(wait_for_cluster, engine) if waits else None,
         )
         if health is not None:
-            stack.enter_context(serving_probes(health, parent.troubles))
+            stack.enter_context(serving_probes(health, parent.problems))
         return asyncio.run(parent.run())
 
 

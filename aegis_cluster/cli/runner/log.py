@@ -18,7 +18,7 @@ from aegis_cluster.host import python_internals
 log = logging.getLogger("aegis_cluster.worker")
 
 
-class Lines(logging.Formatter):
+class LineFormatter(logging.Formatter):
     """Formats records, and escapes control characters, which a message may have brought."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
@@ -31,7 +31,7 @@ class Lines(logging.Formatter):
         return visible_lines(super().format(record))
 
 
-class JsonLines(logging.Formatter):
+class JsonFormatter(logging.Formatter):
     """Formats each record as one object."""
 
     def format(self, record: logging.LogRecord) -> str:
@@ -40,7 +40,7 @@ class JsonLines(logging.Formatter):
         return json_line(record.created, record.levelname, super().format(record), **fields)
 
 
-FORMATS: Final = {"text": Lines, "json": JsonLines}
+FORMATS: Final = {"text": LineFormatter, "json": JsonFormatter}
 
 
 @contextmanager

@@ -99,12 +99,12 @@ class Parent:
         """Replace all processes. A signal handler may call this."""
         self._generation += 1
 
-    def troubles(self) -> list[str]:
+    def problems(self) -> list[str]:
         """The reasons against health. Any thread may call this."""
         if self._signals.stops:
             return ["The worker is stopping."]
         children = [child for child in list(self._children) if child.takes_work]
-        reasons = [f"Process {c.process.pid}: {why}" for c in children if (why := c.trouble)]
+        reasons = [f"Process {c.process.pid}: {why}" for c in children if (why := c.problem)]
         if len(children) < self._count:
             reasons.append(f"Only {len(children)} of {self._count} processes run.")
         return reasons

@@ -32,17 +32,17 @@ def probe_address(
 
 
 @contextmanager
-def serving_probes(address: tuple[str, int], troubles: Callable[[], list[str]]) -> Iterator[None]:
+def serving_probes(address: tuple[str, int], problems: Callable[[], list[str]]) -> Iterator[None]:
     """Answer every GET in other threads until the block ends.
 
-    troubles: the reasons for 503.
+    problems: the reasons for 503.
     """
 
     class Answer(BaseHTTPRequestHandler):
         timeout = REQUEST_S
 
         def do_GET(self) -> None:
-            reasons = troubles()
+            reasons = problems()
             body = json.dumps({"healthy": not reasons, "reasons": reasons}).encode()
             self.send_response(HTTPStatus.SERVICE_UNAVAILABLE if reasons else HTTPStatus.OK)
             self.send_header("Content-Type", "application/json")

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.cli.app import FAILED
 from aegis_cluster.cli.runner.program import with_engine
-from aegis_cluster.cli.runner.scoreboard import BEAT_S, Orders, Scoreboard, Status
+from aegis_cluster.cli.runner.scoreboard import BEAT_S, ChildCommands, ChildStatus, Scoreboard
 from aegis_cluster.cli.runner.watchdog import Watchdog
 from aegis_cluster.host import system
 from aegis_cluster.host.process_tree import ProcessTree, kill_with_descendants
@@ -73,7 +73,7 @@ class ChildProcess:
         settings: Settings,
     ) -> None:
         tree = ProcessTree.new()
-        self.board, descriptor = Scoreboard.create(Status(settings, tree))
+        self.board, descriptor = Scoreboard.create(ChildStatus(settings, tree))
         with open(descriptor, "rb") as file:
             self._process, self._tree = tree.start(
                 command, variables, stdin=file, stdout=None, cwd=directory
@@ -113,7 +113,7 @@ class OwnProcess:
         from aegis_cluster.cli.runner.host import ProgramHost
         from aegis_cluster.cli.runner.reporter import Reporter
 
-        self.board, theirs = Scoreboard.pair(Status(settings, ProcessTree.new()))
+        self.board, theirs = Scoreboard.pair(ChildStatus(settings, ProcessTree.new()))
         self.pid = os.getpid()
         self.code: int | None = None
         self.error: BaseException | None = None
@@ -170,7 +170,7 @@ class Child:
         self._looked_at = self._now()
 
     @property
-    def status(self) -> Status:
+    def status(self) -> ChildStatus:
         return self.process.board.status
 
     @property
@@ -188,12 +188,12 @@ class Child:
         return self.process.board.jobs() if self.process.code is None else []
 
     @property
-    def trouble(self) -> str:
+    def problem(self) -> str:
         """Any thread may ask. The program may block the very loop that looks at its heartbeat."""
         silent_s = self._watchdog.silent_s + self._now() - self._looked_at
         if silent_s > SILENT_S:
             return f"Its event loop has not answered for {silent_s:.0f} s."
-        return self.status.trouble
+        return self.status.problem
 
     def let_start(self) -> None:
         self.may_start = True
@@ -208,7 +208,7 @@ class Child:
         self.predecessors = [child for child in self.predecessors if not child.has_ended]
         taken = Counter(job.queue.key for child in self.predecessors for job in child.jobs)
         is_last = len(self.predecessors) + 1 >= OVERLAP
-        orders = Orders(self.may_start, self._is_dismissed, dict(taken), is_last)
+        orders = ChildCommands(self.may_start, self._is_dismissed, dict(taken), is_last)
         self.process.board.write_orders(orders)
 
     async def supervise(self) -> None:

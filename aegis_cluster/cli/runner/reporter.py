@@ -15,7 +15,7 @@ import psutil
 from aegis_cluster.basics.quantities import size_text
 from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.cli.runner.log import finish_logging
-from aegis_cluster.cli.runner.scoreboard import BEAT_S, Queue
+from aegis_cluster.cli.runner.scoreboard import BEAT_S, QueueTerms
 from aegis_cluster.client.session import FUNCTION
 from aegis_cluster.client.subscriptions.failures import texts_of
 from aegis_cluster.client.subscriptions.leftovers import descendants
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 HEALTH_EVERY_S: Final = 2.0
 TRACEBACKS_MAX: Final = 50
-TROUBLE_CHARS_MAX: Final = 2_000
+PROBLEM_CHARS_MAX: Final = 2_000
 
 log = logging.getLogger("aegis_cluster.worker")
 
@@ -98,12 +98,12 @@ class Reporter:
     async def keep_reporting_health(self) -> None:
         while self.settings.is_probed:
             if self.status.is_ready:
-                reasons = " ".join(await self._troubles())
-                self.status.trouble = visible(reasons[:TROUBLE_CHARS_MAX])
+                reasons = " ".join(await self._problems())
+                self.status.problem = visible(reasons[:PROBLEM_CHARS_MAX])
                 self._board.write_status()
             await asyncio.sleep(HEALTH_EVERY_S if self.status.is_ready else BEAT_S)
 
-    async def _troubles(self) -> list[str]:
+    async def _problems(self) -> list[str]:
         if self._check_parts is not None and not (health := await self._check_parts()):
             return [health.reason]
         queues = [self._queues[runner][1] for runner in self._own_workers]
@@ -191,7 +191,7 @@ class Reporter:
 
     def _note_queues(self) -> None:
         queues = {
-            number: Queue(
+            number: QueueTerms(
                 queue.topic,
                 queue.name,
                 runner.opened.token,

@@ -61,7 +61,7 @@ class Settings(msgspec.Struct, frozen=True):
     log_format: str = "text"
 
 
-class Queue(NamedTuple):
+class QueueTerms(NamedTuple):
     """The settings that the parent needs to enforce a queue's time limit, and to settle its
     jobs."""
 
@@ -78,19 +78,19 @@ class Queue(NamedTuple):
     def key(self) -> str:
         return f"{self.topic}/{self.name}"
 
-    def replaced(self, most: int, limit_ms: int, delay_ms: int) -> Queue:
+    def replaced(self, most: int, limit_ms: int, delay_ms: int) -> QueueTerms:
         """Return it with the options of a task, of which a negative one is missing."""
         usual = JobTerms(self.time_limit_s, self.retries, self.max_deliveries, self.dead_letter)
         task_terms = usual.replaced(most, *(None if ms < 0 else ms for ms in (limit_ms, delay_ms)))
         return self._replace(**task_terms._asdict())
 
 
-class Status(msgspec.Struct):
+class ChildStatus(msgspec.Struct):
     """The state of a child that changes seldom. The parent writes the first one."""
 
     settings: Settings
     tree: ProcessTree
-    queues: dict[int, Queue] = {}
+    queues: dict[int, QueueTerms] = {}
     is_loaded: bool = False
     is_ready: bool = False
     """The child has started its parts, so neither the application nor the settings are wrong."""
@@ -98,17 +98,17 @@ class Status(msgspec.Struct):
     """The child finishes its jobs and ends, and needs a successor now."""
     is_exiting: bool = False
     """The child's engine is closed, so only threads of the application can keep it from ending."""
-    trouble: str = "It is starting."
+    problem: str = msgspec.field(default="It is starting.", name="trouble")
     tracebacks: dict[str, str] = {}
     """Where stuck jobs are, by their names."""
 
 
-class Orders(msgspec.Struct, frozen=True):
+class ChildCommands(msgspec.Struct, frozen=True):
     """The parent's instructions to a child.
 
     may_start: it may go on after it has loaded the program.
     is_dismissed: it has to finish its jobs, and end.
-    taken: the number of jobs that its predecessors still run, by `Queue.key`.
+    taken: the number of jobs that its predecessors still run, by `QueueTerms.key`.
     is_last: no successor can start before a predecessor has ended.
     """
 
@@ -125,7 +125,7 @@ class RunningJob(NamedTuple):
     queue: with the options of the job, if it is a task.
     """
 
-    queue: Queue
+    queue: QueueTerms
     partition: int
     lock: MessageLock
     is_stuck: bool = False
@@ -165,25 +165,25 @@ class _Shared(Generic[T]):
 class Scoreboard:
     """One process's view of the shared memory."""
 
-    status: Status
+    status: ChildStatus
 
     def __init__(self, memory: mmap.mmap) -> None:
-        self.orders = Orders()
+        self.orders = ChildCommands()
         self._memory = memory
-        self._status = _Shared(memory, _STATUS_AT, Status)
-        self._orders = _Shared(memory, _ORDERS_AT, Orders)
+        self._status = _Shared(memory, _STATUS_AT, ChildStatus)
+        self._orders = _Shared(memory, _ORDERS_AT, ChildCommands)
         self._writing = threading.RLock()
         self._free: list[int] = []
 
     @classmethod
-    def create(cls, status: Status) -> tuple[Scoreboard, int]:
+    def create(cls, status: ChildStatus) -> tuple[Scoreboard, int]:
         """Return a new scoreboard, and a descriptor for the child, which the caller closes."""
         descriptor = system.anonymous_file()
         os.ftruncate(descriptor, _BYTES)
         return cls._with(mmap.mmap(descriptor, _BYTES), status), descriptor
 
     @classmethod
-    def pair(cls, status: Status) -> tuple[Scoreboard, Scoreboard]:
+    def pair(cls, status: ChildStatus) -> tuple[Scoreboard, Scoreboard]:
         """Return both views of a new scoreboard, for a program in the parent's own process."""
         memory = mmap.mmap(-1, _BYTES)
         ours = cls._with(memory, status)
@@ -192,7 +192,7 @@ class Scoreboard:
         return ours, theirs
 
     @classmethod
-    def _with(cls, memory: mmap.mmap, status: Status) -> Scoreboard:
+    def _with(cls, memory: mmap.mmap, status: ChildStatus) -> Scoreboard:
         board = cls(memory)
         board.status = status
         board.write_status()
@@ -216,7 +216,7 @@ class Scoreboard:
         with self._writing:
             self._status.write(self.status)
 
-    def read_orders(self) -> Orders:
+    def read_orders(self) -> ChildCommands:
         self.orders = self._orders.read_new() or self.orders
         return self.orders
 
@@ -269,12 +269,12 @@ class Scoreboard:
     def beats(self) -> int:
         return self._number(_BEATS_AT)
 
-    def read_status(self) -> Status:
+    def read_status(self) -> ChildStatus:
         """Return the newest status that is complete."""
         self.status = self._status.read_new() or self.status
         return self.status
 
-    def write_orders(self, orders: Orders) -> None:
+    def write_orders(self, orders: ChildCommands) -> None:
         self._orders.write(orders)
 
     def jobs(self) -> list[RunningJob]:

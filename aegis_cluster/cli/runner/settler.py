@@ -21,7 +21,7 @@ from aegis_cluster.wire.messages.reports import Subject
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
-    from aegis_cluster.cli.runner.scoreboard import Queue, RunningJob
+    from aegis_cluster.cli.runner.scoreboard import QueueTerms, RunningJob
 
 EXTEND_S: Final = 3.0
 FAIL_S: Final = 10.0
@@ -46,7 +46,7 @@ class Settler:
     async def extend(self, jobs: list[RunningJob]) -> None:
         """Keep jobs locked for an `ack_timeout`, even if their process ends."""
 
-        async def of_queue(queue: Queue) -> None:
+        async def of_queue(queue: QueueTerms) -> None:
             with suppress(AegisError):  # the next call tries again
                 calls = await self._calls(queue)
                 locks = sorted(job.lock for job in jobs if job.queue == queue)
@@ -61,7 +61,9 @@ class Settler:
         except AegisError as error:
             log.warning("Jobs that have timed out wait for their ack_timeout. %s", error)
 
-    async def report_crash(self, how: str, queues: list[Queue], jobs: list[RunningJob]) -> None:
+    async def report_crash(
+        self, how: str, queues: list[QueueTerms], jobs: list[RunningJob]
+    ) -> None:
         """Give the queues of a dead process their last error, or they would only seem stopped."""
         with suppress(AegisError):  # the log has it
             reporter = (await self._opened()).session.reporter
@@ -95,7 +97,7 @@ class Settler:
         failure = SettleDecision("nack", delay_ms, why, trace, error_class=class_of(late))
         await settle_as_nobody(calls, queue.token, failure, [job.lock], FAIL_S)
 
-    async def _calls(self, queue: Queue) -> SubscriptionCalls:
+    async def _calls(self, queue: QueueTerms) -> SubscriptionCalls:
         return SubscriptionCalls((await self._opened()).cluster, queue.topic, queue.name)
 
     async def _opened(self) -> StreamingEngine:

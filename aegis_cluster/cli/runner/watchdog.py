@@ -12,7 +12,7 @@ from aegis_cluster.client.subscriptions.lock_keeper import TIMES_IN_A_LOCK
 from aegis_cluster.client.subscriptions.runner import BLOCKED_S
 
 if TYPE_CHECKING:
-    from aegis_cluster.cli.runner.scoreboard import RunningJob, Status
+    from aegis_cluster.cli.runner.scoreboard import ChildStatus, RunningJob
 
 STEP_S_MAX: Final = 1.0
 EXIT_S: Final = 10.0
@@ -33,7 +33,9 @@ class Watchdog:
         self._begun: dict[RunningJob, float] = {}
         self._extended: dict[str, float] = {}
 
-    def look(self, passed_s: float, beats: int, status: Status, jobs: list[RunningJob]) -> None:
+    def look(
+        self, passed_s: float, beats: int, status: ChildStatus, jobs: list[RunningJob]
+    ) -> None:
         """Take in the scoreboard, this time after the last look."""
         now = self._now = self._now + min(passed_s, STEP_S_MAX)
         self._begun = {job: self._begun.get(job, now) for job in jobs}

@@ -72,11 +72,11 @@ async def add(engine: StreamingEngine, name: str, life_ms: int, remark: str) -> 
     text, kept = new_token(name, now_ms, life_ms and now_ms + life_ms, remark)
     await add_token(engine.cluster, kept, engine.deadline(None))
 
-    def notify() -> None:
+    def print_result() -> None:
         say(text)
         note(f"It is not shown again. `aegis user token remove {kept.id}` withdraws it.")
 
-    return {"token": text, **plain_token(kept)}, notify
+    return {"token": text, **plain_token(kept)}, print_result
 
 
 @token.command("list")

@@ -116,7 +116,7 @@ async def show(engine: StreamingEngine, name: str) -> Output:
     rules = account.rules + accounts.of(ANY).rules
     quotas = account.quotas + accounts.of(DEFAULT).quotas
 
-    def notify() -> None:
+    def print_result() -> None:
         say(f"User {name} has {'a' if account.has_password else 'no'} password.")
         sections: list[tuple[str, list[Any], Callable[[Any], None]]] = [
             ("Keys", account.keys, _show_keys),
@@ -142,7 +142,7 @@ async def show(engine: StreamingEngine, name: str) -> Output:
         "quotas": list(map(plain_quota, quotas)),
         "mode": accounts.mode,
         "unknown": accounts.unknown,
-    }, notify
+    }, print_result
 
 
 def _show_keys(keys: list[ClusterKey]) -> None:
@@ -192,11 +192,16 @@ async def remove(engine: StreamingEngine, name: str, purge: bool, keep_keys: boo
     if purge:
         await purge_account(cluster, name, account, deadline)
 
-    def notify() -> None:
+    def print_result() -> None:
         say(f"removed {name}", *(f"revoked its key {key}" for key in revoked))
         note(*warnings)
 
-    return {"user": name, "removed": True, "revoked_keys": revoked, "warnings": warnings}, notify
+    return {
+        "user": name,
+        "removed": True,
+        "revoked_keys": revoked,
+        "warnings": warnings,
+    }, print_result
 
 
 def _still_works(key: ClusterKey) -> str:
@@ -220,14 +225,14 @@ async def list_command(engine: StreamingEngine, everybody: bool) -> Output:
     users = await engine.cluster.users(None, engine.deadline(None))
     has_keys = engine.cluster.has_keys
 
-    def notify() -> None:
+    def print_result() -> None:
         say(*(user.name for user in users))
         if has_keys:
             note("`aegis user list --all` also shows the users with only a key.")
         elif not users:
             note(_NO_USERS)
 
-    return [{"user": user.name} for user in users], notify
+    return [{"user": user.name} for user in users], print_result
 
 
 def _listed(accounts: Accounts) -> Output:

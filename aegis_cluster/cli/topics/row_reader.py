@@ -35,7 +35,7 @@ class RowFeed:
     def __init__(self, rows: Iterator[Row]) -> None:
         self._source = rows
         self._rows: deque[Row] = deque()
-        self._room = threading.Semaphore(limits.PUBLISH_ROWS_MAX)
+        self._capacity = threading.Semaphore(limits.PUBLISH_ROWS_MAX)
         self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
         self._ended = False
@@ -50,7 +50,7 @@ class RowFeed:
             ended = self._ended
             chunk = [self._rows.popleft() for _ in range(min(rows_max, len(self._rows)))]
             if chunk:
-                self._room.release(sum(map(_slots, chunk)))
+                self._capacity.release(sum(map(_slots, chunk)))
                 yield chunk
             elif ended:
                 break
@@ -64,7 +64,7 @@ class RowFeed:
         try:
             for row in self._source:
                 for _ in range(_slots(row)):
-                    self._room.acquire()
+                    self._capacity.acquire()
                 self._rows.append(row)
                 if not self._changed.is_set():
                     self._wake()

@@ -38,7 +38,7 @@ def why_behind(partitions: Iterable[Partition]) -> str:
     return f" ({listed(reasons, 3)})" if reasons else ""
 
 
-def trouble_of(topic: Topic) -> str:
+def problem_of(topic: Topic) -> str:
     """Describe what is wrong with the partitions of a topic; empty if nothing is."""
     leaderless = sum(partition["leader"] is None for partition in topic["partitions"])
     behind = sum(map(is_behind, topic["partitions"]))
@@ -65,7 +65,7 @@ def show_topics(topics: Sequence[Topic], *, empty: str = "") -> None:
             max((len(partition["replicas"]) for partition in topic["partitions"]), default=0),
             _messages(topic),
             size(_total(topic, "bytes")),
-            Red(trouble_of(topic)) or "in sync",
+            Red(problem_of(topic)) or "in sync",
         )
         for topic in topics
     ]

@@ -72,7 +72,7 @@ class Turns:
             await asyncio.sleep(0)
 
 
-class Call(NamedTuple):
+class HttpCall(NamedTuple):
     """A request that has passed the gate, with the engine of its user."""
 
     request: Request

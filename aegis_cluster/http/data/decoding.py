@@ -11,14 +11,14 @@ from aegis_cluster.http.schemas.visibility import Visibility
 from aegis_cluster.schemas.payloads import Payloads
 
 if TYPE_CHECKING:
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.schemas.jobs import SchemaSource
 
 
 class UsersPayloads(Payloads):
     """Uses the schemas that the user of a request may read."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: HttpCall) -> None:
         gate = call.request.app.state.entrance.gate
         super().__init__(gate.session, partial(call.engine.deadline, None))
         self._visibility = Visibility(visit_of(call.request))

@@ -26,7 +26,7 @@ ENGINES_MAX: Final = 64
 
 
 @dataclass(slots=True)
-class _Kept:
+class _CachedEngine:
     engine: StreamingEngine
     used_at: float = 0.0
 
@@ -39,7 +39,7 @@ class Engines:
 
     def __init__(self, connect: Callable[[Caller], ClusterClient]) -> None:
         self._connect = connect
-        self._kept: dict[Caller, _Kept] = {}
+        self._kept: dict[Caller, _CachedEngine] = {}
         self._using: Counter[Caller] = Counter()
         self._tasks = Tasks()
         self._closing = Tasks()
@@ -60,7 +60,7 @@ class Engines:
             self._using -= Counter([caller])
             kept.used_at = asyncio.get_running_loop().time()
 
-    def _open(self, caller: Caller, reserve: int) -> _Kept:
+    def _open(self, caller: Caller, reserve: int) -> _CachedEngine:
         if len(self._kept) >= ENGINES_MAX:
             idle = self._idle()
             if idle:
@@ -69,7 +69,7 @@ class Engines:
                 raise Throttled(f"This listener serves {ENGINES_MAX} users at a time; try again.")
         engine = StreamingEngine(config=StreamingConfig(), request_timeout=CLUSTER_S)
         engine.session.use(self._connect(caller), partial(self._connect, caller))
-        kept = self._kept[caller] = _Kept(engine)
+        kept = self._kept[caller] = _CachedEngine(engine)
         self._tasks.once("idle", self._close_idle)
         return kept
 

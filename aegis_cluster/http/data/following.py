@@ -29,7 +29,7 @@ from aegis_cluster.wire import exact_json
 if TYPE_CHECKING:
     from starlette.types import Receive, Scope, Send
 
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.data.shapes import Problem
     from aegis_cluster.wire.descriptions import TopicInfo
 
@@ -42,7 +42,7 @@ LOOK_S: Final = 1.0
 BEAT_S: Final = 15.0
 """Proxies close a connection that is silent for long."""
 STALLED_S: Final = 60.0
-PIECE_BYTES: Final = 32 * 1_024
+CHUNK_BYTES: Final = 32 * 1_024
 BUFFER_BYTES: Final = 1 * MIB
 PARTITIONS_MAX: Final = 256
 """The most partitions of one reader, since each event's id has all their offsets."""
@@ -58,13 +58,13 @@ def id_of(info: TopicInfo, position: object) -> str:
     return f"{info.identity}/{position}"
 
 
-def last_id(call: Call) -> str:
+def last_id(call: HttpCall) -> str:
     """Browsers send the header when they connect again, and then it is the newer one."""
     request = call.request
     return request.headers.get("last-event-id") or request.query_params.get("last_event_id", "")
 
 
-async def resumed(call: Call, info: TopicInfo, text: str) -> Checkpoint:
+async def resumed(call: HttpCall, info: TopicInfo, text: str) -> Checkpoint:
     """The checkpoint in an id. Raises `Refusal`, `OffsetOutOfRange`."""
     log, slash, rest = text.partition("/")
     try:
@@ -77,7 +77,7 @@ async def resumed(call: Call, info: TopicInfo, text: str) -> Checkpoint:
 
 
 async def checked(
-    call: Call, info: TopicInfo, checkpoint: Checkpoint, also: Iterable[int] = ()
+    call: HttpCall, info: TopicInfo, checkpoint: Checkpoint, also: Iterable[int] = ()
 ) -> Checkpoint:
     """The checkpoint with all its fingerprints; see `check`. Raises `OffsetOutOfRange`."""
     engine = call.engine
@@ -99,7 +99,7 @@ def _event_of(problem: Problem) -> bytes:
     return b"event: problem\ndata: %b\n\n" % msgspec.json.encode(problem)
 
 
-class Readers:
+class ReaderLimit:
     """Counts the readers of a gateway, which must leave room for other requests."""
 
     def __init__(self) -> None:
@@ -134,7 +134,7 @@ class Following(Response):
         "Server-Sent Events with this data. A last one of the type `problem` says why they end."
     )
 
-    def __init__(self, call: Call, items: Items, opened: Any) -> None:
+    def __init__(self, call: HttpCall, items: Items, opened: Any) -> None:
         self.status_code = 200
         self.init_headers({"x-accel-buffering": "no"})  # nginx would hold events back
         self._call = call
@@ -158,9 +158,9 @@ class Following(Response):
         with suppress(TimeoutError):  # the server then closes the connection
             last = b""
             try:
-                async with aclosing(self._items), aclosing(self._pieces()) as pieces:
-                    async for piece in pieces:
-                        await write(piece)
+                async with aclosing(self._items), aclosing(self._chunks()) as chunks:
+                    async for chunk in chunks:
+                        await write(chunk)
             except OffsetOutOfRange:  # its advice is for programs in Python
                 lost = OffsetOutOfRange(f"The topic does not continue at this id. {_ADVICE}")
                 last = self._last(problem_of(lost))
@@ -171,26 +171,26 @@ class Following(Response):
     def _last(self, problem: Problem) -> bytes:
         return _event_of(problem)
 
-    async def _pieces(self) -> AsyncGenerator[bytes]:
+    async def _chunks(self) -> AsyncGenerator[bytes]:
         now = asyncio.get_running_loop().time
-        piece = bytearray(_RETRY)
+        chunk = bytearray(_RETRY)
         beat_at = 0.0
         look_at = now() + LOOK_S
         sent = ""
         async for event_id, item in self._items:
             if item is not None:
-                piece += b"id: %b\ndata: %b\n\n" % (event_id.encode(), exact_json.write(item))
+                chunk += b"id: %b\ndata: %b\n\n" % (event_id.encode(), exact_json.write(item))
                 sent = event_id
-                if len(piece) < PIECE_BYTES:
+                if len(chunk) < CHUNK_BYTES:
                     continue
-            elif now() >= beat_at or (piece and event_id != sent):
-                piece += b"id: %b\n\n" % event_id.encode()  # without data, it is no event
+            elif now() >= beat_at or (chunk and event_id != sent):
+                chunk += b"id: %b\n\n" % event_id.encode()  # without data, it is no event
             if now() >= look_at:
                 await still_admitted(self._call.request)
                 look_at = now() + LOOK_S
-            if piece:
-                yield bytes(piece)
-                piece = bytearray()
+            if chunk:
+                yield bytes(chunk)
+                chunk = bytearray()
                 beat_at = now() + BEAT_S
             await self._call.turns.wait()
 

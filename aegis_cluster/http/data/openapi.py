@@ -16,7 +16,7 @@ from aegis_cluster.http.responses import JSON_TYPE
 
 if TYPE_CHECKING:
     from aegis_cluster.http.access import Needs
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
 
 _TEXT: Final = {"type": "string"}
 _NUMBER: Final = {"type": "integer", "minimum": 0}
@@ -63,7 +63,7 @@ class Described(NamedTuple):
     name: str
     line: str
     needs: Needs
-    handler: Callable[[Call], Awaitable[Any]]
+    handler: Callable[[HttpCall], Awaitable[Any]]
     summary: str
     gives: Any
     parameters: tuple[str, ...] = ()

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.connection.metadata import ShardAddress
     from aegis_cluster.client.message_json import NewMessage
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -86,14 +86,14 @@ class Publishing:
         self._free: list[Stamp] = []
         """The gateway's own producers, for requests that name none. Each has one at a time."""
 
-    async def publish(self, call: Call) -> Response:
+    async def publish(self, call: HttpCall) -> Response:
         items = await call.written(NewMessages, or_any=True)
         outcome = await self.store(call, await messages_of(call, items))
         if isinstance(outcome, Problem):
             return answer(outcome, outcome.error_code)
         return answer(Published(outcome))
 
-    async def store(self, call: Call, messages: list[NewMessage]) -> list[Receipt] | Problem:
+    async def store(self, call: HttpCall, messages: list[NewMessage]) -> list[Receipt] | Problem:
         """Publish to the topic of the path. Raises only before anything is sent."""
         given = await _given_stamp(call)
         info = await call.topic()
@@ -143,7 +143,7 @@ class Publishing:
             self._free.append(stamp._replace(number=stamp.number + 1))
 
 
-async def messages_of(call: Call, items: list[Any]) -> list[NewMessage]:
+async def messages_of(call: HttpCall, items: list[Any]) -> list[NewMessage]:
     """Decode the messages of a request. Raises `Refusal`."""
     messages = converted(items, read_message)
     if any(new.topic or new.offset is not None or has_views(new) for new in messages):
@@ -151,7 +151,7 @@ async def messages_of(call: Call, items: list[Any]) -> list[NewMessage]:
     return messages
 
 
-async def _prepare(call: Call, messages: list[NewMessage]) -> None:
+async def _prepare(call: HttpCall, messages: list[NewMessage]) -> None:
     """Give messages that were read somewhere their edits and partitions. Raises `Refusal`."""
     codec = UsersPayloads(call)
     partitions = Partitions(await call.topic(), call.topic)
@@ -172,7 +172,7 @@ async def _prepare(call: Call, messages: list[NewMessage]) -> None:
         new.partition = await partitions.of(new) if new.key is key else None
 
 
-async def _given_stamp(call: Call) -> Stamp | None:
+async def _given_stamp(call: HttpCall) -> Stamp | None:
     key, name, number = call.producer()
     user = visit_of(call.request).caller.user
     if key:  # with the body, so that other messages under the same key are not taken for a repeat
@@ -237,7 +237,7 @@ async def _produce(
 
 
 async def _check_repeat(
-    call: Call, info: TopicInfo, partition: int, first: int, sent: list[tuple[NewMessage, Row]]
+    call: HttpCall, info: TopicInfo, partition: int, first: int, sent: list[tuple[NewMessage, Row]]
 ) -> None:
     """A leader knows a repeat by its numbers alone, so compare it with what is still stored. The
     gateway reads that, because a writer need not have the permission to."""

@@ -12,9 +12,9 @@ from starlette.responses import Response
 
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http import parameters
-from aegis_cluster.http.access import Declared, Open, Right, visit_of
+from aegis_cluster.http.access import DeclaredRoute, Open, Right, visit_of
 from aegis_cluster.http.data import following, shapes, streams, topics
-from aegis_cluster.http.data.calls import REPEATS, Call, Turns, answer, problem_of
+from aegis_cluster.http.data.calls import REPEATS, HttpCall, Turns, answer, problem_of
 from aegis_cluster.http.data.openapi import Described, description_of
 from aegis_cluster.http.data.publishing import Publishing
 from aegis_cluster.http.guards import refused_data
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.types import Receive, Scope, Send
 
-    from aegis_cluster.http.access import Entrance, Handler, Needs
+    from aegis_cluster.http.access import Handler, HttpListener, Needs
     from aegis_cluster.http.data.engines import Engines
 
 RESERVE: Final = 16
@@ -98,10 +98,10 @@ class DataRoutes:
     ) -> None:
         self._engines = engines
         self._turns = Turns()
-        self._readers = following.Readers()
+        self._readers = following.ReaderLimit()
         self.table = [*_table(Publishing(), Queries(memory_share)), *more]
 
-    def routes(self) -> list[Declared]:
+    def routes(self) -> list[DeclaredRoute]:
         paths: defaultdict[str, dict[str, tuple[Needs, Handler]]] = defaultdict(dict)
         for row in self.table:
             method, path = row.line.split()
@@ -116,13 +116,13 @@ class DataRoutes:
     async def _handle(self, row: Described, request: Request) -> Response:
         lists = [name for name in row.parameters if row.glossary[name][0]["type"] == "array"]
         parameters.check(request, row.parameters, lists, stores=row.stores)
-        entrance: Entrance = request.app.state.entrance
+        entrance: HttpListener = request.app.state.entrance
         caller = entrance.gate.acls.caller_on_links(visit_of(request).caller)
         reserve = _reserve(row, request)
         with ExitStack() as opened:
             if row.is_followed:
                 opened.enter_context(self._readers.of(caller.user, reserve))
-            call = Call(
+            call = HttpCall(
                 request, opened.enter_context(self._engines.of(caller, reserve)), self._turns
             )
             result: Any = await row.handler(call)
@@ -133,7 +133,7 @@ class DataRoutes:
             return row.form(call, result, opened.pop_all())
 
 
-class _DataRoute(Declared):
+class _DataRoute(DeclaredRoute):
     """Gives errors their statuses. A handler that has begun to write does so itself."""
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -142,7 +142,7 @@ class _DataRoute(Declared):
 
     async def _respond(self, request: Request) -> Response:
         try:
-            at: Entrance = request.app.state.entrance
+            at: HttpListener = request.app.state.entrance
             if why := refused_data(request.headers, has_users=at.has_users, proxy=at.proxy):
                 return answer(problem_of(Refusal(403, why)), 403)
             return await super()._respond(request)

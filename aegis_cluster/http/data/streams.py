@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
     from aegis_cluster.event.subscription import EventSubscription
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.wire.descriptions import TopicInfo
 
 PAGE_BYTES: Final = 4 * MIB
@@ -46,7 +46,7 @@ _TAG: Final = re.compile(r'(?:W/)?"?(\d{1,18})"?', re.ASCII)
 """Proxies that compress an answer make its tag a weak one, and shells lose the quotes."""
 
 
-async def _store(call: Call) -> tuple[EventStore, TopicInfo]:
+async def _store(call: HttpCall) -> tuple[EventStore, TopicInfo]:
     """The event store in the path, which is never created here. Raises `TopicNotFound`."""
     info = await call.topic()
     if not info.settings.holds_events:
@@ -57,7 +57,7 @@ async def _store(call: Call) -> tuple[EventStore, TopicInfo]:
 # ---- one stream
 
 
-async def append(call: Call) -> Response:
+async def append(call: HttpCall) -> Response:
     items = await call.written(Any, or_any=True)
     visit = visit_of(call.request)
     stream = in_path(call.request, "stream")
@@ -86,7 +86,7 @@ async def append(call: Call) -> Response:
     return answer(shapes.Appended(done.first_version, done.version), 200, _tag(done.version))
 
 
-async def _seed(call: Call, stream: str) -> uuid.UUID:
+async def _seed(call: HttpCall, stream: str) -> uuid.UUID:
     """A repeated request gives its events the same ids, by which the leader knows them."""
     key, producer, number = call.producer()
     if not (key or producer):
@@ -107,7 +107,7 @@ def _event(fields: Any, default_id: uuid.UUID) -> Event:
     return event
 
 
-def _expected(call: Call) -> int:
+def _expected(call: HttpCall) -> int:
     match, none = (call.request.headers.get(name) for name in ("if-match", "if-none-match"))
     if none is None and match in (None, "*"):
         return ExpectedVersion.ANY if match is None else ExpectedVersion.EXISTS
@@ -122,7 +122,7 @@ def _tag(version: int) -> dict[str, str]:
     return {"etag": f'"{version}"'}
 
 
-async def load(call: Call) -> Response:
+async def load(call: HttpCall) -> Response:
     start = call.number("from_version")
     backwards = call.choice("backwards", "false", "true") == "true"
     limit = call.number("limit")
@@ -170,7 +170,7 @@ def _stored(event: Event) -> shapes.StoredEvent:
 
 
 async def _subscription(
-    call: Call, streams: str, text: str, *, from_now: bool
+    call: HttpCall, streams: str, text: str, *, from_now: bool
 ) -> tuple[EventStore, TopicInfo, EventSubscription]:
     store, info = await _store(call)
     following.check_width(len(info.partitions))
@@ -189,7 +189,7 @@ async def _subscription(
     return store, info, await subscription.__aenter__()
 
 
-async def follow(call: Call) -> following.Items:
+async def follow(call: HttpCall) -> following.Items:
     streams = call.request.query_params.get("streams", "*")
     from_now = call.choice("from", "earliest", "latest") == "latest"
     last_id = following.last_id(call)
@@ -212,7 +212,7 @@ async def follow(call: Call) -> following.Items:
     return items()
 
 
-async def names(call: Call) -> Response:
+async def names(call: HttpCall) -> Response:
     """A position has the last listed name in hexadecimal digits, which need no quoting."""
     (store, info) = await _store(call)
     query = call.request.query_params

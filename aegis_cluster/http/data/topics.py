@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
     from aegis_cluster.client.message import ReceivedMessage
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.wire.descriptions import TopicInfo
 
 
-async def names(call: Call) -> Response:
+async def names(call: HttpCall) -> Response:
     cluster = call.engine.cluster
     visit = visit_of(call.request)
     await cluster.catch_up(None, call.engine.deadline(None))
@@ -33,14 +33,14 @@ async def names(call: Call) -> Response:
     return answer([name for name in listed if visit.permits(Operation.DESCRIBE, Kind.TOPIC, name)])
 
 
-async def describe(call: Call) -> Response:
+async def describe(call: HttpCall) -> Response:
     info = await call.topic()
     ends = await list_offsets(call.engine.cluster, info.name, call.engine.deadline(None))
     partitions = [Partition(n, end.log_start, end.high_watermark) for n, end in ends.items()]
     return answer(Topic(info.name, info.settings.kind, partitions))
 
 
-async def follow(call: Call) -> following.Items:
+async def follow(call: HttpCall) -> following.Items:
     from_now = call.choice("from", "latest", "earliest") == "latest"
     as_text = call.choice("bytes", "base64", "text") == "text"
     info = await call.topic()
@@ -64,7 +64,7 @@ async def follow(call: Call) -> following.Items:
 
 
 async def _messages(
-    call: Call, info: TopicInfo, chosen: set[int] | None, start: Checkpoint, *, as_text: bool
+    call: HttpCall, info: TopicInfo, chosen: set[int] | None, start: Checkpoint, *, as_text: bool
 ) -> following.Items:
     """A partition without an offset, such as a new one, is read from its beginning."""
     cluster = call.engine.cluster

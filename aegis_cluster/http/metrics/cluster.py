@@ -32,7 +32,7 @@ class ClusterFigures:
     seconds: the time that it took to collect the figures.
     """
 
-    survey: StatusSnapshot
+    snapshot: StatusSnapshot
     groups: Groups
     seconds: float
     later: tuple[list[WaitingCount], int, float] | None = None
@@ -42,30 +42,30 @@ class ClusterFigures:
 def cluster_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
     """All metrics of the cluster."""
     brokers = Metric("kafka_brokers", "Number of nodes that answer.")
-    nodes = {node: shards for node, shards in cluster.survey.nodes.items() if any(shards)}
+    nodes = {node: shards for node, shards in cluster.snapshot.nodes.items() if any(shards)}
     brokers.add(len(nodes))
     members = Metric("aegis_nodes", "Number of nodes that belong to the cluster.")
-    members.add(len(cluster.survey.nodes))
+    members.add(len(cluster.snapshot.nodes))
     info = Metric("kafka_broker_info", "Address of each node; the value is always 1.")
     free = Metric("aegis_disk_free_bytes", "Free space on the disk with a node's data.")
     low = Metric("aegis_disk_nearly_full", "1 if that is below the node's `disk_warning`.")
     full = Metric("aegis_disk_full", "1 if the node takes no messages for lack of space.")
     for node, shards in nodes.items():
-        troubles = (trouble for shard in shards if shard for trouble in shard.damaged)
-        full.add(int(any(trouble.get("about") == "disk" for trouble in troubles)), node=node.node)
+        damages = (damage for shard in shards if shard for damage in shard.damaged)
+        full.add(int(any(damage.get("about") == "disk" for damage in damages)), node=node.node)
         info.add(1, id=node.node, address=f"{node.host}:{node.base_port}")
         if disk := disk_of(shards):
             free.add(disk["free_bytes"], node=node.node)
             low.add(int(disk["is_low"]), node=node.node)
     yield from (brokers, members, info, free, low, full)
-    if backup := last_backup(cluster.survey):
+    if backup := last_backup(cluster.snapshot):
         age = Metric("aegis_last_backup_age_seconds", "Time since the cut of the last backup.")
         age.add(backup["age_seconds"])
         yield age
     failed = Metric("aegis_failed_backups", "Backups that have failed since the last good one.")
-    failed.add(cluster.survey.identity.get("failed_backups", 0))
+    failed.add(cluster.snapshot.identity.get("failed_backups", 0))
     yield failed
-    yield from _topic_metrics(cluster.survey)
+    yield from _topic_metrics(cluster.snapshot)
     yield from _group_metrics(cluster.groups)
     if cluster.later is not None:
         yield from _later_metrics(*cluster.later)
@@ -89,7 +89,7 @@ def _later_metrics(counts: list[WaitingCount], dropped: int, now_s: float) -> It
         yield gone
 
 
-def _topic_metrics(survey: StatusSnapshot) -> Iterator[Metric]:
+def _topic_metrics(snapshot: StatusSnapshot) -> Iterator[Metric]:
     partitions = Metric("kafka_topic_partitions", "Number of partitions.")
     prefix = "kafka_topic_partition_"
     end = Metric(f"{prefix}current_offset", "Offset after the last message.")
@@ -100,9 +100,9 @@ def _topic_metrics(survey: StatusSnapshot) -> Iterator[Metric]:
     in_sync = Metric(f"{prefix}in_sync_replica", "Number of replicas that are in sync.")
     lacking = Metric(f"{prefix}under_replicated_partition", "1 if a replica is not in sync.")
     why = Metric("aegis_replica_out_of_sync", "1 for each replica that is not in sync, with why.")
-    for topic in filterfalse(is_internal_topic, survey.topics):
-        partitions.add(len(survey.topics[topic]), topic=topic)
-        for partition, row in enumerate(survey.topics[topic]):
+    for topic in filterfalse(is_internal_topic, snapshot.topics):
+        partitions.add(len(snapshot.topics[topic]), topic=topic)
+        for partition, row in enumerate(snapshot.topics[topic]):
             labels = {"topic": topic, "partition": partition}
             if bounds := row.bounds:
                 end.add(bounds.end, **labels)
@@ -114,7 +114,7 @@ def _topic_metrics(survey: StatusSnapshot) -> Iterator[Metric]:
             lacking.add(int(row.is_under_replicated), **labels)
             for node, reason, _ in row.out_of_sync:
                 why.add(1, **labels, node=node, reason=reason)
-    every = [row for rows in survey.topics.values() for row in rows]
+    every = [row for rows in snapshot.topics.values() for row in rows]
     offline = Metric("aegis_offline_partitions", "Partitions without a leader, of all topics.")
     offline.add(sum(row.leader is None for row in every))
     short = Metric("aegis_under_replicated_partitions", "Partitions that lack a replica in sync.")

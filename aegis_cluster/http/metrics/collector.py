@@ -40,8 +40,8 @@ class Collector:
         except Unavailable:
             if not cluster.metadata.is_complete:
                 raise
-        survey = await take_status_snapshot(cluster, cluster.deadline_in(SHARDS_S))
-        groups = await self.groups.groups_at(survey)
+        snapshot = await take_status_snapshot(cluster, cluster.deadline_in(SHARDS_S))
+        groups = await self.groups.groups_at(snapshot)
         waiting = None
         if LATER_TOPIC in cluster.metadata.topics:
             with suppress(AegisError):
@@ -49,4 +49,4 @@ class Collector:
                     *await delayed.count(cluster, cluster.deadline_in(SHARDS_S)),
                     time.time(),
                 )
-        return ClusterFigures(survey, groups, time.monotonic() - began, waiting)
+        return ClusterFigures(snapshot, groups, time.monotonic() - began, waiting)

@@ -34,7 +34,7 @@ class _Snapshot(msgspec.Struct):
     waiting: int
 
 
-class Status(msgspec.Struct):
+class ConnectorFigures(msgspec.Struct):
     """The fields of a status that become metrics.
 
     sent_ms: the time of its record.
@@ -64,17 +64,19 @@ class Connectors(ControlTopics):
     async def metrics(self, cluster: ClusterClient) -> list[Metric]:
         """Return the metrics of all feeds that the cluster's metadata has."""
         topics = sorted(cluster.metadata.topics.items())
-        statuses = {name: Status() for name, info in topics if info.settings.kind == "cdc"}
+        statuses = {
+            name: ConnectorFigures() for name, info in topics if info.settings.kind == "cdc"
+        }
         reports, skipped = await self.newest(cluster) if statuses else ({}, {})
         for feed in statuses.keys() & reports.keys():
             with contextlib.suppress(msgspec.ValidationError):  # any client may write there
-                statuses[feed] = msgspec.convert(reports[feed].payload, Status)
+                statuses[feed] = msgspec.convert(reports[feed].payload, ConnectorFigures)
                 statuses[feed].sent_ms = round(1_000 * sent_at(reports[feed]))
         return [*connector_metrics(statuses, Counter(map(feed_in, skipped)), time.time())]
 
 
 def connector_metrics(
-    statuses: Mapping[str, Status], skipped: Mapping[str, int], now_s: float
+    statuses: Mapping[str, ConnectorFigures], skipped: Mapping[str, int], now_s: float
 ) -> Iterator[Metric]:
     """Return the metrics of feeds.
 

@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.http.metrics.text import Metric
 from aegis_cluster.monitoring.model import STATES
-from aegis_cluster.monitoring.states import judged
+from aegis_cluster.monitoring.states import summary_of
 from aegis_cluster.wire.messages.reports import IN_GROUP
 
 if TYPE_CHECKING:
-    from aegis_cluster.monitoring.census import Found
+    from aegis_cluster.monitoring.consumer_collector import ConsumerList
     from aegis_cluster.wire.messages.reports import Subject
 
 
-def consumer_metrics(found: Found) -> Iterator[Metric]:
+def consumer_metrics(found: ConsumerList) -> Iterator[Metric]:
     state = Metric("aegis_consumer_state", "1 for the state that a consumer is in.")
     processes = Metric("aegis_consumer_processes", "Number of processes that run it.")
     lag = Metric("aegis_consumer_lag", "Number of records, tasks or ticks that it has not done.")
@@ -37,9 +37,9 @@ def consumer_metrics(found: Found) -> Iterator[Metric]:
         "aegis_queue_retention_used_ratio",
         "Share of the retention that has passed for its oldest unfinished or failed task.",
     )
-    for facts in found.facts:
-        consumer = judged(facts)
-        labels = {"kind": consumer.kind, "consumer": consumer.name, **_resources(facts.subject)}
+    for observed in found.observed:
+        consumer = summary_of(observed)
+        labels = {"kind": consumer.kind, "consumer": consumer.name, **_resources(observed.subject)}
         for name in STATES:
             state.add(int(name == consumer.state), **labels, state=name)
         unknown.add(int(consumer.unknown is not None), **labels)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from starlette.responses import Response
 
 from aegis_cluster.errors import AegisError
-from aegis_cluster.http.access import Declared, Open, visit_of
+from aegis_cluster.http.access import DeclaredRoute, Open, visit_of
 from aegis_cluster.http.cache import Cached
 from aegis_cluster.http.metrics.cluster import cluster_metrics
 from aegis_cluster.http.metrics.collector import Collector
@@ -24,7 +24,7 @@ from aegis_cluster.http.metrics.node import gateway_metric, node_metrics, time_m
 from aegis_cluster.http.metrics.quotas import quota_metrics
 from aegis_cluster.http.metrics.text import MEDIA_TYPE, render
 from aegis_cluster.http.metrics.visibility import Figures
-from aegis_cluster.monitoring.census import Census
+from aegis_cluster.monitoring.consumer_collector import ConsumerCollector
 from aegis_cluster.security.certificate_dates import expiry_of
 from aegis_cluster.wire.messages.records import AskView
 
@@ -58,22 +58,22 @@ class MetricRoutes:
         self._figures = Cached(self._ask_cluster, fresh_s=FRESH_S, share=SHARE)
         self._node_text = Cached(self._ask_node, fresh_s=FRESH_S, share=SHARE)
         self._collector = Collector(session)
-        self._census = Census(session, self._collector.groups)
+        self._consumer_collector = ConsumerCollector(session, self._collector.groups)
         self._connectors = Connectors()
 
-    def routes(self) -> list[Declared]:
+    def routes(self) -> list[DeclaredRoute]:
         return [
             self.of_cluster(),
-            Declared("/metrics/node", {"GET": (Open.TO_MONITORS, self._of_node)}),
+            DeclaredRoute("/metrics/node", {"GET": (Open.TO_MONITORS, self._of_node)}),
         ]
 
-    def of_cluster(self) -> Declared:
+    def of_cluster(self) -> DeclaredRoute:
         """The only route if there is no node."""
-        return Declared("/metrics", {"GET": (Open.TO_USERS, self._of_cluster)})
+        return DeclaredRoute("/metrics", {"GET": (Open.TO_USERS, self._of_cluster)})
 
     async def close(self) -> None:
         await self._figures.close()
-        await self._census.close()
+        await self._consumer_collector.close()
 
     async def _of_cluster(self, request: Request) -> Response:
         figures = await self._figures.get()
@@ -87,7 +87,7 @@ class MetricRoutes:
         feeds, quotas, found = await asyncio.gather(
             self._connectors.metrics(self._session.cluster),
             quota_metrics(self._session.cluster),
-            self._census.at(figures.survey, figures.groups),
+            self._consumer_collector.at(figures.snapshot, figures.groups),
         )
         consumers = consumer_metrics(found)
         return Figures([*cluster_metrics(figures), *consumers, *feeds, *quotas])

@@ -50,7 +50,7 @@ class Figures:
 
     def text_for(self, visit: Visit) -> str:
         acls = visit.authorizer.acls()
-        told = set()
+        audited = set()
 
         @cache
         def is_shown(need: Need) -> bool:
@@ -59,8 +59,8 @@ class Figures:
             if acls.mode is Mode.ENFORCE:
                 return visit.authorizer.permits(visit.caller, need)
             # Figures that went missing would end alerts without a sign, so an audit names some.
-            if need.kind not in told and not decide(acls.rules, visit.caller, need).is_allowed:
-                told.add(need.kind)
+            if need.kind not in audited and not decide(acls.rules, visit.caller, need).is_allowed:
+                audited.add(need.kind)
                 visit.allows(need)
             return True
 

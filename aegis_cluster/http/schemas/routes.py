@@ -13,7 +13,7 @@ from starlette.responses import Response
 from aegis_cluster.basics.text.json_text import read_json, write_json
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http import parameters
-from aegis_cluster.http.access import Declared, Open, Right, visit_of
+from aegis_cluster.http.access import DeclaredRoute, Open, Right, visit_of
 from aegis_cluster.http.responses import Refusal, flag, in_path, json_answer
 from aegis_cluster.http.responses import posted as posted_json
 from aegis_cluster.http.schemas.visibility import IMPORT, WITHHELD, Visibility
@@ -80,7 +80,7 @@ class SchemaRoutes:
     def table_sizes(self) -> dict[str, int]:
         return {"schemas": self._store.known.count_schemas()}
 
-    def routes(self) -> list[Declared]:
+    def routes(self) -> list[DeclaredRoute]:
         """Return each route with its methods."""
         version = "/subjects/{subject}/versions/{version}"
         check = (_WRITE, self._compatibility)
@@ -117,7 +117,7 @@ class SchemaRoutes:
                     "DELETE": (right(Operation.ALTER_CONFIGS), self._remove_setting),
                 }
         return [
-            Declared(
+            DeclaredRoute(
                 path,
                 {name: (needs, partial(_respond, work)) for name, (needs, work) in methods.items()},
             )

@@ -23,7 +23,7 @@ from aegis_cluster.http.sql import protocol
 from aegis_cluster.limits import MIB
 
 if TYPE_CHECKING:
-    from aegis_cluster.http.sql.reading import Reading
+    from aegis_cluster.http.sql.reading import QueryReader
 
 LOOK_S: Final = 0.02
 """The time between two looks at a worker's memory."""
@@ -32,7 +32,7 @@ _FOR_PYTHON: Final = ("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH", "PYTHONHOME")
 _FROM_WORKER: Final = msgpack.Decoder(protocol.Ask | protocol.Done | protocol.Failed)
 
 
-async def result_of(job: protocol.Job, reading: Reading) -> protocol.Done:
+async def result_of(job: protocol.QueryJob, reading: QueryReader) -> protocol.Done:
     """Run a query. Raises `QueryFailed`, `Misuse`, `TopicNotFound`, and the errors of reading."""
     worker = await _started()
     try:
@@ -66,7 +66,7 @@ async def _started() -> asyncio.subprocess.Process:
 
 
 async def _serve(
-    worker: asyncio.subprocess.Process, job: protocol.Job, reading: Reading
+    worker: asyncio.subprocess.Process, job: protocol.QueryJob, reading: QueryReader
 ) -> protocol.Done:
     assert worker.stdin is not None
     assert worker.stdout is not None

@@ -1,7 +1,7 @@
 """The messages between a gateway and the worker of a query, and the limits of a query.
 
-The gateway sends a `Job`. The worker sends requests, each of which gets one answer, and ends with
-`Done` or `Failed`. A message is its size in four bytes, and MessagePack.
+The gateway sends a `QueryJob`. The worker sends requests, each of which gets one answer, and ends
+with `Done` or `Failed`. A message is its size in four bytes, and MessagePack.
 """
 
 from typing import Any, Final
@@ -19,7 +19,7 @@ FILE_BYTES_MAX: Final = 64 * MIB
 SIZE_BYTES: Final = 4
 
 
-class Job(Struct):
+class QueryJob(Struct):
     """A query.
 
     body: that of the request, already checked.
@@ -60,15 +60,15 @@ class AskFeedNotes(Struct, tag=True):
     topic: str
 
 
-class AskPiece(Struct, tag=True):
-    """The next `Piece` of a scan, of which these offsets are left, by partition."""
+class AskChunk(Struct, tag="AskPiece"):
+    """The next `ChunkReply` of a scan, of which these offsets are left, by partition."""
 
     scan: int
     topic: str
     left: dict[int, tuple[int, int]]
 
 
-class Piece(Struct):
+class ChunkReply(Struct):
     """The batches of a partition up to the offset `end`, each with its annotation."""
 
     partition: int
@@ -105,7 +105,7 @@ class Failed(Struct, tag=True):
 
 
 Ask = (
-    AskNames | AskTopic | AskOffsets | AskCatalog | AskFeedNotes | AskPiece | AskSchema | AskLatest
+    AskNames | AskTopic | AskOffsets | AskCatalog | AskFeedNotes | AskChunk | AskSchema | AskLatest
 )
 
 

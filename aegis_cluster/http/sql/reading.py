@@ -24,7 +24,7 @@ from aegis_cluster.security.acl.model import Kind, Need, Operation
 if TYPE_CHECKING:
     from aegis_cluster.client.read.fetcher import FetchedBatch
     from aegis_cluster.client.read.scan import ScanChunk
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.schemas.jobs import SchemaSource
     from aegis_cluster.wire.descriptions import TopicInfo
 
@@ -32,10 +32,10 @@ SCANS_MAX: Final = 4
 """Each reader has a buffer. One that was closed to make room begins again where it was."""
 
 
-class Reading:
+class QueryReader:
     """The topics, for one query."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: HttpCall) -> None:
         self._call = call
         self._cluster = call.engine.cluster
         self._deadline = partial(call.engine.deadline, None)
@@ -61,8 +61,8 @@ class Reading:
                 return found and found.catalog
             case protocol.AskFeedNotes(name):
                 return await feed_notes(self._cluster, self._topics[name].name, self._deadline())
-            case protocol.AskPiece():
-                return await self._piece(asked)
+            case protocol.AskChunk():
+                return await self._chunk(asked)
             case protocol.AskSchema(schema_id, subject):
                 return await self._schema(schema_id, subject)
             case protocol.AskLatest(subject):
@@ -80,18 +80,18 @@ class Reading:
         visit.require(Need(Operation.READ, Kind.TOPIC, name))
         return self._topics.setdefault(name, info)
 
-    async def _piece(self, asked: protocol.AskPiece) -> protocol.Piece:
-        pieces = self._scans.pop(asked.scan, None)
-        if pieces is None:
+    async def _chunk(self, asked: protocol.AskChunk) -> protocol.ChunkReply:
+        chunks = self._scans.pop(asked.scan, None)
+        if chunks is None:
             if len(self._scans) >= SCANS_MAX:
                 await self._scans.pop(next(iter(self._scans))).aclose()
             ranges = {number: range(*ends) for number, ends in asked.left.items()}
             info = self._topics[asked.topic]
-            pieces = scan(self._cluster, info, ranges, self._deadline, next_stored)
-        self._scans[asked.scan] = pieces
-        partition, offsets, batches = await anext(pieces)
+            chunks = scan(self._cluster, info, ranges, self._deadline, next_stored)
+        self._scans[asked.scan] = chunks
+        partition, offsets, batches = await anext(chunks)
         stored = [(memoryview(batch), annotation) for batch, annotation in batches]
-        return protocol.Piece(partition, offsets.stop, stored)
+        return protocol.ChunkReply(partition, offsets.stop, stored)
 
     async def _registry(self) -> UsersPayloads:
         if self._payloads is None:
@@ -106,5 +106,5 @@ class Reading:
             return None
 
     async def aclose(self) -> None:
-        for pieces in self._scans.values():
-            await pieces.aclose()
+        for chunks in self._scans.values():
+            await chunks.aclose()

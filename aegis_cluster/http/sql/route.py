@@ -21,12 +21,12 @@ from aegis_cluster.http.data.shapes import Query
 from aegis_cluster.http.responses import JSON_TYPE, Refusal
 from aegis_cluster.http.sql import protocol
 from aegis_cluster.http.sql.process import result_of
-from aegis_cluster.http.sql.protocol import Done, Job
-from aegis_cluster.http.sql.reading import Reading
+from aegis_cluster.http.sql.protocol import Done, QueryJob
+from aegis_cluster.http.sql.reading import QueryReader
 from aegis_cluster.limits import KIB
 
 if TYPE_CHECKING:
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
 
 QUERIES_MAX: Final = 3
 QUERIES_OF_A_USER_MAX: Final = 2
@@ -58,7 +58,7 @@ class Queries:
         self._waiting: Counter[str] = Counter()
         self._ended = asyncio.Event()
 
-    async def ask(self, call: Call) -> Response:
+    async def ask(self, call: HttpCall) -> Response:
         accepted = [
             k
             for k, file_media_type in FILE_TYPES.items()
@@ -71,7 +71,7 @@ class Queries:
             raise Refusal(413, f"A query and its parameters may have {BODY_BYTES_MAX} bytes.")
         await call.written(Query)
         memory_bytes = int(protocol.MEMORY_BYTES_MAX * self._share)
-        running = self._run(call, Job(body.removeprefix(BOM_UTF8), kind, memory_bytes))
+        running = self._run(call, QueryJob(body.removeprefix(BOM_UTF8), kind, memory_bytes))
         async with meanwhile(running, until_gone(call.request.receive)) as tasks:
             ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if (result := ended.pop().result()) is None:
@@ -83,9 +83,9 @@ class Queries:
             saved["aegis-remarks"] = _in_a_header(result.remarks)
         return Response(result.body, headers=saved, media_type=FILE_TYPES[kind])
 
-    async def _run(self, call: Call, job: Job) -> Done:
+    async def _run(self, call: HttpCall, job: QueryJob) -> Done:
         user = visit_of(call.request).caller.user
-        async with self._turn_of(user), aclosing(Reading(call)) as reading:
+        async with self._turn_of(user), aclosing(QueryReader(call)) as reading:
             return await result_of(job, reading)
 
     @asynccontextmanager

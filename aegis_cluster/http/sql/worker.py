@@ -101,12 +101,12 @@ class Gateway:
         scan = next(self._scans)
         left = {number: (rest.start, rest.stop) for number, rest in ranges.items() if rest}
         while left:
-            piece = self._ask(protocol.AskPiece(scan, info.name, left), protocol.Piece)
-            start, stop = left.pop(piece.partition)
-            if piece.end < stop:
-                left[piece.partition] = piece.end, stop
-            batches = list(itertools.starmap(FetchedBatch, piece.batches))
-            yield ScanChunk(piece.partition, range(start, piece.end), batches)
+            chunk = self._ask(protocol.AskChunk(scan, info.name, left), protocol.ChunkReply)
+            start, stop = left.pop(chunk.partition)
+            if chunk.end < stop:
+                left[chunk.partition] = chunk.end, stop
+            batches = list(itertools.starmap(FetchedBatch, chunk.batches))
+            yield ScanChunk(chunk.partition, range(start, chunk.end), batches)
 
 
 class _File(io.BytesIO):
@@ -138,7 +138,7 @@ def _parameter(text: str) -> float | Decimal:
     return float(text) if exact == decimal_of(float(text)) or "e" in text.lower() else exact
 
 
-def answer(job: protocol.Job, gateway: Gateway) -> protocol.Done:
+def answer(job: protocol.QueryJob, gateway: Gateway) -> protocol.Done:
     """Run the query. Raises the errors of `run_query`, and `ConfigError`."""
     require("duckdb")
     from aegis_cluster.query.sql import run_query
@@ -183,7 +183,7 @@ def main() -> None:
     os.dup2(2, 1)  # whatever a library prints is not a message
     sys.meta_path.insert(0, _WithoutPandas())
     try:
-        gateway.end_with(answer(gateway.receive(protocol.Job), gateway))
+        gateway.end_with(answer(gateway.receive(protocol.QueryJob), gateway))
     except AegisError as error:
         gateway.end_with(protocol.Failed(type(error).__name__, f"{error!s:.2000}"))
 

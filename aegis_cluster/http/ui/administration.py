@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
     from aegis_cluster.client.read.group_description import GroupDescription
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.ui.watch import Watch
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.records import FoundOffsets
@@ -55,14 +55,14 @@ async def affected(change: Awaitable[int]) -> Response:
         return answer(problem, problem.error_code)
 
 
-async def create_topic(watch: Watch, call: Call) -> Response:
+async def create_topic(watch: Watch, call: HttpCall) -> Response:
     (topic,) = await call.written(shapes.NewTopic)
     options = asdict(topic)
     name = options.pop("name")
     return await done(call.engine.create_topic(name, TopicConfig(**options)), name, "created")
 
 
-async def alter_topic(watch: Watch, call: Call) -> Response:
+async def alter_topic(watch: Watch, call: HttpCall) -> Response:
     (changes,) = await call.written(shapes.TopicOptions)
     name = call.topic_name
     config = TopicConfig(**asdict(changes))
@@ -71,14 +71,14 @@ async def alter_topic(watch: Watch, call: Call) -> Response:
     return await done(call.engine.alter_topic(name, config), name, "altered")
 
 
-async def delete_topic(watch: Watch, call: Call) -> Response:
+async def delete_topic(watch: Watch, call: HttpCall) -> Response:
     return await done(call.engine.delete_topic(call.topic_name), call.topic_name, "deleted")
 
 
 # ---- groups
 
 
-async def preview_reset(watch: Watch, call: Call) -> shapes.ResetPreview:
+async def preview_reset(watch: Watch, call: HttpCall) -> shapes.ResetPreview:
     group = await _group(call)
     query = call.request.query_params
     if not (text := query.get("to", "").strip()):
@@ -99,13 +99,13 @@ async def preview_reset(watch: Watch, call: Call) -> shapes.ResetPreview:
     remarks = []
     if group.has_hidden_topics:
         remarks.append("Its offsets in topics that you may not see stay as they are.")
-    known = (await watch.survey_soon()).infos.values()
+    known = (await watch.snapshot_soon()).infos.values()
     if any(info.role is PROCESSOR and info.name.startswith(f"{group.name}.") for info in known):
         remarks.append("A stream processor with state ignores this; use `aegis stream reset`.")
     return shapes.ResetPreview(moves, len(group.members), remarks)
 
 
-async def reset(watch: Watch, call: Call) -> Response:
+async def reset(watch: Watch, call: HttpCall) -> Response:
     (plan,) = await call.written(shapes.Reset)
     group = await _group(call)
     if group.members:
@@ -126,7 +126,7 @@ async def reset(watch: Watch, call: Call) -> Response:
     return await done(committing, group.name, "reset")
 
 
-async def _group(call: Call) -> GroupDescription:
+async def _group(call: HttpCall) -> GroupDescription:
     group = await call.engine.group(in_path(call.request, "group")).describe()
     if group.type == "share":
         raise Misuse("A share group has no offsets; `aegis queue reset` moves its queues.")
@@ -134,7 +134,7 @@ async def _group(call: Call) -> GroupDescription:
 
 
 async def _partitions(
-    call: Call, topics: Iterable[str], time_ms: int | None
+    call: HttpCall, topics: Iterable[str], time_ms: int | None
 ) -> dict[TopicPartition, tuple[LogId, FoundOffsets]]:
     """The log and the present offsets of each partition of these topics."""
     found = {}

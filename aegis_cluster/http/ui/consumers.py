@@ -9,38 +9,41 @@ from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.parameters import page, wanted
 from aegis_cluster.monitoring import lookup
 from aegis_cluster.monitoring.groups import NOT_ASKED
-from aegis_cluster.monitoring.states import judged
+from aegis_cluster.monitoring.states import summary_of
 
 if TYPE_CHECKING:
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.ui.watch import Watch
-    from aegis_cluster.monitoring.census import Found
+    from aegis_cluster.monitoring.consumer_collector import ConsumerList
     from aegis_cluster.monitoring.model import ConsumerSummary
 
 
-async def visible(watch: Watch, call: Call) -> Found:
+async def visible(watch: Watch, call: HttpCall) -> ConsumerList:
     return (await watch.consumers.get()).seen_by(visit_of(call.request).permits)
 
 
-async def visible_with(watch: Watch, call: Call, name: str) -> Found:
+async def visible_with(watch: Watch, call: HttpCall, name: str) -> ConsumerList:
     """Return the visible consumers, with an answer about this one even if lists lack the time."""
     found = await visible(watch, call)
-    if any(facts.unknown == NOT_ASKED and facts.subject.name == name for facts in found.facts):
+    if any(
+        observed.unknown == NOT_ASKED and observed.subject.name == name
+        for observed in found.observed
+    ):
         return (await lookup.take(watch.engine, name)).seen_by(visit_of(call.request).permits)
     return found
 
 
-async def listed(watch: Watch, call: Call) -> shapes.Consumers:
+async def listed(watch: Watch, call: HttpCall) -> shapes.Consumers:
     """List the consumers. Those that need attention come first, so that no page size hides them."""
     found = await visible(watch, call)
-    rows = list(map(judged, found.facts))
+    rows = list(map(summary_of, found.observed))
     if topic := call.request.query_params.get("topic"):
         rows = [row for row in rows if topic in (*row.reads, *row.writes)]
     text = wanted(call)
     rows = [row for row in rows if text in _words(row)]
     rows.sort(key=lambda row: not row.needs_attention)
-    troubled = sum(row.needs_attention for row in rows)
-    return shapes.Consumers(len(rows), troubled, page(call, rows), found.unknown)
+    with_problems = sum(row.needs_attention for row in rows)
+    return shapes.Consumers(len(rows), with_problems, page(call, rows), found.unknown)
 
 
 def _words(row: ConsumerSummary) -> str:

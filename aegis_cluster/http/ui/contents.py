@@ -14,7 +14,7 @@ from aegis_cluster.wire import exact_json
 
 if TYPE_CHECKING:
     from aegis_cluster.client.message import ReceivedMessage
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
 
 TURN_S: Final = 0.002
 """The CPU time for which a search keeps the event loop."""
@@ -24,7 +24,7 @@ class Codec(UsersPayloads):
     """Decodes and encodes messages. While a search uses it, it lets other requests have their
     turns."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: HttpCall) -> None:
         super().__init__(call)
         self._turns = call.turns
         self._turn_ends = 0.0

@@ -14,7 +14,7 @@ from aegis_cluster.monitoring.explain import gather
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.ui.watch import Watch
 
 KINDS: Final = (
@@ -31,7 +31,7 @@ WATCH_S: Final = 1.0
 SHARD_S: Final = 1.0
 
 
-async def explain(watch: Watch, call: Call) -> dict[str, Any]:
+async def explain(watch: Watch, call: HttpCall) -> dict[str, Any]:
     kind, name = (in_path(call.request, part) for part in ("what", "name"))
     engine = call.engine
     look = partial(_status, call.engine.cluster)

@@ -14,12 +14,12 @@ from aegis_cluster.http.ui.parameters import page, visibility, wanted
 from aegis_cluster.security.acl.model import Kind, Operation
 
 if TYPE_CHECKING:
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.ui.watch import Watch
     from aegis_cluster.ids import TopicPartition
 
 
-async def listed(watch: Watch, call: Call) -> shapes.Groups:
+async def listed(watch: Watch, call: HttpCall) -> shapes.Groups:
     text = wanted(call)
     sees = visibility(call, Kind.GROUP)
     sees_topic = visibility(call)
@@ -43,9 +43,9 @@ async def listed(watch: Watch, call: Call) -> shapes.Groups:
     return shapes.Groups(len(names), list(map(row, page(call, names))), unknown)
 
 
-async def describe(watch: Watch, call: Call) -> shapes.Group:
+async def describe(watch: Watch, call: HttpCall) -> shapes.Group:
     group = await call.engine.group(in_path(call.request, "group")).describe()
-    bounds = (await watch.survey_of(group.topics)).bounds
+    bounds = (await watch.snapshot_of(group.topics)).bounds
     lag = await ask_lag(call.engine.cluster, group, bounds, call.engine.deadline(None))
 
     def sources(some: Iterable[TopicPartition]) -> list[shapes.Source]:

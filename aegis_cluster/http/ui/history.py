@@ -81,22 +81,22 @@ class History:
         cost_ms = 5 * len(self._ends) + 50 * (len(self._last.groups) + len(self._last.queues or ()))
         return min(max(PAUSE_MS_MIN, cost_ms), PAUSE_MS_MAX)
 
-    def note(self, survey: StatusSnapshot, now_ms: int) -> None:
+    def note(self, snapshot: StatusSnapshot, now_ms: int) -> None:
         passed_ms = now_ms - self._last.time_ms
         if 0 <= passed_ms < STEP_MS:
             return
         rates: dict[str, float] = {}
         ends: dict[int, int | None] = {}
-        topics = list(filterfalse(is_internal_topic, survey.topics))
+        topics = list(filterfalse(is_internal_topic, snapshot.topics))
         newest = max(self._ends, default=0)
         for name in topics:
-            for row in survey.topics[name]:
+            for row in snapshot.topics[name]:
                 before = ends[row.log] = self._ends.get(row.log, 0 if row.log > newest else None)
                 if row.report:
                     end = ends[row.log] = max(row.report.high_watermark, before or 0)
                     if before is not None and end > before:
                         rates[name] = rates.get(name, 0) + (end - before) * 1000 / passed_ms
-        offline = [name for name in topics if None in survey.bounds[name]]
+        offline = [name for name in topics if None in snapshot.bounds[name]]
         self._ends = ends
         if 0 < passed_ms <= GAP_MS:
             self._last = self._last._replace(

@@ -17,7 +17,7 @@ from urllib.parse import parse_qs
 
 from uvicorn.server import ServerState
 
-from aegis_cluster.http.access import Entrance, Gate, Open
+from aegis_cluster.http.access import Gate, HttpListener, Open
 from aegis_cluster.http.app import application
 from aegis_cluster.http.authentication import Logins
 from aegis_cluster.http.data.engines import CLUSTER_S, Engines
@@ -25,7 +25,7 @@ from aegis_cluster.http.data.routes import DataRoutes
 from aegis_cluster.http.metrics.routes import MetricRoutes
 from aegis_cluster.http.responses import Refusal
 from aegis_cluster.http.schemas.routes import SchemaRoutes
-from aegis_cluster.http.server import STOP_S, Connection, config_of
+from aegis_cluster.http.server import STOP_S, HttpConnection, config_of
 from aegis_cluster.http.ui.pages import page_routes
 from aegis_cluster.http.ui.routes import dashboard_routes
 from aegis_cluster.http.ui.watch import Watch
@@ -108,7 +108,7 @@ async def dashboard(
         *page_routes(Open.TO_ALL),
         *SchemaRoutes(session, Examiner(workers.answer)).routes(),
     ]
-    app = application(table, Entrance(gate, has_users=True), host=host)
+    app = application(table, HttpListener(gate, has_users=True), host=host)
 
     async def with_login(scope: Scope, receive: Receive, send: Send) -> None:
         await _with_login(app, scope, receive, send)
@@ -118,13 +118,13 @@ async def dashboard(
         for part in (gate, workers, watch, metrics, engines):
             ends.push_async_callback(part.close)
         ends.push_async_callback(_end_requests, state)
-        accept = partial(Connection, config_of(with_login), state, {})
+        accept = partial(HttpConnection, config_of(with_login), state, {})
         server = await asyncio.get_running_loop().create_server(accept, sock=listener)
         ends.callback(server.close)
         if for_metrics is not None:
-            monitor = Entrance(gate, has_users=False, is_monitor=True)
+            monitor = HttpListener(gate, has_users=False, is_monitor=True)
             only = application([metrics.of_cluster()], monitor, host=for_metrics.getsockname()[0])
-            accept = partial(Connection, config_of(only), state, {})
+            accept = partial(HttpConnection, config_of(only), state, {})
             server = await asyncio.get_running_loop().create_server(accept, sock=for_metrics)
             ends.callback(server.close)
         watch.start_recording()

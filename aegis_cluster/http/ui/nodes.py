@@ -20,20 +20,20 @@ from aegis_cluster.errors import AegisError, UnsupportedVersion
 from aegis_cluster.http.access import SEE_NODES, visit_of
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.parameters import visibility
-from aegis_cluster.http.ui.watch import ANSWER_S, SURVEY_S
+from aegis_cluster.http.ui.watch import ANSWER_S, SNAPSHOT_S
 from aegis_cluster.security.acl.model import ANONYMOUS, CLUSTER_NAME, Kind, Mode, Operation
 from aegis_cluster.security.acl.rules import decide_for_any
 from aegis_cluster.wire.messages.moves import AskMoves, Moves
 from aegis_cluster.wire.messages.records import AskView
 
 if TYPE_CHECKING:
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.ui.watch import Watch
 
-TROUBLED_MAX: Final = 20
+PROBLEM_TOPICS_MAX: Final = 20
 
 
-async def me(watch: Watch, call: Call) -> shapes.Me:
+async def me(watch: Watch, call: HttpCall) -> shapes.Me:
     visit = visit_of(call.request)
     metadata = watch.engine.cluster.metadata
     acls = visit.authorizer.acls()
@@ -51,24 +51,24 @@ async def me(watch: Watch, call: Call) -> shapes.Me:
     )
 
 
-async def cluster(watch: Watch, call: Call) -> shapes.Cluster:
-    survey = await watch.survey_soon()
+async def cluster(watch: Watch, call: HttpCall) -> shapes.Cluster:
+    snapshot = await watch.snapshot_soon()
     pulse = await watch.pulse.get()
-    names = list(filterfalse(is_internal_topic, survey.topics))
-    seen = {name: survey.topics[name] for name in filter(visibility(call), names)}
-    rows = [*(row for name in names for row in survey.topics[name]), *survey.hidden]
-    internal = [row for name in survey.topics.keys() - names for row in survey.topics[name]]
+    names = list(filterfalse(is_internal_topic, snapshot.topics))
+    seen = {name: snapshot.topics[name] for name in filter(visibility(call), names)}
+    rows = [*(row for name in names for row in snapshot.topics[name]), *snapshot.hidden]
+    internal = [row for name in snapshot.topics.keys() - names for row in snapshot.topics[name]]
     leaders = Counter(row.leader for row in rows)
     replicas = Counter(node for row in rows for node in row.replicas)
     nodes = []
     for info, shards in pulse.nodes.items():
-        told = node_json(pulse, info)
-        disk = disk_of(survey.nodes.get(info, ()))
-        told["disk"] = disk and disk | {"total_bytes": disk["bytes"]}
-        told |= {"leaders": leaders[info.node] * any(shards), "replicas": replicas[info.node]}
-        nodes.append(msgspec.convert(told, shapes.Node))
-    troubled = [name for name in seen if any(row.is_under_replicated for row in seen[name])]
-    troubled.sort(key=lambda name: all(row.leader for row in seen[name]))
+        fields = node_json(pulse, info)
+        disk = disk_of(snapshot.nodes.get(info, ()))
+        fields["disk"] = disk and disk | {"total_bytes": disk["bytes"]}
+        fields |= {"leaders": leaders[info.node] * any(shards), "replicas": replicas[info.node]}
+        nodes.append(msgspec.convert(fields, shapes.Node))
+    with_problems = [name for name in seen if any(row.is_under_replicated for row in seen[name])]
+    with_problems.sort(key=lambda name: all(row.leader for row in seen[name]))
     controller = pulse.metadata.leader
     visible = sum(map(len, seen.values()))
     return shapes.Cluster(
@@ -78,14 +78,14 @@ async def cluster(watch: Watch, call: Call) -> shapes.Cluster:
         visible,
         leaders[None],
         sum(row.is_under_replicated for row in rows),
-        troubled[:TROUBLED_MAX],
+        with_problems[:PROBLEM_TOPICS_MAX],
         len(rows) - visible,
-        sum(row.is_under_replicated for row in (*internal, survey.metadata)),
-        survey.unknown,
+        sum(row.is_under_replicated for row in (*internal, snapshot.metadata)),
+        snapshot.unknown,
     )
 
 
-async def work(watch: Watch, call: Call) -> shapes.Work:
+async def work(watch: Watch, call: HttpCall) -> shapes.Work:
     plan = await watch.shared(_moves)
     backups = await watch.shared(_backups)
     sees = visibility(call)
@@ -118,7 +118,7 @@ async def work(watch: Watch, call: Call) -> shapes.Work:
 
 async def _moves(watch: Watch) -> Moves:
     try:
-        return await moves.ask(watch.engine.cluster, AskMoves(), watch.engine.deadline(SURVEY_S))
+        return await moves.ask(watch.engine.cluster, AskMoves(), watch.engine.deadline(SNAPSHOT_S))
     except UnsupportedVersion:  # nothing can move before the cluster is finalized
         return Moves([], [], 0, 0, is_rebalancing=False, rate=0)
 

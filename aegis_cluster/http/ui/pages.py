@@ -10,7 +10,7 @@ from starlette.datastructures import Headers
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Match
 
-from aegis_cluster.http.access import Declared, Open
+from aegis_cluster.http.access import DeclaredRoute, Open
 from aegis_cluster.http.responses import Refusal
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ HEADERS: Final = {
 }
 
 
-class _ForBrowsers(Declared):
+class _ForBrowsers(DeclaredRoute):
     """A route that leaves other clients to the registry, which has the same path."""
 
     def matches(self, scope: Scope) -> tuple[Match, Scope]:
@@ -45,11 +45,11 @@ class _ForBrowsers(Declared):
         return super().matches(scope) if is_browser else (Match.NONE, {})
 
 
-def page_routes(needs: Open) -> list[Declared]:
+def page_routes(needs: Open) -> list[DeclaredRoute]:
     return [
         _ForBrowsers("/", {"GET": (Open.TO_ALL, _to_dashboard)}),
-        Declared("/ui", {"GET": (needs, _file)}),
-        Declared("/ui/{file:path}", {"GET": (needs, _file)}),
+        DeclaredRoute("/ui", {"GET": (needs, _file)}),
+        DeclaredRoute("/ui/{file:path}", {"GET": (needs, _file)}),
     ]
 
 

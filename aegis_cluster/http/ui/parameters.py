@@ -11,14 +11,14 @@ from aegis_cluster.http.responses import Refusal
 from aegis_cluster.security.acl.model import Kind, Operation
 
 if TYPE_CHECKING:
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
 
 T = TypeVar("T")
 
 PAGE: Final = 50
 
 
-def visibility(call: Call, kind: Kind = Kind.TOPIC) -> Callable[[str], bool]:
+def visibility(call: HttpCall, kind: Kind = Kind.TOPIC) -> Callable[[str], bool]:
     """A function that tells whether the user may see the resource with a name."""
     visit = visit_of(call.request)
     known = dict[str, bool]()
@@ -31,12 +31,12 @@ def visibility(call: Call, kind: Kind = Kind.TOPIC) -> Callable[[str], bool]:
     return sees
 
 
-def wanted(call: Call) -> str:
+def wanted(call: HttpCall) -> str:
     """The text that a list is filtered by, to compare with `casefold`."""
     return call.request.query_params.get("q", "").casefold()
 
 
-def count(call: Call, name: str = "limit", default: int = PAGE) -> int:
+def count(call: HttpCall, name: str = "limit", default: int = PAGE) -> int:
     """Return a parameter as a number. Raises `Refusal`."""
     number = call.number(name)
     if number is not None and not 1 <= number <= ITEMS_MAX:
@@ -44,6 +44,6 @@ def count(call: Call, name: str = "limit", default: int = PAGE) -> int:
     return number or default
 
 
-def page(call: Call, rows: Sequence[T]) -> list[T]:
+def page(call: HttpCall, rows: Sequence[T]) -> list[T]:
     skip = call.number("skip") or 0
     return list(rows[skip : skip + count(call)])

@@ -27,7 +27,7 @@ from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.administration import affected, done
 from aegis_cluster.http.ui.contents import Codec, content_of, shown
 from aegis_cluster.http.ui.parameters import count, page, visibility, wanted
-from aegis_cluster.http.ui.watch import SURVEY_S
+from aegis_cluster.http.ui.watch import SNAPSHOT_S
 from aegis_cluster.limits import MIB
 from aegis_cluster.security.acl.model import Kind, Need, Operation
 from aegis_cluster.wire.messages.subscriptions import RUNNING_LISTED_MAX, DescribeSubscription
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
         SubscriptionDescription,
         SubscriptionListing,
     )
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.ui.watch import Watch
 
     Content = Callable[[], Awaitable[ReceivedMessage | None]]
@@ -51,7 +51,7 @@ PAGE_BYTES: Final = 8 * MIB
 HIDDEN: Final = "This user has no permission on the topic of the dead letters."
 
 
-async def listed(watch: Watch, call: Call) -> shapes.Queues:
+async def listed(watch: Watch, call: HttpCall) -> shapes.Queues:
     text = wanted(call)
     sees = visibility(call)
     sees_queue = visibility(call, Kind.QUEUE)
@@ -67,7 +67,7 @@ async def listed(watch: Watch, call: Call) -> shapes.Queues:
     )
 
 
-async def _with_letters(watch: Watch, call: Call, row: shapes.QueueRow) -> shapes.QueueRow:
+async def _with_letters(watch: Watch, call: HttpCall, row: shapes.QueueRow) -> shapes.QueueRow:
     if row.dead_letter_topic is None:
         return row if row.unknown else structs.replace(row, dead_letters=0)
     if row.dead_letter_topic == HIDDEN_TOPIC or not visibility(call)(row.dead_letter_topic):
@@ -80,7 +80,7 @@ async def _queues(watch: Watch) -> list[shapes.QueueRow]:
     """Describe all queues. Those that do not answer in time have only the figures of the list."""
     engine = watch.engine
     listings = await engine.list_subscriptions()
-    deadline = engine.deadline(SURVEY_S)
+    deadline = engine.deadline(SNAPSHOT_S)
 
     async def row(listing: SubscriptionListing) -> shapes.QueueRow:
         handle = engine.persistent_subscription(listing.topic, listing.name)
@@ -110,17 +110,17 @@ def _row(queue: SubscriptionDescription) -> shapes.QueueRow:
     )
 
 
-def _handle(call: Call, on_topic: Operation) -> PersistentSubscription:
+def _handle(call: HttpCall, on_topic: Operation) -> PersistentSubscription:
     """Return the queue that the path names. Raises `Forbidden`."""
     visit_of(call.request).require(Need(on_topic, Kind.TOPIC, call.topic_name))
     return call.engine.persistent_subscription(call.topic_name, in_path(call.request, "queue"))
 
 
-def _letters(call: Call, handle: PersistentSubscription) -> DeadLetters:
+def _letters(call: HttpCall, handle: PersistentSubscription) -> DeadLetters:
     return DeadLetters(handle.calls, lambda: call.engine.deadline(None))
 
 
-async def describe(watch: Watch, call: Call) -> shapes.Queue:
+async def describe(watch: Watch, call: HttpCall) -> shapes.Queue:
     queue = await _handle(call, Operation.DESCRIBE).describe()
     row = await _with_letters(watch, call, _row(queue))
     config = queue.config
@@ -142,7 +142,7 @@ async def describe(watch: Watch, call: Call) -> shapes.Queue:
     )
 
 
-async def running(watch: Watch, call: Call) -> shapes.RunningJobs:
+async def running(watch: Watch, call: HttpCall) -> shapes.RunningJobs:
     calls = _handle(call, Operation.DESCRIBE).calls
     text = wanted(call)
     request = DescribeSubscription(*calls.key, running=RUNNING_LISTED_MAX)
@@ -162,17 +162,17 @@ async def running(watch: Watch, call: Call) -> shapes.RunningJobs:
     return shapes.RunningJobs(len(jobs), page(call, jobs), unknown)
 
 
-async def pause(watch: Watch, call: Call) -> Response:
+async def pause(watch: Watch, call: HttpCall) -> Response:
     handle = _handle(call, Operation.READ)
     return await done(handle.pause(), handle.name, "paused")
 
 
-async def resume(watch: Watch, call: Call) -> Response:
+async def resume(watch: Watch, call: HttpCall) -> Response:
     handle = _handle(call, Operation.READ)
     return await done(handle.resume(), handle.name, "resumed")
 
 
-async def purge(watch: Watch, call: Call) -> Response:
+async def purge(watch: Watch, call: HttpCall) -> Response:
     handle = _handle(call, Operation.READ)
     (asked,) = await call.written(shapes.Purge)
     return await affected(handle.purge(delayed=asked.delayed))
@@ -181,7 +181,7 @@ async def purge(watch: Watch, call: Call) -> Response:
 # ---- messages that have failed
 
 
-async def dead(watch: Watch, call: Call) -> shapes.Letters:
+async def dead(watch: Watch, call: HttpCall) -> shapes.Letters:
     limit = count(call)
     text = wanted(call)
     codec = Codec(call)
@@ -213,7 +213,7 @@ def _size(content: shapes.Content) -> int:
 
 
 async def _failed(
-    call: Call, handle: PersistentSubscription, *, with_letters: bool
+    call: HttpCall, handle: PersistentSubscription, *, with_letters: bool
 ) -> AsyncGenerator[tuple[shapes.Letter, Content]]:
     """Yield parked messages, then dead letters, each with a function that reads its message."""
     is_newest = call.choice("sort", "newest", "oldest") == "newest"
@@ -222,8 +222,8 @@ async def _failed(
     for unwritten in (False, True):
         rows = await handle.calls.all_parked(deadline(None), unwritten=unwritten)
         for row in sorted(rows, key=attrgetter("time_ms"))[::-1] if is_newest else rows:
-            facts = row.partition, row.offset, row.count, row.reason, "", from_ms(row.time_ms)
-            letter = shapes.Letter("dead" if unwritten else "parked", *facts, None, unwritten)
+            details = row.partition, row.offset, row.count, row.reason, "", from_ms(row.time_ms)
+            letter = shapes.Letter("dead" if unwritten else "parked", *details, None, unwritten)
             yield letter, partial(parked_content, reader, handle.topic, row, deadline(None))
     if with_letters:
         stored = _letters(call, handle)
@@ -245,7 +245,7 @@ async def _content_of(letter: DeadLetter) -> ReceivedMessage:
     return letter.message
 
 
-async def _reads_letters(call: Call, handle: PersistentSubscription) -> bool:
+async def _reads_letters(call: HttpCall, handle: PersistentSubscription) -> bool:
     """Whether the user may read all dead letters that the queue has."""
     topic = (await handle.calls.open("look", call.engine.deadline(None))).rules.dead_letter
     permits = visit_of(call.request).permits
@@ -253,7 +253,7 @@ async def _reads_letters(call: Call, handle: PersistentSubscription) -> bool:
 
 
 async def _chosen(
-    call: Call, handle: PersistentSubscription
+    call: HttpCall, handle: PersistentSubscription
 ) -> tuple[set[tuple[int, int]], list[ParkedMessage] | None]:
     """Return the positions that the body names, and the parked messages among them; None: all."""
     (asked,) = await call.written(shapes.Replay)
@@ -268,7 +268,7 @@ async def _chosen(
     return positions, None if asked.all else list(filter(None, parked_messages))
 
 
-async def dismiss(watch: Watch, call: Call) -> Response:
+async def dismiss(watch: Watch, call: HttpCall) -> Response:
     handle = _handle(call, Operation.READ)
     positions, parked = await _chosen(call, handle)
     reads_letters = await _reads_letters(call, handle)
@@ -284,7 +284,7 @@ async def dismiss(watch: Watch, call: Call) -> Response:
     return await affected(dismiss_both())
 
 
-async def replay(watch: Watch, call: Call) -> shapes.Replayed | Response:
+async def replay(watch: Watch, call: HttpCall) -> shapes.Replayed | Response:
     handle = _handle(call, Operation.READ)
     positions, parked = await _chosen(call, handle)
     reads_letters = await _reads_letters(call, handle)
@@ -308,7 +308,7 @@ async def replay(watch: Watch, call: Call) -> shapes.Replayed | Response:
 # ---- delayed messages
 
 
-async def waiting_topics(watch: Watch, call: Call) -> shapes.WaitingTopics:
+async def waiting_topics(watch: Watch, call: HttpCall) -> shapes.WaitingTopics:
     sees = visibility(call)
     return shapes.WaitingTopics([row for row in await watch.shared(_counts) if sees(row.topic)])
 
@@ -317,7 +317,7 @@ async def _counts(watch: Watch) -> list[shapes.WaitingRow]:
     return [shapes.WaitingRow(**asdict(row)) for row in await watch.engine.count_waiting()]
 
 
-async def waiting(watch: Watch, call: Call) -> shapes.WaitingMessages:
+async def waiting(watch: Watch, call: HttpCall) -> shapes.WaitingMessages:
     codec = Codec(call)
     messages = []
     size = 0
@@ -335,7 +335,7 @@ async def waiting(watch: Watch, call: Call) -> shapes.WaitingMessages:
     return shapes.WaitingMessages(messages)
 
 
-async def cancel(watch: Watch, call: Call) -> shapes.Cancelled | Response:
+async def cancel(watch: Watch, call: HttpCall) -> shapes.Cancelled | Response:
     (asked,) = await call.written(shapes.Cancel)
     if not asked.id.startswith(f"{call.topic_name}:"):
         raise Misuse(f"{asked.id[:300]!r} is not the id of a message for {call.topic_name}.")

@@ -12,16 +12,16 @@ from aegis_cluster.http.ui.parameters import visibility
 from aegis_cluster.security.acl.model import Kind, Need, Operation
 
 if TYPE_CHECKING:
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.ui.history import Sample
     from aegis_cluster.http.ui.watch import Watch
     from aegis_cluster.monitoring.groups import Groups
 
 
-async def rates(watch: Watch, call: Call) -> shapes.Rates:
+async def rates(watch: Watch, call: HttpCall) -> shapes.Rates:
     plot = _Plot(call, await watch.groups_soon())
     points = []
-    await watch.survey_soon()
+    await watch.snapshot_soon()
     if plot.queue:
         await watch.queues.get()
     since_ms = call.number("since") or 0
@@ -35,7 +35,7 @@ async def rates(watch: Watch, call: Call) -> shapes.Rates:
 class _Plot:
     """The topics and groups that a request asks for."""
 
-    def __init__(self, call: Call, groups: Groups) -> None:
+    def __init__(self, call: HttpCall, groups: Groups) -> None:
         self._topic, self._group = map(call.request.query_params.get, ("topic", "group"))
         self._sees = visibility(call)
         self._sees_group = visibility(call, Kind.GROUP)

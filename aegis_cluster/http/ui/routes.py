@@ -33,10 +33,10 @@ from aegis_cluster.security.acl.model import Kind, Operation
 
 if TYPE_CHECKING:
     from aegis_cluster.http.access import Needs
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.ui.watch import Watch
 
-    Handler = Callable[[Watch, Call], Awaitable[Any]]
+    Handler = Callable[[Watch, HttpCall], Awaitable[Any]]
 
 _TEXT: Final = {"type": "string"}
 _TEXTS: Final = {"type": "array", "items": _TEXT}
@@ -95,7 +95,7 @@ def dashboard_routes(watch: Watch) -> list[Described]:
     def row(
         name: str, line: str, needs: Needs, handler: Handler, *more: Any, **options: Any
     ) -> Described:
-        async def handle(call: Call) -> Any:
+        async def handle(call: HttpCall) -> Any:
             result = await handler(watch, call)
             is_ready = isinstance(result, Response) or options.get("is_followed")
             return result if is_ready else answer(result)
@@ -144,12 +144,12 @@ def dashboard_routes(watch: Watch) -> list[Described]:
         row(
             "search", "GET /topics/{topic}/search", _READ, searching.search,
             "Search the stored messages.", shapes.Line, (*_SEARCH, "first", "last"),
-            is_followed=True, form=searching.Lines,
+            is_followed=True, form=searching.JsonLinesResponse,
         ),
         row(
             "keys", "GET /topics/{topic}/keys", _READ, searching.keys,
             "The newest record of each key, the newest first.", shapes.Line, _SEARCH,
-            is_followed=True, form=searching.Lines,
+            is_followed=True, form=searching.JsonLinesResponse,
         ),
         row(
             "tail", "GET /topics/{topic}/tail", _READ, searching.tail,

@@ -17,14 +17,14 @@ from aegis_cluster.basics.topic_roles import SCHEDULES_PREFIX
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.parameters import page, visibility, wanted
-from aegis_cluster.http.ui.watch import SURVEY_S
+from aegis_cluster.http.ui.watch import SNAPSHOT_S
 
 if TYPE_CHECKING:
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.ui.watch import Watch
 
 
-async def listed(watch: Watch, call: Call) -> shapes.Schedules:
+async def listed(watch: Watch, call: HttpCall) -> shapes.Schedules:
     text = wanted(call)
     sees = visibility(call)
     seen = [row for row in await watch.shared(_by_topic) if sees(SCHEDULES_PREFIX + row[0])]
@@ -42,7 +42,7 @@ async def listed(watch: Watch, call: Call) -> shapes.Schedules:
 async def _by_topic(watch: Watch) -> list[tuple[str, list[ScheduleDescription] | None]]:
     async def of(topic: str) -> tuple[str, list[ScheduleDescription] | None]:
         with suppress(AegisError, TimeoutError):
-            async with asyncio.timeout(SURVEY_S):
+            async with asyncio.timeout(SNAPSHOT_S):
                 return topic, await ScheduleStore(watch.engine, topic).describe()
         return topic, None
 

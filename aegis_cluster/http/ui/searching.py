@@ -43,13 +43,13 @@ from aegis_cluster.wire import exact_json
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.scan import Ranges
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.data.shapes import Problem
     from aegis_cluster.http.ui.watch import Watch
     from aegis_cluster.wire.descriptions import TopicInfo
 
 FOUND: Final = 100
-TELL_S: Final = 0.25
+PROGRESS_S: Final = 0.25
 KEYS_MAX: Final = 200_000
 TAIL_S: Final = 0.5
 TAIL_MAX: Final = 100
@@ -60,7 +60,7 @@ FLOODED_S: Final = 2.0
 """The pause of a tail that cannot keep up, and so only shows samples."""
 
 
-class Lines(following.Following):
+class JsonLinesResponse(following.Following):
     """An answer of JSON lines, which ends with its connection."""
 
     media_type = "application/x-ndjson"
@@ -69,7 +69,7 @@ class Lines(following.Following):
     def _last(self, problem: Problem) -> bytes:
         return _line(shapes.Line(problem=problem))
 
-    async def _pieces(self) -> AsyncGenerator[bytes]:
+    async def _chunks(self) -> AsyncGenerator[bytes]:
         now = asyncio.get_running_loop().time
         look_at = now() + following.LOOK_S
         async for _, line in self._items:
@@ -83,14 +83,14 @@ def _line(line: shapes.Line) -> bytes:
     return exact_json.write(line) + b"\n"
 
 
-class _Reader(Searcher):
+class _UserSearcher(Searcher):
     """A search for the user of a request.
 
     ranges: where, if not as the search says.
     """
 
     def __init__(
-        self, call: Call, codec: Codec, search: Search, ranges: Ranges | None = None
+        self, call: HttpCall, codec: Codec, search: Search, ranges: Ranges | None = None
     ) -> None:
         def deadline() -> float:
             return call.engine.deadline(None)
@@ -120,29 +120,29 @@ class _Reader(Searcher):
                     await hits.put(message)
 
         now = asyncio.get_running_loop().time
-        tell_at = now() + TELL_S
+        report_at = now() + PROGRESS_S
         async with meanwhile(search()) as (searching,):
             while not (searching.done() and hits.empty()):
                 if hits.empty():
                     async with meanwhile(hits.get()) as (getting,):
                         both = searching, getting
-                        await asyncio.wait(both, timeout=TELL_S, return_when="FIRST_COMPLETED")
+                        await asyncio.wait(both, timeout=PROGRESS_S, return_when="FIRST_COMPLETED")
                     if not getting.cancelled():
                         yield getting.result()
                 else:
                     yield hits.get_nowait()
-                if now() >= tell_at:
-                    tell_at = now() + TELL_S
+                if now() >= report_at:
+                    report_at = now() + PROGRESS_S
                     yield None
             searching.result()
         yield None
 
 
-class _Oldest(_Reader):
+class _Oldest(_UserSearcher):
     """The oldest by timestamp among the first matches of each partition. A plain search would give
     those of the partition that answers first."""
 
-    def __init__(self, call: Call, codec: Codec, search: Search, most: int) -> None:
+    def __init__(self, call: HttpCall, codec: Codec, search: Search, most: int) -> None:
         super().__init__(call, codec, search)
         self._most = most
 
@@ -164,7 +164,7 @@ class _Oldest(_Reader):
 # ---- the conditions in a query
 
 
-def _search_in(call: Call, info: TopicInfo) -> Search:
+def _search_in(call: HttpCall, info: TopicInfo) -> Search:
     """Build the search from the query's parameters. Raises `Misuse`, `Refusal`."""
     query = call.request.query_params
     partition = call.number("partition")
@@ -210,11 +210,13 @@ def _time(text: str, what: str) -> datetime:
 # ---- the routes
 
 
-async def at(call: Call, codec: Codec, info: TopicInfo, where: shapes.Coordinates) -> FoundMessage:
+async def at(
+    call: HttpCall, codec: Codec, info: TopicInfo, where: shapes.Coordinates
+) -> FoundMessage:
     """The message at a place. Raises `Refusal`."""
     if where.partition < len(info.partitions):
         search = Search(info.name, partition=where.partition, offset=where.offset)
-        async with aclosing(_Reader(call, codec, search).run()) as matches:
+        async with aclosing(_UserSearcher(call, codec, search).run()) as matches:
             async for message in matches:
                 return message
     raise Refusal(
@@ -224,19 +226,19 @@ async def at(call: Call, codec: Codec, info: TopicInfo, where: shapes.Coordinate
     )
 
 
-async def at_offset(watch: Watch, call: Call) -> shapes.Shown:
+async def at_offset(watch: Watch, call: HttpCall) -> shapes.Shown:
     numbers = (whole(in_path(call.request, name), name) for name in ("partition", "offset"))
     message = await at(call, Codec(call), await call.topic(), shapes.Coordinates(*numbers))
     return shown(message.stored, message)
 
 
-async def search(watch: Watch, call: Call) -> following.Items:
+async def search(watch: Watch, call: HttpCall) -> following.Items:
     asked = _search_in(call, await call.topic())
     codec = Codec(call)
     first = count(call, "first", 0)
     if first and asked.last:
         raise Misuse("Give either `first` or `last`.")
-    reader = _Oldest(call, codec, asked, first) if first else _Reader(call, codec, asked)
+    reader = _Oldest(call, codec, asked, first) if first else _UserSearcher(call, codec, asked)
     limit = count(call, default=0 if first or asked.last else FOUND)
     await reader.check_start()
 
@@ -259,14 +261,14 @@ async def search(watch: Watch, call: Call) -> following.Items:
     return lines()
 
 
-async def keys(watch: Watch, call: Call) -> following.Items:
+async def keys(watch: Watch, call: HttpCall) -> following.Items:
     """Conditions choose among the newest records, so they never bring back an older one. Only the
     places are kept, and the records that are shown are read again."""
     info = await call.topic()
     codec = Codec(call)
     limit = count(call, default=FOUND)
     asked = replace(_search_in(call, info), last=None)
-    reader = _Reader(call, codec, replace(asked, conditions=Conditions(asked.conditions.key)))
+    reader = _UserSearcher(call, codec, replace(asked, conditions=Conditions(asked.conditions.key)))
     await reader.check_start()
 
     async def lines() -> following.Items:
@@ -304,7 +306,9 @@ async def keys(watch: Watch, call: Call) -> following.Items:
     return lines()
 
 
-async def _all_at(call: Call, codec: Codec, positions: list[tuple[int, int]]) -> list[FoundMessage]:
+async def _all_at(
+    call: HttpCall, codec: Codec, positions: list[tuple[int, int]]
+) -> list[FoundMessage]:
     """The messages that are still at these partitions and offsets, in this order."""
     engine = call.engine
     info = await call.topic()
@@ -313,7 +317,7 @@ async def _all_at(call: Call, codec: Codec, positions: list[tuple[int, int]]) ->
     return [FoundMessage(message, await codec.decoded(message)) for message in stored]
 
 
-async def tail(watch: Watch, call: Call) -> following.Items:
+async def tail(watch: Watch, call: HttpCall) -> following.Items:
     """A live tail, which skips messages while more arrive than it shows, and says how many."""
     info = await call.topic()
     codec = Codec(call)
@@ -360,7 +364,7 @@ async def tail(watch: Watch, call: Call) -> following.Items:
                 offsets.update({number: span.start for number, span in new.items()})
                 yield event_id(), shapes.Arrival(skipped=skipped)
             if any(new.values()):
-                async with aclosing(_Reader(call, codec, search, new).run()) as matches:
+                async with aclosing(_UserSearcher(call, codec, search, new).run()) as matches:
                     async for message in matches:
                         offsets[message.partition] = message.offset + 1
                         yield event_id(), shapes.Arrival(shown(message.stored, message))

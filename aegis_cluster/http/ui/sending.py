@@ -39,12 +39,12 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
     from aegis_cluster.client.read.search import FoundMessage
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.data.publishing import Publishing
     from aegis_cluster.http.ui.watch import Watch
 
 
-async def send(publishing: Publishing, watch: Watch, call: Call) -> Receipt | Response:
+async def send(publishing: Publishing, watch: Watch, call: HttpCall) -> Receipt | Response:
     items = await call.written(Any)
     is_printed = len(items) == 1 and is_message(items[0])
     (message,) = await messages_of(call, items) if is_printed else [await _drafted(call)]
@@ -52,7 +52,7 @@ async def send(publishing: Publishing, watch: Watch, call: Call) -> Receipt | Re
     return answer(outcome, outcome.error_code) if isinstance(outcome, Problem) else outcome[0]
 
 
-async def _drafted(call: Call) -> NewMessage:
+async def _drafted(call: HttpCall) -> NewMessage:
     (draft,) = await call.written(shapes.Draft)
     codec = Codec(call)
     given = sum(field is not UNSET for field in (draft.payload, draft.json, draft.text))

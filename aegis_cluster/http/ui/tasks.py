@@ -17,13 +17,13 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
     from aegis_cluster.client.tasks.status import TaskStatus
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.ui.watch import Watch
 
 TEXT_CHARS_MAX: Final = 20_000
 
 
-async def listed(watch: Watch, call: Call) -> shapes.TaskList:
+async def listed(watch: Watch, call: HttpCall) -> shapes.TaskList:
     topic = call.topic_name
     asked = call.request.query_params
     if task_id := asked.get("id"):
@@ -36,7 +36,7 @@ async def listed(watch: Watch, call: Call) -> shapes.TaskList:
     return shapes.TaskList(list(map(_row, found)))
 
 
-async def cancel(watch: Watch, call: Call) -> shapes.Cancelled | Response:
+async def cancel(watch: Watch, call: HttpCall) -> shapes.Cancelled | Response:
     (asked,) = await call.written(shapes.Cancel)
     _check_id(call, asked.id)
     try:
@@ -46,24 +46,24 @@ async def cancel(watch: Watch, call: Call) -> shapes.Cancelled | Response:
         return answer(problem, problem.error_code)
 
 
-async def cancel_key(watch: Watch, call: Call) -> Response:
+async def cancel_key(watch: Watch, call: HttpCall) -> Response:
     (asked,) = await call.written(shapes.CancelKey)
     return await affected(call.engine.cancel_tasks(call.topic_name, key=asked.key))
 
 
-async def retry(watch: Watch, call: Call) -> Response:
+async def retry(watch: Watch, call: HttpCall) -> Response:
     (asked,) = await call.written(shapes.Cancel)
     _check_id(call, asked.id)
     return await affected(call.engine.task(asked.id).retry())
 
 
-async def dismiss(watch: Watch, call: Call) -> Response:
+async def dismiss(watch: Watch, call: HttpCall) -> Response:
     (asked,) = await call.written(shapes.Cancel)
     _check_id(call, asked.id)
     return await affected(call.engine.task(asked.id).dismiss())
 
 
-def _check_id(call: Call, task_id: str) -> None:
+def _check_id(call: HttpCall, task_id: str) -> None:
     """The user's permissions were checked for the topic in the path."""
     if not task_id.startswith(f"{call.topic_name}:"):
         raise Misuse(f"{task_id[:300]!r} is not the ID of a task of {call.topic_name}.")

@@ -16,7 +16,7 @@ from aegis_cluster.wire.models.schema import is_of_a_model
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.search import FoundMessage
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.ui.contents import Codec
 
 Encode: TypeAlias = "Callable[[Any], Any]"
@@ -37,7 +37,7 @@ class TopicSchema:
         self._newest = newest
 
     @classmethod
-    async def of(cls, call: Call, codec: Codec) -> TopicSchema:
+    async def of(cls, call: HttpCall, codec: Codec) -> TopicSchema:
         """The gateway reads the messages, because a writer need not have the permission to."""
         topic = (await call.topic()).name
         newest = []

@@ -25,40 +25,40 @@ from aegis_cluster.wire.view_topics import view_in
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status_snapshot import PartitionStatus, StatusSnapshot
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.ui.watch import Watch
 
 SKIPPED_MAX: Final = 100
 
 
-async def listed(watch: Watch, call: Call) -> shapes.Topics:
+async def listed(watch: Watch, call: HttpCall) -> shapes.Topics:
     order = call.choice("sort", "name", "messages", "bytes", "rate")
     kind = call.choice("kind", "", "topic", "events", "cdc", "table")
     text = wanted(call)
     sees = visibility(call)
-    survey = await watch.survey()
+    snapshot = await watch.snapshot()
     rows = [
-        _row(watch, survey, name)
-        for name, info in sorted(survey.infos.items())
+        _row(watch, snapshot, name)
+        for name, info in sorted(snapshot.infos.items())
         if text in name.casefold()
         and kind in ("", "table", "events" if info.settings.holds_events else info.settings.kind)
         and not is_internal_topic(name)
         and sees(name)
     ]
     if kind == "table":  # users' topics and views, for SQL
-        rows = [r for r in rows if survey.infos[r.name].role.is_listed or r.table != r.name]
-    rows.sort(key=lambda row: not survey.infos[row.name].role.is_listed)
+        rows = [r for r in rows if snapshot.infos[r.name].role.is_listed or r.table != r.name]
+    rows.sort(key=lambda row: not snapshot.infos[row.name].role.is_listed)
     if order != "name":
         rows.sort(key=lambda row: -(getattr(row, order) or 0))
     return shapes.Topics(len(rows), page(call, rows))
 
 
-def _row(watch: Watch, survey: StatusSnapshot, name: str) -> shapes.TopicRow:
-    settings = survey.infos[name].settings
-    partitions = survey.topics[name]
+def _row(watch: Watch, snapshot: StatusSnapshot, name: str) -> shapes.TopicRow:
+    settings = snapshot.infos[name].settings
+    partitions = snapshot.topics[name]
     led = [row.report for row in partitions if row.report]
     leaderless = len(partitions) - len(led)
-    view = view_in(name) if survey.infos[name].role is PROCESSOR else None
+    view = view_in(name) if snapshot.infos[name].role is PROCESSOR else None
     return shapes.TopicRow(
         name,
         ".".join(view) if view else name,
@@ -75,22 +75,22 @@ def _row(watch: Watch, survey: StatusSnapshot, name: str) -> shapes.TopicRow:
     )
 
 
-def _partition(survey: StatusSnapshot, number: int, row: PartitionStatus) -> shapes.PartitionRow:
-    told = partition_json(survey, number, row)
-    told |= {"start": told["log_start"], "end": told["high_watermark"]}
-    return msgspec.convert(told, shapes.PartitionRow)
+def _partition(snapshot: StatusSnapshot, number: int, row: PartitionStatus) -> shapes.PartitionRow:
+    fields = partition_json(snapshot, number, row)
+    fields |= {"start": fields["log_start"], "end": fields["high_watermark"]}
+    return msgspec.convert(fields, shapes.PartitionRow)
 
 
-async def describe(watch: Watch, call: Call) -> shapes.TopicDetails:
+async def describe(watch: Watch, call: HttpCall) -> shapes.TopicDetails:
     info = await call.topic()
     sees = visibility(call, Kind.GROUP)
     name = info.name
     permits = visit_of(call.request).permits
-    survey = await watch.survey_of([name])
+    snapshot = await watch.snapshot_of([name])
     groups = await watch.groups_soon()
-    if name not in survey.infos:
+    if name not in snapshot.infos:
         raise NotReady(f"The nodes have not reported on {name} yet.")
-    row = _row(watch, survey, name)
+    row = _row(watch, snapshot, name)
     lags = {n: g.lag.by_topic().get(name) for n, g in groups.by_name.items() if sees(n)}
     is_silent = any(groups.by_name[reader].type is None for reader in lags)
     takes_messages = info.role.is_listed and not (row.holds_events or row.kind == "cdc")
@@ -105,7 +105,7 @@ async def describe(watch: Watch, call: Call) -> shapes.TopicDetails:
             permits(Operation.READ, Kind.TOPIC, name),
             takes_messages and permits(Operation.WRITE, Kind.TOPIC, name),
         ),
-        partition_list=[_partition(survey, *each) for each in enumerate(survey.topics[name])],
+        partition_list=[_partition(snapshot, *each) for each in enumerate(snapshot.topics[name])],
         groups=[shapes.Reader(n, lag.total, lag.unknown) for n, lag in lags.items() if lag],
         unknown=groups.unknown or ("Some groups have not answered." if is_silent else None),
         options={k.replace("-", "_"): v for k, v in settings_in_words(info.settings).items()},
@@ -115,18 +115,18 @@ async def describe(watch: Watch, call: Call) -> shapes.TopicDetails:
     )
 
 
-async def _queues_of(watch: Watch, call: Call, topic: str) -> list[str] | None:
+async def _queues_of(watch: Watch, call: HttpCall, topic: str) -> list[str] | None:
     with suppress(AegisError):
         found = await watch.engine.list_subscriptions(topic, timeout=ANSWER_S)
         return list(filter(visibility(call, Kind.QUEUE), (queue.name for queue in found)))
     return None
 
 
-async def feeds(watch: Watch, call: Call) -> shapes.Feeds:
+async def feeds(watch: Watch, call: HttpCall) -> shapes.Feeds:
     sees = visibility(call)
-    survey = await watch.survey()
-    names = (name for name in survey.topics if survey.infos[name].settings.kind == "cdc")
-    rows = [_row(watch, survey, name) for name in names if sees(name)]
+    snapshot = await watch.snapshot()
+    names = (name for name in snapshot.topics if snapshot.infos[name].settings.kind == "cdc")
+    rows = [_row(watch, snapshot, name) for name in names if sees(name)]
     visit = visit_of(call.request)
 
     def may_read(feed: str) -> bool:

@@ -23,7 +23,7 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.http.cache import Cached
 from aegis_cluster.http.metrics.connectors import Connectors
 from aegis_cluster.http.ui.history import History
-from aegis_cluster.monitoring.census import Census, Found
+from aegis_cluster.monitoring.consumer_collector import ConsumerCollector, ConsumerList
 from aegis_cluster.monitoring.groups import GROUPS_AT_ONCE, GroupCollector, Groups
 from aegis_cluster.wire.messages.subscriptions import DescribeSubscription
 
@@ -41,7 +41,7 @@ HURRIED_SHARE: Final = 0.25
 HURRY_S: Final = 10.0
 ANSWER_S: Final = 1.0
 """A shard that takes longer to say that it lives counts as down."""
-SURVEY_S: Final = 3.0
+SNAPSHOT_S: Final = 3.0
 GLANCE_S: Final = 0.3
 
 
@@ -57,20 +57,20 @@ class Watch:
         """The reports of all shards about the log of the metadata."""
         self.groups = Cached(self._ask_groups, fresh_s=FRESH_S, share=SHARE)
         self.queues = Cached(self._ask_queues, fresh_s=FRESH_S, share=SHARE)
-        self._calm = Cached(self._survey_all, fresh_s=FRESH_S, share=SHARE)
-        self._hurried = Cached(self._survey_all, fresh_s=PULSE_S, share=HURRIED_SHARE)
+        self._calm = Cached(self._take_snapshot, fresh_s=FRESH_S, share=SHARE)
+        self._hurried = Cached(self._take_snapshot, fresh_s=PULSE_S, share=HURRIED_SHARE)
         self._shared: dict[object, Cached[Any]] = {}
         self._collector = GroupCollector(session)
-        self._census = Census(session, self._collector)
-        self.consumers = Cached(self._take_census, fresh_s=FRESH_S, share=HURRIED_SHARE)
+        self._consumer_collector = ConsumerCollector(session, self._collector)
+        self.consumers = Cached(self._collect_consumers, fresh_s=FRESH_S, share=HURRIED_SHARE)
         self._tasks = Tasks()
-        self.letter_counts = self._census.letter_counts
+        self.letter_counts = self._consumer_collector.letter_counts
         self._dialled: set[str] = set()
         self._silent: set[str] = set()
         self._state: object = None
         self._hurry_until = 0.0
-        self._survey: StatusSnapshot | None = None
-        self._surveyed: StatusSnapshot
+        self._snapshot: StatusSnapshot | None = None
+        self._groups_snapshot: StatusSnapshot
         """The survey that belongs to `_groups`."""
         self._groups = Groups({}, "The groups have not answered yet.")
 
@@ -108,7 +108,7 @@ class Watch:
 
     async def _catch_up(self) -> None:
         with suppress(AegisError):  # the nodes that are known can still be asked
-            await self.engine.cluster.catch_up(None, self.engine.deadline(SURVEY_S))
+            await self.engine.cluster.catch_up(None, self.engine.deadline(SNAPSHOT_S))
 
     async def _dial(self, endpoint: str) -> None:
         if endpoint not in self._dialled:
@@ -121,22 +121,22 @@ class Watch:
 
     # ---- partitions
 
-    async def survey(self) -> StatusSnapshot:
+    async def snapshot(self) -> StatusSnapshot:
         """All topics. Raises `Unavailable` if no node has ever answered."""
         await self.pulse.get()
         is_hurried = self.engine.cluster.now() < self._hurry_until
         return await (self._hurried if is_hurried else self._calm).get()
 
-    async def survey_soon(self) -> StatusSnapshot:
+    async def snapshot_soon(self) -> StatusSnapshot:
         """A survey, or the one before if that takes long."""
-        if self._survey is None:
-            return await self.survey()
+        if self._snapshot is None:
+            return await self.snapshot()
         with suppress(TimeoutError):
             async with asyncio.timeout(GLANCE_S):
-                return await self.survey()
-        return self._survey
+                return await self.snapshot()
+        return self._snapshot
 
-    async def survey_of(self, topics: Sequence[str]) -> StatusSnapshot:
+    async def snapshot_of(self, topics: Sequence[str]) -> StatusSnapshot:
         """Some topics, at this moment."""
         await self.pulse.get()
         cluster = self.engine.cluster
@@ -144,23 +144,23 @@ class Watch:
             await cluster.catch_up(topics, cluster.deadline_in(GLANCE_S))
         await cluster.look_up(topics, self.engine.deadline(None))
         return await take_status_snapshot(
-            cluster, cluster.deadline_in(SURVEY_S), topics, self._is_down
+            cluster, cluster.deadline_in(SNAPSHOT_S), topics, self._is_down
         )
 
-    async def _survey_all(self) -> StatusSnapshot:
+    async def _take_snapshot(self) -> StatusSnapshot:
         cluster = self.engine.cluster
-        self._survey = await take_status_snapshot(
-            cluster, cluster.deadline_in(SURVEY_S), None, self._is_down
+        self._snapshot = await take_status_snapshot(
+            cluster, cluster.deadline_in(SNAPSHOT_S), None, self._is_down
         )
-        self.history.note(self._survey, now_ms())
-        return self._survey
+        self.history.note(self._snapshot, now_ms())
+        return self._snapshot
 
     # ---- groups
 
     async def _ask_groups(self) -> Groups:
-        survey = await self.survey()
-        self._groups = await self._collector.groups_at(survey)
-        self._surveyed = survey
+        snapshot = await self.snapshot()
+        self._groups = await self._collector.groups_at(snapshot)
+        self._groups_snapshot = snapshot
         self.history.note_groups(self._groups)
         return self._groups
 
@@ -171,16 +171,16 @@ class Watch:
                 return await self.groups.get()
         return self._groups
 
-    async def _take_census(self) -> Found:
+    async def _collect_consumers(self) -> ConsumerList:
         groups = await self.groups.get()
-        return await self._census.at(self._surveyed, groups)
+        return await self._consumer_collector.at(self._groups_snapshot, groups)
 
     # ---- the history
 
     async def _ask_queues(self) -> None:
         cluster = self.engine.cluster
-        bounds = (await self.survey()).bounds
-        deadline = cluster.deadline_in(SURVEY_S)
+        bounds = (await self.snapshot()).bounds
+        deadline = cluster.deadline_in(SNAPSHOT_S)
 
         async def length(key: tuple[str, str]) -> int | None:
             ends = list(filter(None, bounds.get(key[0], ())))
@@ -193,7 +193,7 @@ class Watch:
             return None
 
         try:
-            listed = await self.engine.list_subscriptions(timeout=SURVEY_S)
+            listed = await self.engine.list_subscriptions(timeout=SNAPSHOT_S)
         except AegisError:
             self.history.note_queues(None)
         else:
@@ -223,5 +223,5 @@ class Watch:
         ]
         for recent in (*self._shared.values(), self.consumers, *caches):
             await recent.close()
-        await self._census.close()
+        await self._consumer_collector.close()
         await self._tasks.close()

@@ -16,7 +16,7 @@ def lacks_memory(deaths: Sequence[Mapping[str, Any]]) -> bool:
     return any(death["for_memory"] and death["ago_ms"] < ATTENTION_MS for death in deaths)
 
 
-def told(deaths: Sequence[Mapping[str, Any]]) -> list[str]:
+def sentences(deaths: Sequence[Mapping[str, Any]]) -> list[str]:
     """A sentence for each process and reason."""
     ages: dict[str, list[int]] = {}
     for death in deaths:

@@ -33,26 +33,26 @@ from aegis_cluster.ids import (
 )
 from aegis_cluster.monitoring.explain.findings import Explanation, Finding, counted, explanation
 from aegis_cluster.monitoring.explain.groups import (
-    GroupFacts,
-    ProgressFacts,
+    ObservedGroup,
+    ObservedProgress,
     explain_group,
     unknown_lag,
 )
 from aegis_cluster.monitoring.explain.partitions import (
-    PartitionFacts,
-    ReplicaFacts,
+    ObservedPartition,
+    ObservedReplica,
     explain_partition,
     without_coordinator,
 )
 from aegis_cluster.monitoring.explain.subscriptions import (
-    SubscriptionFacts,
+    ObservedSubscription,
     explain_subscription,
     label,
     unsettled,
 )
 from aegis_cluster.monitoring.explain.topics import (
-    ReaderFacts,
-    TopicFacts,
+    ObservedReader,
+    ObservedTopic,
     explain_topic,
     settings_in_words,
 )
@@ -70,7 +70,7 @@ if TYPE_CHECKING:
 ANSWER_S: Final = 4.0
 """The time that a coordinator has to answer, in seconds."""
 
-Partitions = dict[TopicPartition, PartitionFacts]
+Partitions = dict[TopicPartition, ObservedPartition]
 
 
 def metadata_topic(status: Mapping[str, Any]) -> list[dict[str, Any]]:
@@ -118,7 +118,7 @@ def partitions_of(status: Mapping[str, Any]) -> Partitions:
     for topic in (*status["topics"], *metadata_topic(status)):
         for report in topic["partitions"]:
             replicas = tuple(
-                ReplicaFacts(
+                ObservedReplica(
                     node=name,
                     alive=alive.get(name, False) or name in (*report["in_sync"], *reached),
                     in_sync=name in (*report["in_sync"], *report.get("unreached", ())),
@@ -129,7 +129,7 @@ def partitions_of(status: Mapping[str, Any]) -> Partitions:
                 for name in report["replicas"]
             )
             partition = TopicPartition(topic["name"], report["partition"])
-            partitions[partition] = PartitionFacts(
+            partitions[partition] = ObservedPartition(
                 str(partition),
                 replicas,
                 report["leader"],
@@ -170,7 +170,7 @@ async def topic(engine: StreamingEngine, look: Look, name: str) -> Explanation:
     settings = (await engine.describe_topic(name, timeout=ANSWER_S)).settings
     usual = settings_in_words(TopicConfig(kind=settings.kind).settings()).items()
     partitions = partitions_of(await look())
-    readers: tuple[ReaderFacts, ...] | None
+    readers: tuple[ObservedReader, ...] | None
     try:
         queues = await _subscriptions_of(engine, partitions, name)
         readers = (*await _groups_of(engine, partitions, name, {q.name for q in queues}), *queues)
@@ -178,19 +178,19 @@ async def topic(engine: StreamingEngine, look: Look, name: str) -> Explanation:
         if not _is_silence(error):
             raise
         readers = None
-    facts = TopicFacts(
+    observed = ObservedTopic(
         name,
         tuple(partitions[partition] for partition in sorted(partitions) if partition.topic == name),
         dict(setting for setting in settings_in_words(settings).items() if setting not in usual),
         readers,
         engine.cluster.metadata.has_acls,
     )
-    return explanation("topic", name, explain_topic(facts))
+    return explanation("topic", name, explain_topic(observed))
 
 
 async def _groups_of(
     engine: StreamingEngine, partitions: Partitions, topic: str, queues: set[str]
-) -> list[ReaderFacts]:
+) -> list[ObservedReader]:
     """The groups that read this topic, without the share groups of these queues."""
     readers = []
     bounds = _bounds(partitions)
@@ -199,20 +199,20 @@ async def _groups_of(
             lag = await ask_lag(engine.cluster, group, bounds, engine.deadline(ANSWER_S))
             lag = lag.by_topic().get(topic, lag)
             members = sum(topic in dict(member.target) for member in group.members)
-            readers.append(ReaderFacts("group", group.name, members, lag.total, lag.unknown))
+            readers.append(ObservedReader("group", group.name, members, lag.total, lag.unknown))
     return readers
 
 
 def _bounds(partitions: Partitions) -> dict[str, list[Bounds | None]]:
     bounds: dict[str, list[Bounds | None]] = {}
-    for partition, facts in partitions.items():
-        bounds.setdefault(partition.topic, []).append(facts.bounds)
+    for partition, observed in partitions.items():
+        bounds.setdefault(partition.topic, []).append(observed.bounds)
     return bounds
 
 
 async def _subscriptions_of(
     engine: StreamingEngine, partitions: Partitions, topic: str
-) -> list[ReaderFacts]:
+) -> list[ObservedReader]:
     readers = []
     for listing in await engine.list_subscriptions(topic, timeout=ANSWER_S):
         with suppress(SubscriptionNotFound):
@@ -221,7 +221,7 @@ async def _subscriptions_of(
             )
             lag = unsettled(described, partitions.values())
             readers.append(
-                ReaderFacts("subscription", described.name, len(described.consumers), lag)
+                ObservedReader("subscription", described.name, len(described.consumers), lag)
             )
     return readers
 
@@ -249,8 +249,8 @@ async def group(engine: StreamingEngine, look: Look, name: str, watch: float) ->
             "group", name, [without_coordinator(f"group {name}", coordinator, consequence)]
         )
     watched_ms = max(1, round((time.monotonic() - begun) * 1000))
-    facts = group_facts((before, after), (first, second), watched_ms)
-    return explanation("group", name, explain_group(facts))
+    observed = observed_group((before, after), (first, second), watched_ms)
+    return explanation("group", name, explain_group(observed))
 
 
 async def _share_group(
@@ -265,7 +265,7 @@ async def _share_group(
             lambda t: subscription(engine, look, f"{t}/{group.name}", watch), names
         )
     except (Forbidden, SubscriptionNotFound, TopicNotFound) as error:
-        reader = ReaderFacts("group", group.name, len(group.members), lag.total, lag.unknown)
+        reader = ObservedReader("group", group.name, len(group.members), lag.total, lag.unknown)
         what = f"Share group {group.name} has {counted(reader.consumers, 'member')}"
         do = f"Its queues would say more. {error}"
         is_stuck = bool(lag.total) and not group.members
@@ -273,29 +273,29 @@ async def _share_group(
     return [*unknown_lag(group.name, lag.unknown), *(f for part in parts for f in part.findings)]
 
 
-def group_facts(
+def observed_group(
     partitions: tuple[Partitions, Partitions],
     looks: tuple[GroupDescription, GroupDescription],
     watched_ms: int,
-) -> GroupFacts:
+) -> ObservedGroup:
     """Combine the two looks at a group."""
     lag = group_lag(looks[1], {}, _bounds(partitions[1]))
     progress = tuple(_progress(partition, partitions, looks) for partition in lag.partitions)
     topics = {partition.topic for partition in partitions[1]}
-    return GroupFacts(looks[1], progress, topics, watched_ms, lag.unknown)
+    return ObservedGroup(looks[1], progress, topics, watched_ms, lag.unknown)
 
 
 def _progress(
     partition: TopicPartition,
     partitions: tuple[Partitions, Partitions],
     looks: tuple[GroupDescription, GroupDescription],
-) -> ProgressFacts:
+) -> ObservedProgress:
     before, after = (known.get(partition) for known in partitions)
     # A negative position means that the group has not committed here yet.
     earlier, position = (
         offset if (offset := seen.positions.get(partition, -1)) >= 0 else None for seen in looks
     )
-    ends = [facts.high_watermark for facts in (before, after) if facts is not None]
+    ends = [observed.high_watermark for observed in (before, after) if observed is not None]
     grew = ends[1] - ends[0] if len(ends) == 2 and None not in ends else 0  # type: ignore[operator]
     moved = 0
     age = None
@@ -303,7 +303,7 @@ def _progress(
         moved = 1 if earlier is None else position - earlier  # 1: it committed for the first time
         committed_ms = looks[1].committed_ms.get(partition)
         age = max(0, time.time_ns() // 1_000_000 - committed_ms) if committed_ms else None
-    return ProgressFacts(partition, after, position, age, moved, grew)
+    return ObservedProgress(partition, after, position, age, moved, grew)
 
 
 def _is_silence(error: AegisError) -> bool:
@@ -313,7 +313,7 @@ def _is_silence(error: AegisError) -> bool:
 
 def _coordinator(
     partitions: Partitions, topic: str, key: str, error: AegisError
-) -> PartitionFacts | None:
+) -> ObservedPartition | None:
     """Find the partition whose leader coordinates `key`, and did not answer. Any other error is
     raised."""
     if not _is_silence(error):
@@ -346,8 +346,8 @@ async def subscription(engine: StreamingEngine, look: Look, name: str, watch: fl
     partitions = tuple(known[partition] for partition in sorted(known) if partition.topic == topic)
     moved = sum(max(0, end - first.positions.get(at, end)) for at, end in second.positions.items())
     settled = max(moved, sum(first.lag.values()) - sum(second.lag.values()))
-    facts = SubscriptionFacts(second, partitions, settled)
-    return explanation("subscription", name, explain_subscription(facts))
+    observed = ObservedSubscription(second, partitions, settled)
+    return explanation("subscription", name, explain_subscription(observed))
 
 
 async def _subscription(engine: StreamingEngine, name: str) -> tuple[str, str]:

@@ -14,7 +14,7 @@ from aegis_cluster.monitoring.explain.partitions import behind_transaction, with
 if TYPE_CHECKING:
     from aegis_cluster.client.read.consumer_group import GroupDescription, MemberDescription
     from aegis_cluster.ids import TopicPartition
-    from aegis_cluster.monitoring.explain.partitions import PartitionFacts
+    from aegis_cluster.monitoring.explain.partitions import ObservedPartition
 
 REBALANCE_MINUTES: Final = 5
 """As `limits.REBALANCE_TIMEOUT_MS`: a member that keeps a partition for longer is removed."""
@@ -26,7 +26,7 @@ HOW_TO_ACKNOWLEDGE: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class ProgressFacts:
+class ObservedProgress:
     """One partition that the group reads, or has read.
 
     position: the committed offset; None before the first commit.
@@ -36,7 +36,7 @@ class ProgressFacts:
     """
 
     source: TopicPartition
-    partition: PartitionFacts | None
+    partition: ObservedPartition | None
     position: int | None = None
     committed_ms_ago: int | None = None
     moved: int = 0
@@ -62,7 +62,7 @@ class ProgressFacts:
 
 
 @dataclass(frozen=True, slots=True)
-class GroupFacts:
+class ObservedGroup:
     """A group at the second look.
 
     topics: all that exist.
@@ -70,7 +70,7 @@ class GroupFacts:
     """
 
     group: GroupDescription
-    progress: tuple[ProgressFacts, ...]
+    progress: tuple[ObservedProgress, ...]
     topics: Collection[str]
     watched_ms: int
     unknown: str | None = None
@@ -101,25 +101,25 @@ def _is_silent(member: MemberDescription) -> bool:
     return member.silent_until_ms < member.session_timeout_ms * SILENT_SHARE
 
 
-def explain_group(facts: GroupFacts) -> list[Finding]:
+def explain_group(observed: ObservedGroup) -> list[Finding]:
     """Find everything that stops or slows the group, in the order in which to check it."""
     findings = [
-        *without_leader(read.partition for read in facts.progress),
-        *_unreported(facts),
-        *_lost_positions(facts),
-        *_without_members(facts),
-        *_missing_topics(facts),
-        *_dying_members(facts),
-        *_moving(facts),
-        *_unheld(facts),
-        *_stuck(facts),
-        *_trend(facts),
-        *_idle(facts),
-        *_full(facts),
+        *without_leader(read.partition for read in observed.progress),
+        *_unreported(observed),
+        *_lost_positions(observed),
+        *_without_members(observed),
+        *_missing_topics(observed),
+        *_dying_members(observed),
+        *_moving(observed),
+        *_unheld(observed),
+        *_stuck(observed),
+        *_trend(observed),
+        *_idle(observed),
+        *_full(observed),
     ]
-    if (facts.lag or not facts.unknown) and not any(finding.blocks for finding in findings):
-        findings.insert(0, _well(facts))
-    return [*findings, *unknown_lag(facts.name, facts.unknown)]
+    if (observed.lag or not observed.unknown) and not any(finding.blocks for finding in findings):
+        findings.insert(0, _well(observed))
+    return [*findings, *unknown_lag(observed.name, observed.unknown)]
 
 
 def unknown_lag(group: str, why: str | None) -> Iterator[Finding]:
@@ -127,39 +127,39 @@ def unknown_lag(group: str, why: str | None) -> Iterator[Finding]:
         yield Finding("lag_unknown", f"The lag of group {group} is unknown. {why}")
 
 
-def _waiting(reads: Collection[ProgressFacts]) -> str:
+def _waiting(reads: Collection[ObservedProgress]) -> str:
     is_bound = any(read.lag and read.position is None for read in reads)
     return "up to " * is_bound + counted(sum(read.lag for read in reads), "message", "wait")
 
 
-def _well(facts: GroupFacts) -> Finding:
-    held = len(facts.holders)
-    who = f"{counted(len(facts.members), 'member', 'hold')} {counted(held, 'partition')}"
-    if not facts.members:
-        return Finding("idle", f"Group {facts.name} has no members, and nothing waits for it.")
-    if facts.lag == 0:
-        return Finding("keeps_up", f"Group {facts.name} keeps up: {who}, and nothing waits.")
+def _well(observed: ObservedGroup) -> Finding:
+    held = len(observed.holders)
+    who = f"{counted(len(observed.members), 'member', 'hold')} {counted(held, 'partition')}"
+    if not observed.members:
+        return Finding("idle", f"Group {observed.name} has no members, and nothing waits for it.")
+    if observed.lag == 0:
+        return Finding("keeps_up", f"Group {observed.name} keeps up: {who}, and nothing waits.")
     return Finding(
         "moves",
-        f"Group {facts.name} makes progress: {who}, {_waiting(facts.progress)}.",
+        f"Group {observed.name} makes progress: {who}, {_waiting(observed.progress)}.",
     )
 
 
-def _full(facts: GroupFacts) -> Iterator[Finding]:
-    if len(facts.members) >= GROUP_MEMBERS_MAX:
+def _full(observed: ObservedGroup) -> Iterator[Finding]:
+    if len(observed.members) >= GROUP_MEMBERS_MAX:
         yield Finding(
             "limit_members",
-            f"Group {facts.name} has {GROUP_MEMBERS_MAX:,} members, which is the limit, so further"
+            f"Group {observed.name} has {GROUP_MEMBERS_MAX:,} members, which is the limit, so further"
             " ones cannot join.",
         )
 
 
-def _unreported(facts: GroupFacts) -> Iterator[Finding]:
+def _unreported(observed: ObservedGroup) -> Iterator[Finding]:
     """Partitions whose messages we cannot count."""
     held = [
         read.source
-        for read in facts.progress
-        if read.partition is None and read.source in facts.holders
+        for read in observed.progress
+        if read.partition is None and read.source in observed.holders
     ]
     if held:
         yield blocking(
@@ -170,8 +170,8 @@ def _unreported(facts: GroupFacts) -> Iterator[Finding]:
         )
 
 
-def _lost_positions(facts: GroupFacts) -> Iterator[Finding]:
-    for read in facts.progress:
+def _lost_positions(observed: ObservedGroup) -> Iterator[Finding]:
+    for read in observed.progress:
         if read.position is None or read.partition is None:
             continue
         start = read.partition.log_start
@@ -188,51 +188,51 @@ def _lost_positions(facts: GroupFacts) -> Iterator[Finding]:
             code,
             f"The group's position in {read.source}, {read.position}, is {where}: readers get"
             " OffsetOutOfRange.",
-            f"Stop the members and run `aegis group reset {facts.name} --to earliest --topic"
+            f"Stop the members and run `aegis group reset {observed.name} --to earliest --topic"
             f" {read.source.topic}`, or call seek() in the program.",
         )
 
 
-def _without_members(facts: GroupFacts) -> Iterator[Finding]:
-    if facts.members or facts.lag == 0:
+def _without_members(observed: ObservedGroup) -> Iterator[Finding]:
+    if observed.members or observed.lag == 0:
         return
-    last = facts.group.last
+    last = observed.group.last
     if last is not None:
         yield blocking(
             "nothing_acknowledged",
-            f"{_described(last)}, the last one of group {facts.name}, got"
+            f"{_described(last)}, the last one of group {observed.name}, got"
             f" {counted(last.unacknowledged, 'message')} and acknowledged none, so the next member"
             " gets them again.",
             HOW_TO_ACKNOWLEDGE,
             who=(last.member_id,),
         )
-    behind = [read for read in facts.progress if read.lag]
+    behind = [read for read in observed.progress if read.lag]
     yield blocking(
         "no_members",
-        f"Nobody reads: group {facts.name} has no members, and"
-        f" {_waiting(facts.progress)} in {counted(len(behind), 'partition')}.",
-        f'Start a consumer with group_id="{facts.name}".',
+        f"Nobody reads: group {observed.name} has no members, and"
+        f" {_waiting(observed.progress)} in {counted(len(behind), 'partition')}.",
+        f'Start a consumer with group_id="{observed.name}".',
     )
 
 
-def _missing_topics(facts: GroupFacts) -> Iterator[Finding]:
+def _missing_topics(observed: ObservedGroup) -> Iterator[Finding]:
     wanted: defaultdict[str, list[str]] = defaultdict(list)
-    for member in facts.members:
+    for member in observed.members:
         for topic in member.topics:
-            if topic not in facts.topics and not any(sign in topic for sign in "*?["):
+            if topic not in observed.topics and not any(sign in topic for sign in "*?["):
                 wanted[topic].append(member.member_id)
     for topic, names in sorted(wanted.items()):
         yield Finding(
             "no_such_topic",
             f"{listed(names)} subscribed to topic {topic}, which does not exist.",
             f"Create it (`aegis topic create {topic}`), or correct the name in the application.",
-            blocks=not facts.progress,
+            blocks=not observed.progress,
             who=tuple(names),
         )
 
 
-def _dying_members(facts: GroupFacts) -> Iterator[Finding]:
-    for member in facts.members:
+def _dying_members(observed: ObservedGroup) -> Iterator[Finding]:
+    for member in observed.members:
         if member.connected and not _is_silent(member):
             continue
         why = "is silent" if member.connected else "has lost its connection"
@@ -246,14 +246,14 @@ def _dying_members(facts: GroupFacts) -> Iterator[Finding]:
         )
 
 
-def _moving(facts: GroupFacts) -> Iterator[Finding]:
+def _moving(observed: ObservedGroup) -> Iterator[Finding]:
     """Partitions that one member must give up before another may read them."""
     takers = {
         partition: member
-        for member in facts.members
+        for member in observed.members
         for partition in set(member.target).difference(member.assigned)
     }
-    for member in facts.members:
+    for member in observed.members:
         if not member.revoking:
             continue
         to = sorted({takers[p].member_id for p in member.revoking if p in takers})
@@ -266,14 +266,14 @@ def _moving(facts: GroupFacts) -> Iterator[Finding]:
         )
 
 
-def _unheld(facts: GroupFacts) -> Iterator[Finding]:
-    if not facts.members:
+def _unheld(observed: ObservedGroup) -> Iterator[Finding]:
+    if not observed.members:
         return
-    followed = {partition.topic for member in facts.members for partition in member.target}
+    followed = {partition.topic for member in observed.members for partition in member.target}
     free = [
         read
-        for read in facts.progress
-        if read.lag and read.source not in facts.holders and read.source.topic in followed
+        for read in observed.progress
+        if read.lag and read.source not in observed.holders and read.source.topic in followed
     ]
     if free:
         yield blocking(
@@ -282,7 +282,7 @@ def _unheld(facts: GroupFacts) -> Iterator[Finding]:
             f" {_waiting(free)}.",
             "Assigning partitions takes a heartbeat or two; ask again.",
         )
-    left = sorted({read.source.topic for read in facts.progress if read.lag} - followed)
+    left = sorted({read.source.topic for read in observed.progress if read.lag} - followed)
     if left:
         yield Finding(
             "not_followed",
@@ -291,11 +291,11 @@ def _unheld(facts: GroupFacts) -> Iterator[Finding]:
         )
 
 
-def _stuck(facts: GroupFacts) -> Iterator[Finding]:
-    stuck: defaultdict[str, list[ProgressFacts]] = defaultdict(list)
-    members = {member.member_id: member for member in facts.members}
-    for read in facts.progress:
-        holder = facts.holders.get(read.source)
+def _stuck(observed: ObservedGroup) -> Iterator[Finding]:
+    stuck: defaultdict[str, list[ObservedProgress]] = defaultdict(list)
+    members = {member.member_id: member for member in observed.members}
+    for read in observed.progress:
+        holder = observed.holders.get(read.source)
         partition = read.partition
         if holder is None or partition is None or not read.is_stuck:
             continue
@@ -308,7 +308,7 @@ def _stuck(facts: GroupFacts) -> Iterator[Finding]:
         yield _not_committing(members[name], held)
 
 
-def _not_committing(member: MemberDescription, held: list[ProgressFacts]) -> Finding:
+def _not_committing(member: MemberDescription, held: list[ObservedProgress]) -> Finding:
     ages = [read.committed_ms_ago for read in held if read.committed_ms_ago is not None]
     since = f"for {seconds(min(ages))}" if ages else "yet"
     why = "so its handler is slow or stuck, or does not call ack()"
@@ -332,11 +332,11 @@ def _not_committing(member: MemberDescription, held: list[ProgressFacts]) -> Fin
     )
 
 
-def _trend(facts: GroupFacts) -> Iterator[Finding]:
-    moving = [read for read in facts.progress if read.lag and read.moved > 0]
+def _trend(observed: ObservedGroup) -> Iterator[Finding]:
+    moving = [read for read in observed.progress if read.lag and read.moved > 0]
     if not moving:
         return
-    per_s = 1000 / facts.watched_ms
+    per_s = 1000 / observed.watched_ms
     moved = sum(read.moved for read in moving) * per_s
     grew = sum(read.grew for read in moving) * per_s
     lag = sum(read.lag for read in moving)
@@ -354,14 +354,14 @@ def _trend(facts: GroupFacts) -> Iterator[Finding]:
         )
 
 
-def _idle(facts: GroupFacts) -> Iterator[Finding]:
-    idle = [m.member_id for m in facts.members if not (m.assigned or m.revoking or m.target)]
-    if idle and facts.progress:
+def _idle(observed: ObservedGroup) -> Iterator[Finding]:
+    idle = [m.member_id for m in observed.members if not (m.assigned or m.revoking or m.target)]
+    if idle and observed.progress:
         yield Finding(
             "idle_members",
             f"{listed(idle)} {'has' if len(idle) == 1 else 'have'} nothing to read:"
-            f" {counted(len(facts.members), 'member', 'share')}"
-            f" {counted(len(facts.holders), 'partition')}.",
+            f" {counted(len(observed.members), 'member', 'share')}"
+            f" {counted(len(observed.holders), 'partition')}.",
             "They are a reserve; with more partitions they would have work.",
             who=tuple(idle),
         )

@@ -26,7 +26,7 @@ LIMITS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaFacts:
+class ObservedReplica:
     """One copy.
 
     damage: why it is not used, in its node's words.
@@ -43,7 +43,7 @@ class ReplicaFacts:
 
 
 @dataclass(frozen=True, slots=True)
-class PartitionFacts:
+class ObservedPartition:
     """A partition, such as orders/0. The numbers are its leader's, and None without one.
 
     lost: why there can never be a leader again, in a node's words.
@@ -52,7 +52,7 @@ class PartitionFacts:
     """
 
     name: str
-    replicas: tuple[ReplicaFacts, ...]
+    replicas: tuple[ObservedReplica, ...]
     leader: str | None = None
     log_start: int | None = None
     high_watermark: int | None = None
@@ -73,54 +73,56 @@ class PartitionFacts:
         return len(self.replicas) // 2 + 1
 
 
-def explain_partition(facts: PartitionFacts) -> list[Finding]:
+def explain_partition(observed: ObservedPartition) -> list[Finding]:
     """Find everything that stops reads and writes, or would stop them after one more failure."""
-    findings = list(_without_leader(facts) if facts.leader is None else _with_leader(facts))
-    findings += _open_transaction(facts)
+    findings = list(
+        _without_leader(observed) if observed.leader is None else _with_leader(observed)
+    )
+    findings += _open_transaction(observed)
     if not any(finding.blocks for finding in findings):
-        findings.insert(0, _serves(facts))
+        findings.insert(0, _serves(observed))
     return findings
 
 
-def _serves(facts: PartitionFacts) -> Finding:
-    held = sum(replica.in_sync for replica in facts.replicas)
+def _serves(observed: ObservedPartition) -> Finding:
+    held = sum(replica.in_sync for replica in observed.replicas)
     return Finding(
         "serves",
-        f"{facts.name} takes writes and reads: {facts.leader} leads, {held} of"
-        f" {counted(len(facts.replicas), 'replica')} hold all that is committed, offsets"
-        f" {facts.log_start} to {facts.high_watermark}.",
-        who=(facts.leader or "",),
+        f"{observed.name} takes writes and reads: {observed.leader} leads, {held} of"
+        f" {counted(len(observed.replicas), 'replica')} hold all that is committed, offsets"
+        f" {observed.log_start} to {observed.high_watermark}.",
+        who=(observed.leader or "",),
     )
 
 
-def _without_leader(facts: PartitionFacts) -> Iterator[Finding]:
-    dead = [replica for replica in facts.replicas if not replica.alive]
-    damaged = [copy for copy in facts.replicas if copy.alive and copy.damage is not None]
-    able = len(facts.replicas) - len(dead) - len(damaged)
-    if facts.lost is not None:
-        yield blocking("disks_lost", facts.lost)
-    elif len(facts.replicas) == 1 and damaged:
+def _without_leader(observed: ObservedPartition) -> Iterator[Finding]:
+    dead = [replica for replica in observed.replicas if not replica.alive]
+    damaged = [copy for copy in observed.replicas if copy.alive and copy.damage is not None]
+    able = len(observed.replicas) - len(dead) - len(damaged)
+    if observed.lost is not None:
+        yield blocking("disks_lost", observed.lost)
+    elif len(observed.replicas) == 1 and damaged:
         yield blocking(
             "damaged",
-            f"{facts.name} is stopped: its only replica, on {damaged[0].node}, is damaged:"
+            f"{observed.name} is stopped: its only replica, on {damaged[0].node}, is damaged:"
             f" {damaged[0].damage}",
             "Restore that node's files from a backup, or save records with `aegis log salvage`.",
             who=(damaged[0].node,),
         )
-    elif able < facts.majority:
-        yield _no_quorum(facts, dead, damaged)
+    elif able < observed.majority:
+        yield _no_quorum(observed, dead, damaged)
     else:
         yield blocking(
             "electing",
-            f"{facts.name} has no leader at this moment, and {able} of"
-            f" {counted(len(facts.replicas), 'replica')} could elect one.",
+            f"{observed.name} has no leader at this moment, and {able} of"
+            f" {counted(len(observed.replicas), 'replica')} could elect one.",
             "An election takes about a second; ask again. If it fails, look at the nodes' logs.",
-            who=tuple(replica.node for replica in facts.replicas if replica.alive),
+            who=tuple(replica.node for replica in observed.replicas if replica.alive),
         )
 
 
 def _no_quorum(
-    facts: PartitionFacts, dead: list[ReplicaFacts], damaged: list[ReplicaFacts]
+    observed: ObservedPartition, dead: list[ObservedReplica], damaged: list[ObservedReplica]
 ) -> Finding:
     reasons = []
     do = "Damaged copies are rebuilt; see `aegis cluster status`."
@@ -128,8 +130,8 @@ def _no_quorum(
         names = listed(replica.node for replica in dead)
         verb = "does" if len(dead) == 1 else "do"
         reasons.append(f"{names} {verb} not answer")
-        is_own = facts.no_majority or is_internal_topic(facts.name.partition("/")[0])
-        command = "cluster recover" if is_own else f"partition recover {facts.name}"
+        is_own = observed.no_majority or is_internal_topic(observed.name.partition("/")[0])
+        command = "cluster recover" if is_own else f"partition recover {observed.name}"
         do = (
             f"{_start(names)} After a permanent loss,"
             f" `aegis {command}` goes on with the replicas that are left. This is the view from"
@@ -139,55 +141,57 @@ def _no_quorum(
     if damaged:
         verb = "is" if len(damaged) == 1 else "are"
         reasons.append(f"the copy on {listed(replica.node for replica in damaged)} {verb} damaged")
-    able = len(facts.replicas) - len(dead) - len(damaged)
+    able = len(observed.replicas) - len(dead) - len(damaged)
     return blocking(
         "no_quorum",
-        f"{facts.name} has no leader and cannot elect one: it needs {facts.majority} of"
-        f" {counted(len(facts.replicas), 'replica')} and has {able}, because"
+        f"{observed.name} has no leader and cannot elect one: it needs {observed.majority} of"
+        f" {counted(len(observed.replicas), 'replica')} and has {able}, because"
         f" {' and '.join(reasons)}. Nothing is lost.",
         do,
         who=tuple(replica.node for replica in (*dead, *damaged)),
     )
 
 
-def _with_leader(facts: PartitionFacts) -> Iterator[Finding]:
-    if facts.no_majority is not None:
+def _with_leader(observed: ObservedPartition) -> Iterator[Finding]:
+    if observed.no_majority is not None:
         yield blocking(
             "no_majority",
-            f"{facts.name} is led by {facts.leader}, but new clients may be unable to use it:"
-            f" {facts.no_majority}",
+            f"{observed.name} is led by {observed.leader}, but new clients may be unable to use it:"
+            f" {observed.no_majority}",
             f"{_start('the missing nodes')} `aegis cluster recover` gives them up.",
         )
-    for name in facts.limits:
+    for name in observed.limits:
         what, do = LIMITS.get(name, (f"reached its limit {name!r}.", ""))
-        yield blocking(f"limit_{name}", f"{facts.name} has {what}", do)
-    leader = next((replica for replica in facts.replicas if replica.node == facts.leader), None)
+        yield blocking(f"limit_{name}", f"{observed.name} has {what}", do)
+    leader = next(
+        (replica for replica in observed.replicas if replica.node == observed.leader), None
+    )
     if leader is not None and leader.out_of_reach:
         yield blocking(
             "leader_out_of_reach",
-            f"{facts.leader} leads {facts.name}, and this machine cannot reach it. The other nodes"
+            f"{observed.leader} leads {observed.name}, and this machine cannot reach it. The other nodes"
             " can, so they elect no other leader, and other clients may be served.",
-            f"Repair the network between this machine and {facts.leader}, or move its leaders away"
-            f" with `aegis node drain {facts.leader}`.",
+            f"Repair the network between this machine and {observed.leader}, or move its leaders away"
+            f" with `aegis node drain {observed.leader}`.",
             who=(leader.node,),
         )
     if leader is not None and leader.disk is not None:
         yield blocking("disk_full", leader.disk, who=(leader.node,))
-    held = [replica for replica in facts.replicas if replica.in_sync]
-    if len(held) < facts.majority:
-        missing = [replica for replica in facts.replicas if not replica.in_sync]
+    held = [replica for replica in observed.replicas if replica.in_sync]
+    if len(held) < observed.majority:
+        missing = [replica for replica in observed.replicas if not replica.in_sync]
         yield blocking(
             "catching_up",
-            f"{facts.name} is led by {facts.leader}, but only {len(held)} of"
-            f" {counted(len(facts.replicas), 'replica')} hold all that is committed, so new"
+            f"{observed.name} is led by {observed.leader}, but only {len(held)} of"
+            f" {counted(len(observed.replicas), 'replica')} hold all that is committed, so new"
             f" writes wait for {listed(replica.node for replica in missing)}.",
             _about(missing),
             who=tuple(replica.node for replica in missing),
         )
         return
-    for replica in facts.replicas:
-        if replica.node != facts.leader:
-            yield from _weak(facts, replica, spare=len(held) - facts.majority)
+    for replica in observed.replicas:
+        if replica.node != observed.leader:
+            yield from _weak(observed, replica, spare=len(held) - observed.majority)
 
 
 def _start(nodes: str) -> str:
@@ -199,14 +203,16 @@ def _start(nodes: str) -> str:
     )
 
 
-def _about(missing: list[ReplicaFacts]) -> str:
+def _about(missing: list[ObservedReplica]) -> str:
     dead = [replica.node for replica in missing if not replica.alive]
     if dead:
         return _start(listed(dead))
     return "They are alive and catch up automatically; if they do not, look at their logs."
 
 
-def _weak(facts: PartitionFacts, replica: ReplicaFacts, *, spare: int) -> Iterator[Finding]:
+def _weak(
+    observed: ObservedPartition, replica: ObservedReplica, *, spare: int
+) -> Iterator[Finding]:
     """Explain why a follower does not count.
 
     spare: the number of further failures before writes stop.
@@ -215,14 +221,14 @@ def _weak(facts: PartitionFacts, replica: ReplicaFacts, *, spare: int) -> Iterat
     if not replica.alive:
         yield Finding(
             "replica_missing",
-            f"{replica.node} does not answer, so its copy of {facts.name} falls behind; {risk}.",
+            f"{replica.node} does not answer, so its copy of {observed.name} falls behind; {risk}.",
             _start(replica.node),
             who=(replica.node,),
         )
     elif replica.damage is not None:
         yield Finding(
             "replica_damaged",
-            f"The copy of {facts.name} on {replica.node} is damaged and takes no part:"
+            f"The copy of {observed.name} on {replica.node} is damaged and takes no part:"
             f" {replica.damage}",
             "It is rebuilt from the leader automatically; see `aegis cluster status`.",
             who=(replica.node,),
@@ -232,37 +238,37 @@ def _weak(facts: PartitionFacts, replica: ReplicaFacts, *, spare: int) -> Iterat
     elif not replica.in_sync:
         yield Finding(
             "replica_behind",
-            f"{replica.node} does not hold all that is committed in {facts.name} yet; {risk}.",
+            f"{replica.node} does not hold all that is committed in {observed.name} yet; {risk}.",
             who=(replica.node,),
         )
 
 
-def behind_transaction(facts: PartitionFacts) -> Iterator[Finding]:
+def behind_transaction(observed: ObservedPartition) -> Iterator[Finding]:
     """Find the open transaction at which readers wait, as a finding that blocks them."""
-    return (replace(finding, blocks=True) for finding in _open_transaction(facts))
+    return (replace(finding, blocks=True) for finding in _open_transaction(observed))
 
 
-def _open_transaction(facts: PartitionFacts) -> Iterator[Finding]:
-    stable = facts.last_stable
-    end = facts.high_watermark
+def _open_transaction(observed: ObservedPartition) -> Iterator[Finding]:
+    stable = observed.last_stable
+    end = observed.high_watermark
     if stable is not None and end is not None and stable < end:
         yield Finding(
             "open_transaction",
-            f"A transaction that begins at offset {stable} of {facts.name} is still open. Readers"
+            f"A transaction that begins at offset {stable} of {observed.name} is still open. Readers"
             f" of committed records stop there, and {counted(end - stable, 'offset', 'wait')}.",
             "It ends when its producer ends it, or by its timeout; `aegis txn list` shows it.",
         )
 
 
-def without_leader(partitions: Iterable[PartitionFacts | None]) -> Iterator[Finding]:
+def without_leader(partitions: Iterable[ObservedPartition | None]) -> Iterator[Finding]:
     """Explain why some of these partitions have no leader."""
-    for facts in partitions:
-        if facts is not None and facts.leader is None:
-            yield from (finding for finding in explain_partition(facts) if finding.blocks)
+    for observed in partitions:
+        if observed is not None and observed.leader is None:
+            yield from (finding for finding in explain_partition(observed) if finding.blocks)
 
 
 def without_coordinator(
-    what: str, coordinator: PartitionFacts | None, consequence: str = ""
+    what: str, coordinator: ObservedPartition | None, consequence: str = ""
 ) -> Finding:
     """Explain why the coordinator of a group, subscription or transaction did not answer.
 

@@ -19,11 +19,11 @@ from aegis_cluster.monitoring.explain.partitions import behind_transaction, with
 
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.persistent import SubscriptionDescription
-    from aegis_cluster.monitoring.explain.partitions import PartitionFacts
+    from aegis_cluster.monitoring.explain.partitions import ObservedPartition
 
 
 @dataclass(frozen=True, slots=True)
-class SubscriptionFacts:
+class ObservedSubscription:
     """The facts about a subscription.
 
     partitions: those of its topic.
@@ -31,7 +31,7 @@ class SubscriptionFacts:
     """
 
     state: SubscriptionDescription
-    partitions: tuple[PartitionFacts, ...]
+    partitions: tuple[ObservedPartition, ...]
     settled: int
 
     @property
@@ -43,7 +43,7 @@ class SubscriptionFacts:
         return unsettled(self.state, self.partitions)
 
 
-def unsettled(state: SubscriptionDescription, partitions: Iterable[PartitionFacts]) -> int:
+def unsettled(state: SubscriptionDescription, partitions: Iterable[ObservedPartition]) -> int:
     """The number of messages that are not settled, without those that retention has deleted."""
     starts = {partition.name: partition.log_start or 0 for partition in partitions}
     total = 0
@@ -58,79 +58,81 @@ def label(topic: str, name: str) -> str:
     return f"subscription {name} of {topic}"
 
 
-def explain_subscription(facts: SubscriptionFacts) -> list[Finding]:
+def explain_subscription(observed: ObservedSubscription) -> list[Finding]:
     """Find everything that stops or slows the subscription."""
     findings = [
-        *without_leader(facts.partitions),
-        *_limits(facts),
-        *_lost(facts),
-        *_behind_transactions(facts),
-        *_without_consumers(facts),
-        *_busy(facts),
-        *_waiting(facts.state),
+        *without_leader(observed.partitions),
+        *_limits(observed),
+        *_lost(observed),
+        *_behind_transactions(observed),
+        *_without_consumers(observed),
+        *_busy(observed),
+        *_waiting(observed.state),
     ]
     if not any(finding.blocks for finding in findings):
-        findings.insert(0, _well(facts))
+        findings.insert(0, _well(observed))
     return findings
 
 
-def _well(facts: SubscriptionFacts) -> Finding:
-    consumers = counted(len(facts.state.consumers), "consumer")
-    if facts.lag == 0:
-        return Finding("keeps_up", f"The {facts.label} keeps up: {consumers}, and nothing waits.")
+def _well(observed: ObservedSubscription) -> Finding:
+    consumers = counted(len(observed.state.consumers), "consumer")
+    if observed.lag == 0:
+        return Finding(
+            "keeps_up", f"The {observed.label} keeps up: {consumers}, and nothing waits."
+        )
     return Finding(
         "moves",
-        f"The {facts.label} has {consumers}; {counted(facts.lag, 'message')} {are(facts.lag)}"
-        f" not settled yet, of which consumers hold {facts.state.held}.",
+        f"The {observed.label} has {consumers}; {counted(observed.lag, 'message')} {are(observed.lag)}"
+        f" not settled yet, of which consumers hold {observed.state.held}.",
     )
 
 
-def _limits(facts: SubscriptionFacts) -> Iterator[Finding]:
-    for name in facts.state.limits:
+def _limits(observed: ObservedSubscription) -> Iterator[Finding]:
+    for name in observed.state.limits:
         what, do = limit_in_words(name)
-        text = f"The {facts.label} is held back: {what}"
+        text = f"The {observed.label} is held back: {what}"
         yield Finding(f"limit_{name}", text, do, blocks=name not in LIMIT_OPTIONS)
 
 
-def _lost(facts: SubscriptionFacts) -> Iterator[Finding]:
-    state = facts.state
+def _lost(observed: ObservedSubscription) -> Iterator[Finding]:
+    state = observed.state
     if state.lost:
         waiting = state.lost - state.skipped
         skip = " A consumer with lost='skip' skips them; parked ones after a replay."
         yield Finding(
             "lost",
-            f"Retention has removed {counted(state.lost, 'message')} that the {facts.label} had"
+            f"Retention has removed {counted(state.lost, 'message')} that the {observed.label} had"
             f" not handled; {state.skipped:,} of them {are(state.skipped)} skipped.",
             f"Raise the retention of {state.topic}.{skip if waiting else ''}",
             blocks=waiting > state.parked,
         )
 
 
-def _behind_transactions(facts: SubscriptionFacts) -> Iterator[Finding]:
-    state = facts.state
-    if facts.lag and not (state.ready or state.held or state.delayed or facts.settled):
-        for partition in facts.partitions:
+def _behind_transactions(observed: ObservedSubscription) -> Iterator[Finding]:
+    state = observed.state
+    if observed.lag and not (state.ready or state.held or state.delayed or observed.settled):
+        for partition in observed.partitions:
             yield from behind_transaction(partition)
 
 
-def _without_consumers(facts: SubscriptionFacts) -> Iterator[Finding]:
-    if facts.lag and not facts.state.consumers:
+def _without_consumers(observed: ObservedSubscription) -> Iterator[Finding]:
+    if observed.lag and not observed.state.consumers:
         yield blocking(
             "no_consumers",
-            f"The {facts.label} has no consumers, and {counted(facts.lag, 'message', 'wait')}.",
+            f"The {observed.label} has no consumers, and {counted(observed.lag, 'message', 'wait')}.",
             "Start a consumer: `async with engine.persistent_subscription(…)`.",
         )
 
 
-def _busy(facts: SubscriptionFacts) -> Iterator[Finding]:
-    consumers = facts.state.consumers
-    if consumers and all(consumer.holds for consumer in consumers) and facts.settled == 0:
+def _busy(observed: ObservedSubscription) -> Iterator[Finding]:
+    consumers = observed.state.consumers
+    if consumers and all(consumer.holds for consumer in consumers) and observed.settled == 0:
         holders = listed(f"{c.name} ({c.client}) holds {c.holds}" for c in consumers)
         yield blocking(
             "not_settling",
-            f"The consumers of the {facts.label} settled no messages: {holders}. Their handlers are"
-            f" slow or stuck, or do not call ack(). {counted(facts.lag, 'message', 'wait')}.",
-            f"Messages go to another consumer {seconds(facts.state.config.ack_timeout_ms)} after"
+            f"The consumers of the {observed.label} settled no messages: {holders}. Their handlers are"
+            f" slow or stuck, or do not call ack(). {counted(observed.lag, 'message', 'wait')}.",
+            f"Messages go to another consumer {seconds(observed.state.config.ack_timeout_ms)} after"
             " their delivery. Add consumers, or raise max_in_flight, the limit of each.",
             who=tuple(consumer.name for consumer in consumers),
         )

@@ -12,14 +12,14 @@ from aegis_cluster.monitoring.explain.findings import Finding, blocking, counted
 from aegis_cluster.monitoring.explain.partitions import explain_partition
 
 if TYPE_CHECKING:
-    from aegis_cluster.monitoring.explain.partitions import PartitionFacts
+    from aegis_cluster.monitoring.explain.partitions import ObservedPartition
     from aegis_cluster.wire.descriptions import TopicSettings
 
 TOPIC_KIND = "topic"
 
 
 @dataclass(frozen=True, slots=True)
-class ReaderFacts:
+class ObservedReader:
     """A consumer group or a persistent subscription.
 
     kind: `"group"` or `"subscription"`.
@@ -40,7 +40,7 @@ class ReaderFacts:
 
 
 @dataclass(frozen=True, slots=True)
-class TopicFacts:
+class ObservedTopic:
     """A topic.
 
     settings: those that are not defaults, as `aegis topic alter` takes them.
@@ -48,70 +48,68 @@ class TopicFacts:
     """
 
     name: str
-    partitions: tuple[PartitionFacts, ...]
+    partitions: tuple[ObservedPartition, ...]
     settings: Mapping[str, str]
-    readers: tuple[ReaderFacts, ...] | None
+    readers: tuple[ObservedReader, ...] | None
     has_acls: bool = False
 
 
-def explain_topic(facts: TopicFacts) -> list[Finding]:
+def explain_topic(observed: ObservedTopic) -> list[Finding]:
     """Find what is wrong with the partitions, then the settings and the readers."""
-    if not facts.partitions:
-        what = f"No node that answers reports on the partitions of {facts.name}."
+    if not observed.partitions:
+        what = f"No node that answers reports on the partitions of {observed.name}."
         do = "Ask again in a moment; if that does not help, look at `aegis cluster status`."
         return [blocking("not_reported", what, do)]
-    problems = list(_problems(facts))
-    works = [] if any(finding.blocks for finding in problems) else [_serves(facts)]
-    return [*works, *problems, *_settings(facts), *_readers(facts)]
+    problems = list(_problems(observed))
+    works = [] if any(finding.blocks for finding in problems) else [_serves(observed)]
+    return [*works, *problems, *_settings(observed), *_readers(observed)]
 
 
-def _serves(facts: TopicFacts) -> Finding:
-    leaders = Counter(partition.leader or "" for partition in facts.partitions)
-    messages = sum((p.high_watermark or 0) - (p.log_start or 0) for p in facts.partitions)
-    copies = max(len(partition.replicas) for partition in facts.partitions)
+def _serves(observed: ObservedTopic) -> Finding:
+    leaders = Counter(partition.leader or "" for partition in observed.partitions)
+    messages = sum((p.high_watermark or 0) - (p.log_start or 0) for p in observed.partitions)
+    copies = max(len(partition.replicas) for partition in observed.partitions)
     leading = listed(f"{name} ({count})" for name, count in sorted(leaders.items()))
     return Finding(
         "serves",
-        f"{facts.name} takes writes and reads: {counted(len(facts.partitions), 'partition')} with"
+        f"{observed.name} takes writes and reads: {counted(len(observed.partitions), 'partition')} with"
         f" {counted(copies, 'replica')} each, {counted(messages, 'offset')}. Leaders: {leading}.",
         who=tuple(sorted(leaders)),
     )
 
 
-def _problems(facts: TopicFacts) -> Iterator[Finding]:
+def _problems(observed: ObservedTopic) -> Iterator[Finding]:
     """One finding of each kind, since partitions often share a reason."""
     by_code: dict[str, list[Finding]] = {}
-    for partition in facts.partitions:
+    for partition in observed.partitions:
         for finding in explain_partition(partition):
             if finding.code != "serves":
                 by_code.setdefault(finding.code, []).append(finding)
     for same in by_code.values():
         more = len(same) - 1
-        hint = (
-            f" {counted(more, 'more finding')} like this: `aegis explain partition {facts.name}`."
-        )
+        hint = f" {counted(more, 'more finding')} like this: `aegis explain partition {observed.name}`."
         yield replace(same[0], what=same[0].what + (hint if more else ""))
 
 
-def _settings(facts: TopicFacts) -> Iterator[Finding]:
-    if facts.settings:
-        changed = ", ".join(f"{name} {value}" for name, value in facts.settings.items())
+def _settings(observed: ObservedTopic) -> Iterator[Finding]:
+    if observed.settings:
+        changed = ", ".join(f"{name} {value}" for name, value in observed.settings.items())
         yield Finding("settings", f"Settings that differ from the defaults: {changed}.")
 
 
-def _readers(facts: TopicFacts) -> Iterator[Finding]:
-    if facts.readers is None:
+def _readers(observed: ObservedTopic) -> Iterator[Finding]:
+    if observed.readers is None:
         yield Finding(
             "readers_unknown",
             "Who reads it is unknown, because a coordinator did not answer in time.",
             "Ask again in a moment; if that does not help, look at `aegis cluster status`.",
         )
-    elif not facts.readers:
-        seen = " that this user may see" * facts.has_acls
+    elif not observed.readers:
+        seen = " that this user may see" * observed.has_acls
         yield Finding("no_readers", f"No consumer group and no queue{seen} reads it.")
-    for reader in sorted(facts.readers or (), key=lambda r: (-(r.lag or 0), r.kind, r.name)):
+    for reader in sorted(observed.readers or (), key=lambda r: (-(r.lag or 0), r.kind, r.name)):
         consumers = counted(reader.consumers, "consumer") if reader.consumers else "no consumers"
-        name = reader.name if reader.kind == "group" else f"{facts.name}/{reader.name}"
+        name = reader.name if reader.kind == "group" else f"{observed.name}/{reader.name}"
         yield Finding(
             "reader_behind" if reader.lag else "reader",
             f"{reader.kind.capitalize()} {reader.name} has {consumers}, and {reader.waiting}",

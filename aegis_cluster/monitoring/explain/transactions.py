@@ -11,11 +11,11 @@ from aegis_cluster.monitoring.explain.partitions import without_leader
 if TYPE_CHECKING:
     from aegis_cluster.client.publish.transactional_ids import TransactionDescription
     from aegis_cluster.ids import TopicPartition
-    from aegis_cluster.monitoring.explain.partitions import PartitionFacts
+    from aegis_cluster.monitoring.explain.partitions import ObservedPartition
 
 
 def explain_transaction(
-    state: TransactionDescription, partitions: Mapping[TopicPartition, PartitionFacts]
+    state: TransactionDescription, partitions: Mapping[TopicPartition, ObservedPartition]
 ) -> list[Finding]:
     """Find who has the transaction open, and what delays its end.
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import NodeInfo
 
 
-class Placement(NamedTuple):
+class Admission(NamedTuple):
     """A node's place in a cluster.
 
     nodes: those that it knows.
@@ -55,7 +55,7 @@ class EmptyNode:
         peers: Sequence[NodeAddress],
         *,
         draw: Callable[[], str],
-        store: Callable[[Placement], None],
+        store: Callable[[Admission], None],
         is_duplicate: bool = False,
         store_refusal: Callable[[], None] = lambda: None,
         is_restoring: Callable[[], bool] = lambda: False,
@@ -65,7 +65,7 @@ class EmptyNode:
         self.is_duplicate = is_duplicate
         self._store_refusal = store_refusal
         self.draw = draw
-        self.entry: Placement | None = None
+        self.entry: Admission | None = None
         self.roll_calls = 0
         self.why = "it has not asked its peers yet."
         """Why it still waits."""
@@ -102,7 +102,7 @@ class EmptyNode:
             if not initial_members or not self._is_me(initial_members[0]):
                 raise NotReady(f"{self.me.name} is not the first of these founders.")
             self.enter(
-                Placement(self.draw(), versions.NEWEST, initial_members[0], initial_members, True)
+                Admission(self.draw(), versions.NEWEST, initial_members[0], initial_members, True)
             )
         return self.status()
 
@@ -114,7 +114,7 @@ class EmptyNode:
         initial_members = [node_from_fields(fields) for fields in status.founders]
         me = next(filter(self._is_me, initial_members), None)
         if me is not None and roll_calls == self.roll_calls:
-            self.enter(Placement(status.cluster_id, status.release, me, initial_members, True))
+            self.enter(Admission(status.cluster_id, status.release, me, initial_members, True))
         return me is not None
 
     def refuse_as_duplicate(self) -> None:
@@ -123,7 +123,7 @@ class EmptyNode:
             self._store_refusal()
             self.is_duplicate = True
 
-    def enter(self, entry: Placement) -> None:
+    def enter(self, entry: Admission) -> None:
         """Become a member, unless it is one. Nobody hears of that before it is durable."""
         if self.entry is None:
             self._store(entry)

@@ -128,8 +128,8 @@ def initial_members_in(answers: Answers, peers: Sequence[NodeAddress]) -> list[N
         node = node_from_fields(answer.node)
         if (actual := NodeAddress(node.host, node.base_port)) != peer:
             raise ConfigError(
-                f"The node at {peer} takes {actual} for its address. Name each node once in `peers`,"
-                " and set its `host` to that entry."
+                f"The node at {peer} takes {actual} for its address. Name each node once in"
+                " `peers`, and set its `host` to that entry."
             )
         initial_members.append(replace(node, node=NodeId(number)))
     name, count = Counter(initial_member.name for initial_member in initial_members).most_common(1)[

@@ -148,10 +148,10 @@ def _kafka(given: GatewayArguments) -> Factory:
 def _http(given: GatewayArguments) -> Factory:
     from uvicorn.server import ServerState  # of the extra `http`, as is the next one
 
-    from aegis_cluster.http.server import Connection, HttpGateway, session_of
+    from aegis_cluster.http.server import HttpConnection, HttpGateway, session_of
     from aegis_cluster.schemas.examiner import Examiner, in_this_process
 
     examiner = Examiner(in_this_process)
     state = ServerState()
     config = HttpGateway(session_of(given), given, examiner).configured(given.advertised.host)
-    return lambda: Connection(config, state, {})
+    return lambda: HttpConnection(config, state, {})

@@ -7,8 +7,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import RequestTimeout, Unavailable
-from aegis_cluster.monitoring.census import census_of
-from aegis_cluster.monitoring.states import judged
+from aegis_cluster.monitoring.consumer_collector import collector_of
+from aegis_cluster.monitoring.states import summary_of
 from chaos.application.feature import Fact, Feature
 
 if TYPE_CHECKING:
@@ -31,11 +31,11 @@ class Monitoring(Feature):
     _seen: Sequence[Fact] = ()
 
     async def run(self, engine: StreamingEngine) -> None:
-        async with census_of(engine.session) as census:
+        async with collector_of(engine.session) as collector:
             while True:
                 newest = len(self.shop.placed) - 1
                 with suppress(RequestTimeout, Unavailable):
-                    found = map(judged, (await census.take()).facts)
+                    found = map(summary_of, (await collector.take()).observed)
                     self._seen = [
                         (newest, (it.label, it.state, it.lag))
                         for it in found

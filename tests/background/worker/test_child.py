@@ -16,7 +16,7 @@ from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.programs import worker as worker_program
 from aegis_cluster.cli.programs.worker import WorkerProgram
 from aegis_cluster.cli.runner import host, reporter
-from aegis_cluster.cli.runner.scoreboard import Orders, Scoreboard, Settings, Status
+from aegis_cluster.cli.runner.scoreboard import ChildCommands, ChildStatus, Scoreboard, Settings
 from aegis_cluster.cli.runner.settler import Settler
 from aegis_cluster.client.subscriptions.runner import WATCHER
 from aegis_cluster.event import Event, EventStore, ProjectionRunner, StateProjection
@@ -56,9 +56,9 @@ def exits(outside):
 
 
 def board(**settings):
-    made, descriptor = Scoreboard.create(Status(Settings(**settings), ProcessTree.new()))
+    made, descriptor = Scoreboard.create(ChildStatus(Settings(**settings), ProcessTree.new()))
     os.close(descriptor)
-    made.write_orders(Orders(may_start=True))
+    made.write_orders(ChildCommands(may_start=True))
     return made
 
 
@@ -145,10 +145,10 @@ def test_the_last_possible_process_works_on_despite_a_stuck_job(world):
 
     async def work(engine, jobs):
         task, shared = serving(engine, Worker("jobs", "workers", handle, time_limit=2))
-        shared.write_orders(Orders(may_start=True, is_last=True))
+        shared.write_orders(ChildCommands(may_start=True, is_last=True))
         await until(lambda: handled)
         assert (handled, shared.status.is_leaving) == (["next"], False)
-        shared.write_orders(Orders(may_start=True))
+        shared.write_orders(ChildCommands(may_start=True))
         await task
         is_over.append(True)
         assert shared.status.is_leaving
@@ -218,12 +218,12 @@ def test_a_failing_queue_is_named_and_restarted_while_the_others_go_on(is_first,
         await until(lambda: shared.status.is_ready)
         if is_first:
             await engine.delete_topic("mails")
-        await until(lambda: "others of mails has stopped: " in shared.status.trouble)
+        await until(lambda: "others of mails has stopped: " in shared.status.problem)
         await engine.publish("jobs", "job")
         await until(lambda: done)
         await engine.create_topic("mails")
         await engine.publish("mails", "mail")
-        await until(lambda: not shared.status.trouble)
+        await until(lambda: not shared.status.problem)
         WATCHER.get().stop()
         await task
         assert (done, len(shared.status.queues)) == (["job", "mail"], 2)
@@ -240,10 +240,12 @@ def test_it_takes_only_the_slots_that_its_predecessors_leave_free(world):
     async def work(engine, _):
         task, shared = serving(engine, Worker("jobs", "workers", handle, concurrency=3))
         for taken in (3, 2, 0):
-            shared.write_orders(Orders(may_start=True, taken={"jobs/workers": taken, "a/b": 9}))
+            shared.write_orders(
+                ChildCommands(may_start=True, taken={"jobs/workers": taken, "a/b": 9})
+            )
             await asyncio.sleep(5)
             assert len(begun) == 3 - taken
-        shared.write_orders(Orders(may_start=True, is_dismissed=True))
+        shared.write_orders(ChildCommands(may_start=True, is_dismissed=True))
         await until(lambda: shared.status.is_leaving)
         over.set()
         await task
@@ -270,7 +272,7 @@ def test_it_runs_all_that_background_does_and_opens_their_engines(world, tmp_pat
         parts = [Schedule("jobs", "tick", every=1), [copier, Worker("copies", "w", append)], counts]
         task, shared = serving(engine, parts, is_probed=True, is_first=True)
         await until(lambda: task.done() or counts.applied > 1)
-        await until(lambda: task.done() or not shared.status.trouble)
+        await until(lambda: task.done() or not shared.status.problem)
         WATCHER.get().stop()
         await task
         assert not own.session.is_open

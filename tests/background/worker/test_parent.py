@@ -38,7 +38,7 @@ class Process:
         self.machine, self.settings, self._code, self.begun = machine, settings, code, machine.now()
         self.ready, self.leaves = self.begun + ready, self.begun + lives
         self.ends = self.leaves if code is not None else FOR_EVER
-        self.board, self.pid, self.trouble = self, len(machine.started), ""
+        self.board, self.pid, self.problem = self, len(machine.started), ""
         self.jobs, self.read_status = lambda: list(frozen), lambda: self.status
         self.error, self.orders = None, []
         machine.started.append(self)
@@ -49,7 +49,7 @@ class Process:
         is_ready = self.ready <= min(now, self.leaves)
         fields = {"is_ready": True, "is_loaded": True} if is_ready else {"queues": {}}
         return status(
-            is_leaving=self._code is None and now >= self.leaves, trouble=self.trouble, **fields
+            is_leaving=self._code is None and now >= self.leaves, problem=self.problem, **fields
         )
 
     @property
@@ -151,14 +151,14 @@ def test_a_frozen_job_is_kept_locked_and_fails_after_the_kill_also_during_a_stop
 
 def test_the_first_starts_alone_and_a_second_signal_ends_all(capsys):
     def look():
-        troubles.append(machine.parent.troubles())
-        machine.started[-1].trouble = "It is ill." * (len(troubles) == 2)
+        problems.append(machine.parent.problems())
+        machine.started[-1].problem = "It is ill." * (len(problems) == 2)
 
-    troubles, events = [], {2: look, 6: look, 7: look, 8: sigterm, 8.5: look, 9: sigterm}
+    problems, events = [], {2: look, 6: look, 7: look, 8: sigterm, 8.5: look, 9: sigterm}
     machine = Machine([(4,)], events, count=3)
     assert [(round(p.begun), round(p.ends)) for p in machine.run()] == [(0, 9), (4, 9), (4, 9)]
     assert "in 3 processes" in capsys.readouterr().err
-    assert troubles == [
+    assert problems == [
         ["Only 1 of 3 processes run."],
         [],
         ["Process 2: It is ill."],
@@ -190,7 +190,7 @@ def test_sighup_ends_each_process_after_its_successor_has_loaded_the_new_code():
 
 def test_code_that_cannot_be_loaded_leaves_the_old_process_at_work(caplog):
     def look():
-        assert machine.parent.troubles() == []
+        assert machine.parent.problems() == []
         looks.append(len(machine.started))
 
     looks = []

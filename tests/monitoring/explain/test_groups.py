@@ -9,41 +9,41 @@ import pytest
 from aegis_cluster.client.read.consumer_group import GroupDescription, MemberDescription
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.monitoring.explain.findings import explanation
-from aegis_cluster.monitoring.explain.gather import group_facts, partitions_of
-from aegis_cluster.monitoring.explain.groups import GroupFacts, ProgressFacts, explain_group
-from aegis_cluster.monitoring.explain.partitions import PartitionFacts, ReplicaFacts
+from aegis_cluster.monitoring.explain.gather import observed_group, partitions_of
+from aegis_cluster.monitoring.explain.groups import ObservedGroup, ObservedProgress, explain_group
+from aegis_cluster.monitoring.explain.partitions import ObservedPartition, ObservedReplica
 
-HERE = (ReplicaFacts("node-1", alive=True, in_sync=True),)
-AWAY = (ReplicaFacts("node-2", alive=False),)
+HERE = (ObservedReplica("node-1", alive=True, in_sync=True),)
+AWAY = (ObservedReplica("node-2", alive=False),)
 FIRST, SECOND = TopicPartition("orders", 0), TopicPartition("orders", 1)
 
 
-def held(source: TopicPartition, end: int = 100, start: int = 0) -> PartitionFacts:
-    return PartitionFacts(str(source), HERE, "node-1", start, end, end)
+def held(source: TopicPartition, end: int = 100, start: int = 0) -> ObservedPartition:
+    return ObservedPartition(str(source), HERE, "node-1", start, end, end)
 
 
-def at(source: TopicPartition, position: int | None, **more: int) -> ProgressFacts:
-    return ProgressFacts(source, held(source), position, **more)
+def at(source: TopicPartition, position: int | None, **more: int) -> ObservedProgress:
+    return ObservedProgress(source, held(source), position, **more)
 
 
 def member(name: str, *progress: TopicPartition, **more: object) -> MemberDescription:
-    facts = MemberDescription(
+    observed = MemberDescription(
         name, f"{name}.py", False, 1, ("orders",), progress, (), progress, 30_000, True, 45_000
     )
-    return replace(facts, **more)  # type: ignore[arg-type]
+    return replace(observed, **more)  # type: ignore[arg-type]
 
 
 ANNA, BERT = member("anna", FIRST), member("bert", SECOND)
 GROUP = GroupDescription("billing", "stable", 1, "node-1", (ANNA, BERT), {})
-WELL = GroupFacts(GROUP, (at(FIRST, 100), at(SECOND, 100)), {"orders"}, 2_000)
+WELL = ObservedGroup(GROUP, (at(FIRST, 100), at(SECOND, 100)), {"orders"}, 2_000)
 
 
-def having(*members: MemberDescription, **more: object) -> GroupFacts:
+def having(*members: MemberDescription, **more: object) -> ObservedGroup:
     """Return the facts of a group with these members."""
     return replace(WELL, group=replace(GROUP, members=members), **more)  # type: ignore[arg-type]
 
 
-def with_progress(*progress: ProgressFacts) -> GroupFacts:
+def with_progress(*progress: ObservedProgress) -> ObservedGroup:
     return replace(WELL, progress=progress)
 
 
@@ -51,7 +51,7 @@ LATE = at(FIRST, 40, committed_ms_ago=125_000)
 CASES = {
     "keeps up": (WELL, ["keeps_up"], ["2 members hold 2 partitions, and nothing waits"]),
     "a partition that no node reports": (
-        with_progress(ProgressFacts(FIRST, None, 100), at(SECOND, 100)),
+        with_progress(ObservedProgress(FIRST, None, 100), at(SECOND, 100)),
         ["not_reported"],
         ["reports on orders/0", "unknown whether messages wait there"],
     ),
@@ -87,7 +87,9 @@ CASES = {
     ),
     "nobody reads, nothing waits": (having(), ["idle"], ["nothing waits"]),
     "retention has passed": (
-        with_progress(ProgressFacts(FIRST, held(FIRST, start=50), 20, 1_000, 0), at(SECOND, 100)),
+        with_progress(
+            ObservedProgress(FIRST, held(FIRST, start=50), 20, 1_000, 0), at(SECOND, 100)
+        ),
         ["position_lost"],
         ["20, is before its first offset, 50"],
     ),
@@ -108,7 +110,7 @@ CASES = {
     ),
     "no leader": (
         with_progress(
-            ProgressFacts(FIRST, PartitionFacts(str(FIRST), AWAY), 10, 1_000), at(SECOND, 100)
+            ObservedProgress(FIRST, ObservedPartition(str(FIRST), AWAY), 10, 1_000), at(SECOND, 100)
         ),
         ["no_quorum"],
         ["orders/0 has no leader", "node-2 does not answer"],
@@ -158,7 +160,8 @@ CASES = {
     ),
     "behind an open transaction": (
         with_progress(
-            ProgressFacts(FIRST, replace(held(FIRST), last_stable=40), 40, 1_000), at(SECOND, 100)
+            ObservedProgress(FIRST, replace(held(FIRST), last_stable=40), 40, 1_000),
+            at(SECOND, 100),
         ),
         ["open_transaction"],
         ["begins at offset 40 of orders/0"],
@@ -168,8 +171,8 @@ CASES = {
 
 @pytest.mark.parametrize("case", CASES, ids=list(CASES))
 def test_each_case_gives_its_findings(case: str) -> None:
-    facts, codes, words = CASES[case]
-    found = explanation("group", "billing", explain_group(facts)).findings
+    observed, codes, words = CASES[case]
+    found = explanation("group", "billing", explain_group(observed)).findings
     assert [one.code for one in found] == codes
     told = " ".join(one.what for one in found)
     for word in words:
@@ -213,10 +216,10 @@ def test_the_facts_of_a_group_combine_two_looks() -> None:
         "frame checksum",
         "The disk of node 1 is full",
     )
-    (source,) = group_facts((before, after), (look(10), look(30)), 2_000).progress
+    (source,) = observed_group((before, after), (look(10), look(30)), 2_000).progress
     assert (source.position, source.moved, source.grew, source.lag) == (30, 20, 30, 50)
     assert source.committed_ms_ago > 1_000_000
-    (source,) = group_facts((before, after), (look(10), look(10)), 2_000).progress
+    (source,) = observed_group((before, after), (look(10), look(10)), 2_000).progress
     assert source.moved == 0
-    (source,) = group_facts((before, after), (look(-1), look(10)), 2_000).progress
+    (source,) = observed_group((before, after), (look(-1), look(10)), 2_000).progress
     assert source.moved == 1, "a first commit counts as movement"

@@ -8,21 +8,21 @@ import pytest
 
 from aegis_cluster.monitoring.explain.gather import partitions_of
 from aegis_cluster.monitoring.explain.partitions import (
-    PartitionFacts,
-    ReplicaFacts,
+    ObservedPartition,
+    ObservedReplica,
     explain_partition,
 )
 
-ONE, TWO, THREE = (ReplicaFacts(f"node-{n}", alive=True, in_sync=True) for n in (1, 2, 3))
-WELL = PartitionFacts("orders/0", (ONE, TWO, THREE), "node-1", 5, 90, 90)
+ONE, TWO, THREE = (ObservedReplica(f"node-{n}", alive=True, in_sync=True) for n in (1, 2, 3))
+WELL = ObservedPartition("orders/0", (ONE, TWO, THREE), "node-1", 5, 90, 90)
 LOST = replace(WELL, leader=None, log_start=None, high_watermark=None, last_stable=None)
 
 
-def dead(one: ReplicaFacts) -> ReplicaFacts:
+def dead(one: ObservedReplica) -> ObservedReplica:
     return replace(one, alive=False, in_sync=False)
 
 
-def damaged(one: ReplicaFacts) -> ReplicaFacts:
+def damaged(one: ObservedReplica) -> ObservedReplica:
     return replace(one, in_sync=False, damage="frame checksum; it is being rebuilt.")
 
 
@@ -99,8 +99,8 @@ CASES = {
 
 @pytest.mark.parametrize("case", CASES, ids=list(CASES))
 def test_each_case_gives_its_findings(case: str) -> None:
-    facts, codes, words = CASES[case]
-    found = explain_partition(facts)
+    observed, codes, words = CASES[case]
+    found = explain_partition(observed)
     assert [one.code for one in found] == codes
     told = " ".join(one.what for one in found)
     for word in words:
@@ -120,8 +120,8 @@ def test_a_replica_is_in_sync_although_another_shard_of_its_node_is_down() -> No
     one = {"partition": 0, "group": 9, "leader": "node-1", "log_start": 0, "high_watermark": 5}
     one |= {"last_stable": 5, "replicas": ["node-1", "node-2"], "in_sync": ["node-1", "node-2"]}
     found = partitions_of({"nodes": nodes, "topics": [{"name": "orders", "partitions": [one]}]})
-    (facts,) = found.values()
-    assert [finding.code for finding in explain_partition(facts)] == ["serves"]
+    (observed,) = found.values()
+    assert [finding.code for finding in explain_partition(observed)] == ["serves"]
 
 
 @pytest.mark.parametrize(

@@ -10,12 +10,15 @@ from aegis_cluster import PersistentConfig, SubscriptionDescription
 from aegis_cluster.client.subscriptions.persistent import SubscriptionConsumer
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.monitoring.explain.findings import counted, listed, seconds
-from aegis_cluster.monitoring.explain.partitions import PartitionFacts, ReplicaFacts
-from aegis_cluster.monitoring.explain.subscriptions import SubscriptionFacts, explain_subscription
+from aegis_cluster.monitoring.explain.partitions import ObservedPartition, ObservedReplica
+from aegis_cluster.monitoring.explain.subscriptions import (
+    ObservedSubscription,
+    explain_subscription,
+)
 
 PLACE = TopicPartition("orders", 0)
-OPEN = PartitionFacts(
-    "orders/0", (ReplicaFacts("node-1", alive=True, in_sync=True),), "node-1", 0, 45, 40
+OPEN = ObservedPartition(
+    "orders/0", (ObservedReplica("node-1", alive=True, in_sync=True),), "node-1", 0, 45, 40
 )
 ANNA = SubscriptionConsumer("anna", "anna.py", 3, (), 100)
 FOUND = SubscriptionDescription(
@@ -35,36 +38,42 @@ FOUND = SubscriptionDescription(
 )
 
 
-def facts(*partitions: PartitionFacts, settled: int = 2, **more: object) -> SubscriptionFacts:
-    return SubscriptionFacts(replace(FOUND, **more), partitions, settled)  # type: ignore[arg-type]
+def observed(
+    *partitions: ObservedPartition, settled: int = 2, **more: object
+) -> ObservedSubscription:
+    return ObservedSubscription(replace(FOUND, **more), partitions, settled)  # type: ignore[arg-type]
 
 
 CASES = {
-    "moves": (facts(), ["moves"], ["1 consumer", "5 messages are not settled"]),
-    "keeps up": (facts(lag={PLACE: 0}, held=0), ["keeps_up"], ["nothing waits"]),
-    "nobody": (facts(consumers=(), held=0), ["no_consumers"], ["5 messages wait"]),
-    "stuck": (facts(settled=0), ["not_settling"], ["anna (anna.py) holds 3"]),
+    "moves": (observed(), ["moves"], ["1 consumer", "5 messages are not settled"]),
+    "keeps up": (observed(lag={PLACE: 0}, held=0), ["keeps_up"], ["nothing waits"]),
+    "nobody": (observed(consumers=(), held=0), ["no_consumers"], ["5 messages wait"]),
+    "stuck": (observed(settled=0), ["not_settling"], ["anna (anna.py) holds 3"]),
     "behind an open transaction": (
-        facts(OPEN, settled=0, held=0, consumers=(replace(ANNA, holds=0),)),
+        observed(OPEN, settled=0, held=0, consumers=(replace(ANNA, holds=0),)),
         ["open_transaction"],
         ["begins at offset 40 of orders/0"],
     ),
-    "parked": (facts(parked=2), ["moves", "parked"], ["2 messages are parked"]),
+    "parked": (observed(parked=2), ["moves", "parked"], ["2 messages are parked"]),
     "at a limit": (
-        facts(delayed=9, limits=("unsettled",)),
+        observed(delayed=9, limits=("unsettled",)),
         ["limit_unsettled", "delayed"],
         ["100,000 messages are locked or put off by nack, which is the limit"],
     ),
-    "at a limit of a newer release": (facts(limits=("new",)), ["limit_new"], ["'new' is reached"]),
-    "lost": (facts(lost=3, skipped=1), ["lost"], ["removed 3 messages", "1 of them is skipped"]),
+    "at a limit of a newer release": (
+        observed(limits=("new",)),
+        ["limit_new"],
+        ["'new' is reached"],
+    ),
+    "lost": (observed(lost=3, skipped=1), ["lost"], ["removed 3 messages", "1 of them is skipped"]),
     "lost without consumers": (
-        facts(replace(OPEN, log_start=43), lost=3, consumers=(), held=0),
+        observed(replace(OPEN, log_start=43), lost=3, consumers=(), held=0),
         ["lost", "no_consumers"],
         ["removed 3 messages", "2 messages wait"],
     ),
-    "lost and skipped": (facts(lost=3, skipped=3), ["moves", "lost"], ["removed 3 messages"]),
+    "lost and skipped": (observed(lost=3, skipped=3), ["moves", "lost"], ["removed 3 messages"]),
     "delayed": (
-        facts(delayed=1, to_bury=1),
+        observed(delayed=1, to_bury=1),
         ["moves", "delayed", "to_bury"],
         ["1 message waits"],
     ),
@@ -73,8 +82,8 @@ CASES = {
 
 @pytest.mark.parametrize("case", CASES, ids=list(CASES))
 def test_each_case_gives_its_findings(case: str) -> None:
-    facts, codes, words = CASES[case]
-    found = explain_subscription(facts)
+    observed, codes, words = CASES[case]
+    found = explain_subscription(observed)
     assert [one.code for one in found] == codes
     told = " ".join(one.what for one in found)
     for word in words:

@@ -14,12 +14,12 @@ from aegis_cluster.client.read.consumer_group import GroupDescription
 from aegis_cluster.errors import RequestTimeout
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.monitoring.explain import gather
-from aegis_cluster.monitoring.explain.topics import ReaderFacts, TopicFacts, explain_topic
+from aegis_cluster.monitoring.explain.topics import ObservedReader, ObservedTopic, explain_topic
 from tests.monitoring.explain.test_partitions import LOST, THREE, WELL, dead
 
 FIRST, SECOND = WELL, replace(WELL, name="orders/1", leader="node-2")
-BILLING = ReaderFacts("group", "billing", 2, 60)
-TOPIC = TopicFacts("orders", (FIRST, SECOND), {}, (BILLING,))
+BILLING = ObservedReader("group", "billing", 2, 60)
+TOPIC = ObservedTopic("orders", (FIRST, SECOND), {}, (BILLING,))
 AWAY = dead(THREE)
 
 CASES = {
@@ -37,7 +37,7 @@ CASES = {
         ["differ from the defaults: retention 30d, cleanup compact."],
     ),
     "the one furthest behind comes first": (
-        replace(TOPIC, readers=(ReaderFacts("subscription", "mails", 0, 0), BILLING)),
+        replace(TOPIC, readers=(ObservedReader("subscription", "mails", 0, 0), BILLING)),
         ["serves", "reader_behind", "reader"],
         ["Subscription mails has no consumers, and nothing waits."],
     ),
@@ -59,8 +59,8 @@ CASES = {
 
 @pytest.mark.parametrize("case", CASES, ids=list(CASES))
 def test_each_case_gives_its_findings(case: str) -> None:
-    facts, codes, words = CASES[case]
-    found = explain_topic(facts)
+    observed, codes, words = CASES[case]
+    found = explain_topic(observed)
     assert [one.code for one in found] == codes
     text = " ".join(one.what for one in found)
     for word in words:

@@ -9,13 +9,15 @@ import pytest
 
 from aegis_cluster.client.publish.transactional_ids import PastOutcome, TransactionDescription
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.monitoring.explain.partitions import PartitionFacts, ReplicaFacts
+from aegis_cluster.monitoring.explain.partitions import ObservedPartition, ObservedReplica
 from aegis_cluster.monitoring.explain.transactions import explain_transaction
 
 FIRST, SECOND = TopicPartition("orders", 0), TopicPartition("orders", 1)
 PARTITIONS = {
-    FIRST: PartitionFacts(str(FIRST), (ReplicaFacts("node-1", alive=True),), "node-1", 0, 9, 4),
-    SECOND: PartitionFacts(str(SECOND), (ReplicaFacts("node-2", alive=False),)),
+    FIRST: ObservedPartition(
+        str(FIRST), (ObservedReplica("node-1", alive=True),), "node-1", 0, 9, 4
+    ),
+    SECOND: ObservedPartition(str(SECOND), (ObservedReplica("node-2", alive=False),)),
 }
 OPEN = TransactionDescription("billing-1", "open", 7, 1, 60.0, 12.0, "anna.py", (FIRST,), (), (), 1)
 PAST = PastOutcome(False, "it timed out", datetime(2026, 1, 31, tzinfo=UTC), 7, 0)

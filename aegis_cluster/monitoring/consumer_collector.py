@@ -26,8 +26,8 @@ from aegis_cluster.ids import GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC
 from aegis_cluster.monitoring import writers
 from aegis_cluster.monitoring.groups import GROUPS_AT_ONCE, GroupCollector
 from aegis_cluster.monitoring.letter_counts import LetterCounts
-from aegis_cluster.monitoring.model import KINDS, Facts, name_of
-from aegis_cluster.monitoring.readers import Readers
+from aegis_cluster.monitoring.model import KINDS, ObservedConsumer, name_of
+from aegis_cluster.monitoring.readers import LagMeter
 from aegis_cluster.monitoring.stillness import Stillness
 from aegis_cluster.wire.messages.reports import IN_GROUP, ListReports, Subject
 from aegis_cluster.wire.messages.subscriptions import RUNNING_LISTED_MAX, DescribeSubscription
@@ -50,22 +50,23 @@ NO_ANSWER: Final = "Its coordinator has not answered."
 INCOMPLETE: Final = "Some consumers may be missing, because a coordinator does not answer."
 
 
-class Found(NamedTuple):
+class ConsumerList(NamedTuple):
     """All consumers.
 
     unknown: why there may be others.
     """
 
-    facts: list[Facts]
+    observed: list[ObservedConsumer]
     unknown: str | None = None
 
-    def seen_by(self, permits: Permits) -> Found:
-        return Found(
-            [seen for consumer in self.facts if (seen := consumer.seen_by(permits))], self.unknown
+    def seen_by(self, permits: Permits) -> ConsumerList:
+        return ConsumerList(
+            [seen for consumer in self.observed if (seen := consumer.seen_by(permits))],
+            self.unknown,
         )
 
 
-class Census:
+class ConsumerCollector:
     """Takes one census after the other, and remembers what the next one needs."""
 
     def __init__(self, session: Session, groups: GroupCollector | None = None) -> None:
@@ -75,7 +76,7 @@ class Census:
         self.letter_counts = LetterCounts(session, self._tasks)
         self._stillness = Stillness()
         self._controls = ControlTopics()
-        self._last: dict[Subject, Facts] = {}
+        self._last: dict[Subject, ObservedConsumer] = {}
         self._began = 0.0
         self._since_last_ms = 0
         self._is_whole = True
@@ -83,23 +84,23 @@ class Census:
     async def close(self) -> None:
         await self._tasks.close()
 
-    async def take(self, is_named: Callable[[str], bool] | None = None) -> Found:
+    async def take(self, is_named: Callable[[str], bool] | None = None) -> ConsumerList:
         """Collect all consumers. Raises the errors of a cluster that does not answer at all.
 
         is_named: chooses among the groups without members and reports; None: all of them.
         """
         cluster = self._session.cluster
         await cluster.catch_up(None, self._session.deadline(None))
-        survey = await take_status_snapshot(cluster, cluster.deadline_in(STEP_S))
+        snapshot = await take_status_snapshot(cluster, cluster.deadline_in(STEP_S))
         if is_named is None:
-            return await self.at(survey, await self._groups.groups_at(survey))
-        reported = {subject.name for subject in (await self._reports(survey))[0]}
+            return await self.at(snapshot, await self._groups.groups_at(snapshot))
+        reported = {subject.name for subject in (await self._reports(snapshot))[0]}
         groups = await self._groups.groups_at(
-            survey, lambda row: bool(row.members) or row.name in reported or is_named(row.name)
+            snapshot, lambda row: bool(row.members) or row.name in reported or is_named(row.name)
         )
-        return await self.at(survey, groups)
+        return await self.at(snapshot, groups)
 
-    async def at(self, survey: StatusSnapshot, groups: Groups) -> Found:
+    async def at(self, snapshot: StatusSnapshot, groups: Groups) -> ConsumerList:
         """Collect all consumers, from a status and groups that the caller has just collected with
         this object's group collector."""
         cluster = self._session.cluster
@@ -108,15 +109,15 @@ class Census:
         self._since_last_ms = round(1000 * (now - self._began))
         self._began = now
         self._stillness.begin(now)
-        rows, unlisted = await self._reports(survey)
-        readers = Readers(
-            survey, self._groups.ages, self._stillness, cluster.deadline_in(2 * STEP_S)
+        rows, unlisted = await self._reports(snapshot)
+        readers = LagMeter(
+            snapshot, self._groups.ages, self._stillness, cluster.deadline_in(2 * STEP_S)
         )
         parts = await asyncio.gather(
             self._in_groups(readers, rows, groups, unlisted),
-            self._queues(survey, readers, rows),
-            self._schedules(survey, rows),
-            self._connectors(survey, rows),
+            self._queues(snapshot, readers, rows),
+            self._schedules(snapshot, rows),
+            self._connectors(snapshot, rows),
             together(
                 readers.of_offsets,
                 [row for subject, row in rows.items() if subject.kind in ("projection", "mirror")],
@@ -124,7 +125,9 @@ class Census:
             ),
         )
         found = {
-            facts.subject: _with_outputs(facts, survey, rows) for part in parts for facts in part
+            observed.subject: _with_outputs(observed, snapshot, rows)
+            for part in parts
+            for observed in part
         }
         found |= {subject: self._unanswered(subject) for subject in unlisted}
         if not self._is_whole:
@@ -133,21 +136,23 @@ class Census:
             }
         self._last = found
         order = sorted(found, key=lambda subject: (KINDS.index(subject.kind), name_of(subject)))
-        return Found([found[subject] for subject in order], None if self._is_whole else INCOMPLETE)
+        return ConsumerList(
+            [found[subject] for subject in order], None if self._is_whole else INCOMPLETE
+        )
 
-    def _unanswered(self, subject: Subject) -> Facts:
-        before = self._last.get(subject) or Facts(subject)
+    def _unanswered(self, subject: Subject) -> ObservedConsumer:
+        before = self._last.get(subject) or ObservedConsumer(subject)
         reported = before.reported and _aged(before.reported, self._since_last_ms)
         return replace(before, reported=reported, behind=(), tasks=None, unknown=NO_ANSWER)
 
-    async def _reports(self, survey: StatusSnapshot) -> tuple[Rows, list[Subject]]:
+    async def _reports(self, snapshot: StatusSnapshot) -> tuple[Rows, list[Subject]]:
         """Return the reports, and the known consumers whose coordinator has not listed them."""
         cluster = self._session.cluster
         deadline = cluster.deadline_in(STEP_S)
         rows = {}
         silent = set[int]()
 
-        homes = survey.topics.get(GROUPS_TOPIC, ())
+        homes = snapshot.topics.get(GROUPS_TOPIC, ())
 
         async def ask(partition: int) -> None:
             try:
@@ -163,17 +168,17 @@ class Census:
         await together(ask, range(len(homes)))
         unlisted = [
             subject
-            for subject, facts in self._last.items()
+            for subject, observed in self._last.items()
             if silent
-            and facts.reported
-            and facts.reported.report
+            and observed.reported
+            and observed.reported.report
             and subject.partition_of(len(homes)) in silent
         ]
         return {subject: row for subject, row in rows.items() if subject.kind in KINDS}, unlisted
 
     async def _in_groups(
-        self, readers: Readers, rows: Rows, groups: Groups, unlisted: Iterable[Subject]
-    ) -> list[Facts]:
+        self, readers: LagMeter, rows: Rows, groups: Groups, unlisted: Iterable[Subject]
+    ) -> list[ObservedConsumer]:
         """A group is shown as what reads by it. The queues of a share group stand for it."""
         subjects = [
             subject for subject in rows if subject.kind in IN_GROUP and subject.kind != "group"
@@ -184,7 +189,7 @@ class Census:
         )
         subjects += [Subject("group", "", name) for name in plain]
 
-        async def measure(subject: Subject) -> Facts:
+        async def measure(subject: Subject) -> ObservedConsumer:
             if groups.unknown and subject.name not in groups.by_name:
                 return self._unanswered(subject)
             await asyncio.sleep(0)  # thousands of groups must not let other requests time out
@@ -194,19 +199,21 @@ class Census:
 
         return await together(measure, subjects, GROUPS_AT_ONCE)
 
-    async def _queues(self, survey: StatusSnapshot, readers: Readers, rows: Rows) -> list[Facts]:
+    async def _queues(
+        self, snapshot: StatusSnapshot, readers: LagMeter, rows: Rows
+    ) -> list[ObservedConsumer]:
         cluster = self._session.cluster
-        if SUBSCRIPTIONS_TOPIC not in survey.topics:
+        if SUBSCRIPTIONS_TOPIC not in snapshot.topics:
             return []
         try:
-            _require_leaders(survey.topics[SUBSCRIPTIONS_TOPIC])
+            _require_leaders(snapshot.topics[SUBSCRIPTIONS_TOPIC])
             queues = await listed(cluster, None, cluster.deadline_in(STEP_S))
         except AegisError:
             self._is_whole = False
             return []
         deadline = cluster.deadline_in(STEP_S)
 
-        async def measure(subject: Subject) -> Facts | None:
+        async def measure(subject: Subject) -> ObservedConsumer | None:
             request = DescribeSubscription(subject.topic, subject.name, (), RUNNING_LISTED_MAX)
             try:
                 state = await ask_coordinator(cluster, request, deadline)
@@ -219,7 +226,7 @@ class Census:
             return await readers.of_queue(subject, rows.get(subject), state, dead, oldest_ms)
 
         subjects = [Subject("queue", queue.topic, queue.name) for queue in queues]
-        return [facts for facts in await together(measure, subjects) if facts]
+        return [observed for observed in await together(measure, subjects) if observed]
 
     async def _dead(self, queue: Subject, topic: str) -> int | None:
         if not topic:
@@ -228,27 +235,27 @@ class Census:
             return None  # a refusal would be audited
         return (await self.letter_counts.of(queue.topic, queue.name, STEP_S))[0]
 
-    async def _schedules(self, survey: StatusSnapshot, rows: Rows) -> list[Facts]:
+    async def _schedules(self, snapshot: StatusSnapshot, rows: Rows) -> list[ObservedConsumer]:
         stores = [
             name.removeprefix(SCHEDULES_PREFIX)
-            for name, info in survey.infos.items()
+            for name, info in snapshot.infos.items()
             if name.startswith(SCHEDULES_PREFIX) and info.settings.holds_events
         ]
         stored = dict(
-            zip(stores, await together(partial(self._stored, survey), stores), strict=True)
+            zip(stores, await together(partial(self._stored, snapshot), stores), strict=True)
         )
         subjects = {
             Subject("schedule", topic, name): schedule
             for topic, schedules in stored.items()
             for name, schedule in (schedules or {}).items()
-            if schedule.state and topic in survey.infos
+            if schedule.state and topic in snapshot.infos
         }
         others = [
             subject
             for subject, row in rows.items()
             if subject.kind == "schedule" and subject not in subjects
             if _is_news(row)
-            or (subject.topic in survey.infos and stored.get(subject.topic, {}) is None)
+            or (subject.topic in snapshot.infos and stored.get(subject.topic, {}) is None)
         ]
         measure = partial(writers.of_schedule, now_ms=self._groups.ages.time_ms())
         return [
@@ -256,7 +263,9 @@ class Census:
             for subject in (*subjects, *others)
         ]
 
-    async def _stored(self, survey: StatusSnapshot, topic: str) -> dict[str, StoredSchedule] | None:
+    async def _stored(
+        self, snapshot: StatusSnapshot, topic: str
+    ) -> dict[str, StoredSchedule] | None:
         """A gateway loads the engine only if there are schedules."""
         from aegis_cluster.background.scheduling.store import ScheduleStore
         from aegis_cluster.engine import StreamingEngine
@@ -266,26 +275,26 @@ class Census:
         engine = StreamingEngine(config=self._session.settings)
         engine.session = self._session
         try:
-            _require_leaders(survey.topics[SCHEDULES_PREFIX + topic])
+            _require_leaders(snapshot.topics[SCHEDULES_PREFIX + topic])
             async with asyncio.timeout(STEP_S):
                 return await ScheduleStore(engine, topic).read_all()
         except (AegisError, TimeoutError):
             self._is_whole = False
             return None
 
-    async def _connectors(self, survey: StatusSnapshot, rows: Rows) -> list[Facts]:
+    async def _connectors(self, snapshot: StatusSnapshot, rows: Rows) -> list[ObservedConsumer]:
         cluster = self._session.cluster
         now_ms = self._groups.ages.time_ms()
-        feeds = [name for name, info in survey.infos.items() if info.settings.kind == "cdc"]
+        feeds = [name for name, info in snapshot.infos.items() if info.settings.kind == "cdc"]
         found = {feed: rows.get(Subject("connector", feed, "")) for feed in feeds}
         if quiet := [feed for feed, row in found.items() if not (row and row.processes)]:
             topics = await self._controls.caught_up(cluster, cluster.deadline_in(STEP_S))
             statuses = newest_in(topics, STATUS)
             for feed in statuses.keys() & quiet:
                 row = found[feed]
-                told = writers.as_reported(feed, statuses[feed], now_ms)
-                if row is None or told.silent_ms + _NEWER_MS < row.silent_ms:
-                    found[feed] = told
+                from_status = writers.as_reported(feed, statuses[feed], now_ms)
+                if row is None or from_status.silent_ms + _NEWER_MS < row.silent_ms:
+                    found[feed] = from_status
         found |= {
             subject.topic: row
             for subject, row in rows.items()
@@ -306,14 +315,18 @@ def _require_leaders(partitions: Iterable[PartitionStatus]) -> None:
         raise Unavailable(NO_ANSWER)
 
 
-def _with_outputs(facts: Facts, survey: StatusSnapshot, rows: Rows) -> Facts:
+def _with_outputs(
+    observed: ObservedConsumer, snapshot: StatusSnapshot, rows: Rows
+) -> ObservedConsumer:
     """Add the topics that its handlers have published to. A processor declares its own."""
-    kind, _, name = subject = facts.subject
+    kind, _, name = subject = observed.subject
     row = rows.get(Subject("group", "", name) if kind in IN_GROUP else subject)
     if row is None or kind == "processor":
-        return facts
-    known = (t for t in row.outputs if t in survey.infos and survey.infos[t].role.is_listed)
-    return replace(facts, writes=(*facts.writes, *(t for t in known if t not in facts.reads)))
+        return observed
+    known = (t for t in row.outputs if t in snapshot.infos and snapshot.infos[t].role.is_listed)
+    return replace(
+        observed, writes=(*observed.writes, *(t for t in known if t not in observed.reads))
+    )
 
 
 def _is_news(row: Reported) -> bool:
@@ -333,9 +346,9 @@ async def _pages(
 
 
 @asynccontextmanager
-async def census_of(session: Session) -> AsyncIterator[Census]:
-    census = Census(session)
+async def collector_of(session: Session) -> AsyncIterator[ConsumerCollector]:
+    collector = ConsumerCollector(session)
     try:
-        yield census
+        yield collector
     finally:
-        await census.close()
+        await collector.close()

@@ -14,15 +14,15 @@ import pytest
 from aegis_cluster import Background, Message, Schedule, Worker, versions
 from aegis_cluster.broker.groups import reports
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
-from aegis_cluster.cli.consumers.consumer_commands import show_consumers, troubled_consumers
+from aegis_cluster.cli.consumers.consumer_commands import consumer_problems, show_consumers
 from aegis_cluster.client import reporter
 from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.errors import Forbidden, Misuse, UnsupportedVersion
 from aegis_cluster.event import Event, EventStore, Projection, ProjectionRunner
 from aegis_cluster.http.metrics.consumers import consumer_metrics
 from aegis_cluster.monitoring import lookup
-from aegis_cluster.monitoring.census import census_of
-from aegis_cluster.monitoring.states import STUCK_S, judged
+from aegis_cluster.monitoring.consumer_collector import collector_of
+from aegis_cluster.monitoring.states import STUCK_S, summary_of
 from aegis_cluster.stream import StreamProcessor
 from aegis_cluster.wire.report_rights import UNTOLD
 from tests.security.acl.world import allow, keyed
@@ -66,8 +66,8 @@ def append(cluster, count=1, data={"total": 1}, stream="account-{}"):  # noqa: B
 
 def look(cluster, user="admin"):
     async def work(engine):
-        async with census_of(engine.session) as census:
-            return {it.name: it for it in map(judged, (await census.take()).facts)}
+        async with collector_of(engine.session) as collector:
+            return {it.name: it for it in map(summary_of, (await collector.take()).observed)}
 
     return cluster.run(user, work)
 
@@ -323,8 +323,8 @@ def test_neither_markers_nor_clocks_nor_timestamps_make_a_record_old(cluster):
 
     async def skewed(engine):
         asyncio.get_running_loop().program.wall_offset_us = 3_600 * 10**6
-        async with census_of(engine.session) as census:
-            return judged((await census.take()).facts[0])
+        async with collector_of(engine.session) as collector:
+            return summary_of((await collector.take()).observed[0])
 
     cluster.topics("orders", partitions=1)
     cluster.run("app", send)
@@ -360,12 +360,12 @@ def test_the_tasks_of_a_queue_are_counted(cluster):
 @pytest.mark.parametrize("cluster", [{"nodes": 3}], indirect=True)
 def test_in_an_outage_consumers_stay_and_are_unknown(cluster, tmp_path):
     async def watch(engine):
-        async with census_of(engine.session) as census:
-            before = await census.take()
+        async with collector_of(engine.session) as collector:
+            before = await collector.take()
             for node in cluster.world.nodes[1:]:
                 node.kill()
-            survey = await take_status_snapshot(engine.cluster, engine.deadline(2))
-            return before, await census.at(survey, await census._groups.groups_at(survey))
+            snapshot = await take_status_snapshot(engine.cluster, engine.deadline(2))
+            return before, await collector.at(snapshot, await collector._groups.groups_at(snapshot))
 
     append(cluster)
     cluster.topics("orders", "labelled")
@@ -374,24 +374,26 @@ def test_in_an_outage_consumers_stay_and_are_unknown(cluster, tmp_path):
     cluster.sleep(4)
     before, after = cluster.run("admin", watch)
     assert after.unknown
-    assert [(it.label, it.state, it.lag) for it in map(judged, after.facts)] == [
-        (it.label, "unknown", None) for it in map(judged, before.facts)
+    assert [(it.label, it.state, it.lag) for it in map(summary_of, after.observed)] == [
+        (it.label, "unknown", None) for it in map(summary_of, before.observed)
     ]
-    assert len(after.facts) == 3
+    assert len(after.observed) == 3
 
 
 @pytest.mark.parametrize("cluster", [{"nodes": 3}], indirect=True)
 def test_in_an_outage_the_last_error_grows_older(cluster, tmp_path):
     async def watch(engine):
-        async with census_of(engine.session) as census:
-            found = [await census.take()]
+        async with collector_of(engine.session) as collector:
+            found = [await collector.take()]
             for node in cluster.world.nodes[1:]:
                 node.kill()
             for _ in range(2):
                 await asyncio.sleep(30)
-                survey = await take_status_snapshot(engine.cluster, engine.deadline(2))
-                found.append(await census.at(survey, await census._groups.groups_at(survey)))
-            return [judged(*it.facts).last_error.age_seconds for it in found]
+                snapshot = await take_status_snapshot(engine.cluster, engine.deadline(2))
+                found.append(
+                    await collector.at(snapshot, await collector._groups.groups_at(snapshot))
+                )
+            return [summary_of(*it.observed).last_error.age_seconds for it in found]
 
     append(cluster, data={})
     with pytest.raises(KeyError):
@@ -414,7 +416,7 @@ def test_a_stopped_consumer_needs_attention_after_retention_has_taken_its_work(c
         cluster.run("app", lambda engine, name=name: read(engine, name))
     cluster.sleep(150)
     found = cluster.run("admin", lookup.take)
-    assert {it.label: (it.lag, it.needs_attention) for it in map(judged, found.facts)} == {
+    assert {it.label: (it.lag, it.needs_attention) for it in map(summary_of, found.observed)} == {
         "group done": (0, False),
         "group late": (0, True),
         "queue orders/done": (0, False),
@@ -427,7 +429,7 @@ def test_a_stopped_consumer_needs_attention_after_retention_has_taken_its_work(c
     assert explained["blocked"]
     assert "retention has deleted its position in orders/0" in explained["summary"]
     assert "`aegis explain subscription orders/late`" in explained["findings"][0]["do"]
-    assert [*troubled_consumers(view_of(map(judged, found.facts)))] == [
+    assert [*consumer_problems(view_of(map(summary_of, found.observed)))] == [
         "group late is stopped and queue orders/late is stopped"
     ]
 
