@@ -353,7 +353,7 @@ LEASE_HOLDER_SHARE: Final = 0.9
 KEY_FILE_BYTES_MAX: Final = 4 * KIB
 KEYS_PER_LIST_MAX: Final = 10_000
 """Public keys in one directory. A node logs an error about more, and ignores these."""
-REFUSED_KEYS_TOLD_MAX: Final = 1_000
+REFUSED_KEYS_LOGGED_MAX: Final = 1_000
 """Refused keys that are remembered, so that each is logged once and not at every attempt."""
 
 # Users

@@ -282,8 +282,8 @@ RECOVERIES: Final = Addition(
 UNUSED_GROUPS: Final = Addition(
     "commands in `__groups`, and its snapshots", "since when a group is unused", 3
 )
-MACHINE_FACTS: Final = Addition(
-    "the status of a shard", "facts about its machine; why replicas lag", 3, True
+MACHINE_INFO: Final = Addition(
+    "the status of a shard", "details of its machine; why replicas lag", 3, True
 )
 SORTED_BODIES: Final = Addition(
     "the ids of HTTP writes to new topics", "made from the body with sorted fields", 4
@@ -454,9 +454,9 @@ MUST_KEEP: Final = Addition(
 WRITE_LINES: Final = Addition(
     "requests to write", "the earlier batch behind which one without a sequence belongs", 5, True
 )
-FOUNDING: Final = Addition(
+BOOTSTRAP: Final = Addition(
     "a node's directory, and requests",
-    "the file `candidate`; the founders' names in `identity`; whether a node has a cluster",
+    "the file `candidate`; the first nodes' names in `identity`; whether a node has a cluster",
     5,
     True,
 )
@@ -480,7 +480,7 @@ ISSUED_KEYS: Final = Addition(
     "`__cluster` and its snapshots, requests", "the public keys of credentials", 5
 )
 DISK_MARKS: Final = Addition(
-    "a node's directory; greetings and requests between nodes; surveys",
+    "a node's directory; greetings and requests between nodes; inventories",
     "the files `marks-N`, by which an old copy is recognised; `has_gone_back` in `identity`",
     5,
     True,

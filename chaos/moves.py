@@ -126,7 +126,9 @@ class Moving(Simulation):
     def _check_removal(self, node: NodeId, table: MetadataTable) -> None:
         for log_id in (METADATA_LOG, *table.logs()):
             committed = self.watch.committed_members(log_id)
-            first = table.founders_of(log_id) if log_id else [n.member for n in self.nodes[:3]]
+            first = (
+                table.initial_members_of(log_id) if log_id else [n.member for n in self.nodes[:3]]
+            )
             if any(member.node == node for member in committed or first):
                 self.watch.violations.append(f"node {node} was removed, and log {log_id} has it")
 

@@ -37,8 +37,11 @@ PACKAGES = {
     "broker.maintenance": "broker.upkeep=__init__ broker.upkeep.settling"
     " broker.upkeep.leadership broker.upkeep.backups broker.upkeep.compaction"
     " broker.upkeep.scavenging broker.upkeep.scrub broker.upkeep.retention broker.upkeep.disks",
-    "broker.metadata": "broker.metadata.fold=state_machine",
+    "broker.metadata": "broker.metadata.fold=state_machine"
+    " broker.metadata.founders=initial_members",
+    "broker.moves": "broker.moves.survey=shard_reports",
     "broker.network": "broker.network.crowd=connection_limit",
+    "broker.recovery": "broker.recovery.survey=inventory",
     "broker.replica": "broker.replica.patrol=check_rotation broker.replica.offers=snapshot_offers"
     " broker.replica.pace=move_throttle broker.replica.fold=state_machine",
     "broker.subscriptions": "broker.subscriptions.shelving=spilling"
@@ -129,6 +132,7 @@ PACKAGES = {
     " rights.sets rights.table rights.feed_topics rights.doors=open_listeners"
     " broker.rights.implied acl=__init__ acl.advice acl.authorizer acl.feed_topics acl.grants"
     " acl.implied acl.model acl.open_listeners acl.rules acl.sets acl.table",
+    "storage.recovery": "storage.recovery.judge=assessment",
     "stream": "stream.special=other_sources stream.launch=running",
     "stream.deployments": "stream.layout",
     "stream.operators": "stream.steps stream.join_steps stream.window_steps",
@@ -145,7 +149,8 @@ PACKAGES = {
     " testing.transactions=__init__ testing.transactions.anomalies"
     " testing.transactions.checks=transactions testing.transactions.history=transaction_history",
     "wire": "stream.codec=values",
-    "wire.messages": "wire.messages.rights=acls wire.messages.later=delayed",
+    "wire.messages": "wire.messages.rights=acls wire.messages.later=delayed"
+    " wire.messages.founding=bootstrap",
     "wire.models": "wire.models.misfit=mismatch",
 }
 

@@ -49,8 +49,8 @@ class Timeouts(NamedTuple):
 class ShardContext:
     """The identity and the fixed settings of one shard.
 
-    founders: the nodes that found `__cluster` together; empty on a node that joins an existing
-        cluster.
+    initial_members: the nodes that bootstrap `__cluster` together; empty on a node that joins an
+        existing cluster.
     peers: addresses from the node's configuration file; node n is at position n - 1.
     join: other addresses from that file, of any nodes.
     book: the addresses that the node has stored.
@@ -70,7 +70,7 @@ class ShardContext:
     shard: ShardId
     shards: int
     boot_id: str
-    founders: tuple[Member, ...]
+    initial_members: tuple[Member, ...]
     peers: tuple[NodeAddress, ...]
     in_memory: bool = False
     event_index: str | None = None
@@ -90,7 +90,7 @@ class ShardContext:
     has_gone_back: bool = False
     """Whether its directory has become a new member, as an old copy; see `witness`."""
     first_nodes: tuple[NodeInfo, ...] = ()
-    """The founders, as they were described then."""
+    """The initial members, as they were described then."""
     client_keys: Callable[[], tuple[KeyFile, ...]] = tuple
     """See `Sockets.client_keys`."""
     leases: Callable[[AskView | LeaseAction], Sequence[Any]] | None = None

@@ -14,7 +14,7 @@ from typing import Final
 from aegis_cluster.host import owners
 from aegis_cluster.limits import MIB
 
-_TROUBLE: Final = ("SQLITE_FULL", "SQLITE_IOERR", "SQLITE_CANTOPEN", "SQLITE_READONLY")
+_DISK_ERRORS: Final = ("SQLITE_FULL", "SQLITE_IOERR", "SQLITE_CANTOPEN", "SQLITE_READONLY")
 """Errors that come from the disk, and not from the contents of the file."""
 _OPENED_BY: Final[dict[str, int]] = {}
 """The process of each open file. After a fork, that is the parent."""
@@ -63,7 +63,7 @@ class IndexFile:
             raise IndexUnavailable(str(error)) from error
         except sqlite3.Error as error:
             name = getattr(error, "sqlite_errorname", None) or ""
-            if name.startswith(_TROUBLE):
+            if name.startswith(_DISK_ERRORS):
                 self._empty_wal()  # it keeps the space that a failed transaction has taken
                 raise IndexUnavailable(str(error)) from error
             raise IndexDamaged(str(error)) from error

@@ -17,7 +17,7 @@ from aegis_cluster.host.steady_clock import steady_ns
 
 JUMP_MS: Final = 1_000
 """The clock follows smaller changes at once."""
-PATIENCE_MS = 5 * 60_000
+DOUBT_TIMEOUT_MS = 5 * 60_000
 """A jump is accepted after this time."""
 UTC: Final = "utc"
 """The name under which `even_clocks` reports a time of day that NTP keeps."""
@@ -59,7 +59,7 @@ class MachineClock:
         steady_ms = self.steady_ms()
         if self._doubted is None or abs(distance_ms - self._doubted[0]) >= JUMP_MS:
             self._doubted = (distance_ms, steady_ms)
-        return steady_ms - self._doubted[1] >= PATIENCE_MS
+        return steady_ms - self._doubted[1] >= DOUBT_TIMEOUT_MS
 
     def even_clocks(self) -> dict[str, int]:
         """Return the clocks that keep running while no process does, by name, the most reliable

@@ -46,7 +46,7 @@ from aegis_cluster.broker.maintenance.replay_budget import ReplayBudget
 from aegis_cluster.broker.maintenance.retention import Retention
 from aegis_cluster.broker.maintenance.scrub import Scrub
 from aegis_cluster.broker.maintenance.settling import Settling
-from aegis_cluster.broker.metadata import founders
+from aegis_cluster.broker.metadata import initial_members
 from aegis_cluster.broker.metadata.addresses import AddressKeeper
 from aegis_cluster.broker.metadata.controller import Controller
 from aegis_cluster.broker.metadata.finalizing import Finalizing
@@ -75,8 +75,8 @@ from aegis_cluster.broker.records.offsets import Offsets
 from aegis_cluster.broker.records.produce import Produce
 from aegis_cluster.broker.records.producer_ids import ProducerIds
 from aegis_cluster.broker.recovery.hanging import Hanging
+from aegis_cluster.broker.recovery.inventory import InventoryRequests
 from aegis_cluster.broker.recovery.requests import RecoveryRequests
-from aegis_cluster.broker.recovery.survey import Surveys
 from aegis_cluster.broker.recovery.takeovers import Takeovers
 from aegis_cluster.broker.replica.campaigns import Campaigns
 from aegis_cluster.broker.replica.producer_memory import ProducerMemory
@@ -271,7 +271,7 @@ class Shard:
             env, metadata, controller, finalizing, self.fetches, self.backend.waiting
         )
         Joining(env, controller)
-        founders.register(env)
+        initial_members.register(env)
         UserRequests(env, metadata, controller)
         AclRequests(env, metadata, controller)
         QuotaRequests(env, metadata, controller)
@@ -283,7 +283,7 @@ class Shard:
         self.events = EventRequests(env, clients, self.admission.admit)
         self.event_tables = TableMaintenance(env, lambda: finalizing.release)
         self.backups = Backups(env, self.manager, clients, controller)
-        Surveys(env, lambda: metadata.is_fresh and not self.backend.waiting())
+        InventoryRequests(env, lambda: metadata.is_fresh and not self.backend.waiting())
         RecoveryRequests(env, controller, self.manager, copies)
         Takeovers(env, metadata, copies)
         Hanging(env)
@@ -312,7 +312,7 @@ class Shard:
         known = self.env.partitions.get(METADATA_LOG)
         if known is not None:
             self.metadata.opened(known)
-        voters = self.context.founders[:METADATA_VOTERS]
+        voters = self.context.initial_members[:METADATA_VOTERS]
         if known is None and self.context.me in voters and self.context.shard == 0:
             self.manager.create(METADATA_LOG, TopicPartition(METADATA_TOPIC, 0), voters)
         self.metadata.tick()
@@ -329,7 +329,10 @@ class Shard:
 
         The new replica starts as a non-member. It learns from the log when it became a member.
         """
-        if self.context.shard != 0 or self.context.me in self.context.founders[:METADATA_VOTERS]:
+        if (
+            self.context.shard != 0
+            or self.context.me in self.context.initial_members[:METADATA_VOTERS]
+        ):
             return None
         log.info("This node now holds a replica of the cluster's metadata.")
         name = TopicPartition(METADATA_TOPIC, 0)
@@ -404,7 +407,7 @@ class Shard:
 
     def _tick(self) -> None:
         self.manager.campaigns.is_lossy = self.liveness.is_lossy_alone
-        self.manager.tick(self.liveness.needs_patience)
+        self.manager.tick(self.liveness.needs_longer_timeouts)
         self.links.expire(self.env.now_ms)
         self.violations.tick()
         self.producer_memory.tick(self.env.now_ms)

@@ -18,7 +18,7 @@ from aegis_cluster import versions
 from aegis_cluster.cluster.disk_marks import Mark, Marks
 from aegis_cluster.errors import AegisError, CorruptLog
 from aegis_cluster.storage.files.checked_file import read_typed, write_checked
-from aegis_cluster.wire.messages.peers import TellMark
+from aegis_cluster.wire.messages.peers import AnnounceMark
 from aegis_cluster.wire.protocol import convert
 
 if TYPE_CHECKING:
@@ -49,7 +49,9 @@ class Witness:
         """The shard's syncs at its last mark; None before the first one of this run."""
         self._due_ms = env.now_ms
         self._is_storing = False
-        env.parts.register(peer_handlers={TellMark: self._told}, jobs=[(LOOK_MS, self._look)])
+        env.parts.register(
+            peer_handlers={AnnounceMark: self._on_mark}, jobs=[(LOOK_MS, self._look)]
+        )
 
     def _read(self) -> Marks:
         """A shard that has lost its marks cannot prove its age, and counts as a copy."""
@@ -79,11 +81,11 @@ class Witness:
 
     def link_up(self, key: PeerKey) -> None:
         if self._syncs is not None:
-            self._tell(key)
+            self._announce(key)
 
     # ---- new marks
 
-    def _told(self, exchange: Exchange, request: TellMark) -> None:
+    def _on_mark(self, exchange: Exchange, request: AnnounceMark) -> None:
         hello = exchange.client.hello
         assert hello is not None, "a peer has greeted"
         if all(mark.run != hello.boot_id for mark in self.show(hello.node, hello.shard)):
@@ -100,9 +102,9 @@ class Witness:
         is_other = key.node != self._env.here.node
         return is_other and hello is not None and hello.newest >= versions.DISK_MARKS.since
 
-    def _tell(self, key: PeerKey) -> None:
+    def _announce(self, key: PeerKey) -> None:
         if self._listens(key):
-            self._env.call(key, TellMark(self._stored.own[-1].number), _ignore, wait_ms=WAIT_MS)
+            self._env.call(key, AnnounceMark(self._stored.own[-1].number), _ignore, wait_ms=WAIT_MS)
 
     def _look(self) -> None:
         env = self._env
@@ -125,7 +127,7 @@ class Witness:
             if is_stored and has_news:
                 self._syncs = syncs
                 for key in self._listeners():
-                    self._tell(key)
+                    self._announce(key)
 
         env.transport.read_later(lambda: self._write(marks), done)
 

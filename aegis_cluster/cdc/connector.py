@@ -183,11 +183,11 @@ class Connector:
             report.state = "standby"
         elif state.role != "running":
             report.state = "waiting" if state.error else "starting"
-            report.trouble = state.error or ""
+            report.problem = state.error or ""
         elif (idle_s := self._engine.cluster.now() - self._batch_at) > HANGING_S:
             report.lag_ms = round(1000 * idle_s)
             report.state = "waiting"
-            report.trouble = "It waits for an answer of its database, or of its feed."
+            report.problem = "It waits for an answer of its database, or of its feed."
         elif state.is_current:
             report.lag_ms = 0
         elif state.last_ms:

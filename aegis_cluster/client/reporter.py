@@ -136,7 +136,7 @@ class Reporter:
         if error is not None:
             self.error(subject, error, is_fatal=True)
         state = "stopped" if error is None else "failed"
-        self._of(subject).end = replace(_looked(look), state=state, trouble="")
+        self._of(subject).end = replace(_looked(look), state=state, problem="")
         self._news.set()
 
     def _of(self, subject: Subject) -> _ReportedConsumer:
@@ -243,7 +243,7 @@ def _fitted(report: Report, subject: Subject, cluster: ClusterClient) -> Report:
     info = cluster.metadata.topics.get(subject.topic)
     return replace(
         report,
-        trouble=_sentence(report.trouble),
+        problem=_sentence(report.problem),
         client=f"{socket.gethostname()}:{os.getpid()}"[:GROUP_NAME_CHARS_MAX],
         reads=report.reads[:REPORT_NAMES_MAX],
         writes=report.writes[:REPORT_NAMES_MAX],

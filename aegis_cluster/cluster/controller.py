@@ -109,13 +109,14 @@ def create_topic(
     replicas: int | None,
     settings: TopicSettings,
     token: str = "",
-    founders: int = 0,
+    initial_size: int = 0,
     down: Container[NodeId] = (),
 ) -> CreateTopic:
     """Choose logs and replicas for a new topic. `None` means the default.
 
-    founders: number of nodes that the cluster began with. They count for the default even before
-        they register; a topic created during the first start would otherwise keep too few replicas.
+    initial_size: number of nodes that the cluster began with. They count for the default even
+        before they register; a topic created during the first start would otherwise keep too few
+        replicas.
     down: nodes that cannot be reached now, or whose disk is full.
 
     Raises `InvalidTopic`, `TopicExists`, `NotEnoughReplicas`, `NotReady`.
@@ -126,7 +127,9 @@ def create_topic(
     _check_configs(settings, release)
     check_underscores(name, release)
     count = 1 if partitions is None else partitions
-    default = min(DEFAULT_REPLICATION, max(1, founders - len(table.removed), len(table.holders())))
+    default = min(
+        DEFAULT_REPLICATION, max(1, initial_size - len(table.removed), len(table.holders()))
+    )
     factor = default if replicas is None else replicas
     check_counts(name, count, factor)
     if name in table.topics:
@@ -269,12 +272,12 @@ def _existing(table: MetadataTable, name: str) -> TopicInfo:
 
 
 def internal_topic(
-    table: MetadataTable, name: str, founders: int, down: Container[NodeId] = ()
+    table: MetadataTable, name: str, initial_size: int, down: Container[NodeId] = ()
 ) -> CreateTopic | None:
     """Create one of the cluster's own topics on first use. Returns None if it exists.
 
-    founders: number of nodes that the cluster began with; 0 if the controller joined later and does
-        not know. The topic is created only when enough nodes have registered, because it would
+    initial_size: number of nodes that the cluster began with; 0 if the controller joined later and
+        does not know. The topic is created only when enough nodes have registered, because it would
         otherwise keep too few replicas.
 
     Raises `InvalidTopic`, `NotReady`.
@@ -288,11 +291,11 @@ def internal_topic(
         if not versions.may_write(versions.LATER, table.release):
             raise versions.not_finalized("Delayed messages", table.release)
         settings = TopicSettings(max_message_bytes=BATCH_BYTES_MAX)  # that of their topic applies
-    awaited = set(range(1, founders + 1)) - table.nodes.keys() - table.removed.keys()
+    awaited = set(range(1, initial_size + 1)) - table.nodes.keys() - table.removed.keys()
     nodes = len(table.holders())
     if nodes < DEFAULT_REPLICATION:
         nodes = min(DEFAULT_REPLICATION, nodes + len(awaited))
-    replicas = 1 if nodes <= 2 and founders < 2 else max(1, size_for(table, nodes))
+    replicas = 1 if nodes <= 2 and initial_size < 2 else max(1, size_for(table, nodes))
     _check_registered(table, name, replicas)
     infos = new_partitions(table, INTERNAL_PARTITIONS, replicas, down)
     return CreateTopic(TopicInfo(name, settings, infos))

@@ -37,7 +37,7 @@ def admitted(
 
     running: the nodes that answer.
     reserved: ids of nodes that may not have registered yet.
-    unstarted: the founders that never have.
+    unstarted: the initial members that never have.
     """
     if not versions.may_write(versions.MOVES, table.release):
         raise versions.not_finalized("New nodes", table.release)

@@ -82,7 +82,7 @@ from aegis_cluster.wire.protocol import convert
 K = TypeVar("K")
 
 SLICE_ENTRIES = 500
-"""The most partitions, users, or logs with other founders, in one slice of a snapshot."""
+"""The most partitions, users, or logs with other initial members, in one slice of a snapshot."""
 
 _NODES = keyed("node", node_to_fields, node_from_fields)._replace(is_few=True)
 _STATES = pairs(NodeState)._replace(is_few=True)
@@ -107,7 +107,9 @@ class MetadataTable:
     nodes: dict[NodeId, NodeInfo] = stored({}, "nodes", _NODES, is_restored=False)
     topics: dict[str, TopicInfo] = stored({}, "topics", is_restored=False)
     """A restore places the topics on its new nodes."""
-    _founders: dict[LogId, tuple[Member, ...]] = stored({}, "founders", _MEMBERS, is_restored=False)
+    _initial_members: dict[LogId, tuple[Member, ...]] = stored(
+        {}, "founders", _MEMBERS, is_restored=False
+    )
     """The first voters of logs whose members have changed since."""
     release: int = stored(versions.FIRST, "release", is_restored=False)
     """The release at which the cluster is finalized; see `versions`."""
@@ -295,9 +297,9 @@ class MetadataTable:
         """Return the logs of all partitions."""
         return self._by_log.keys()
 
-    def founders_of(self, log_id: LogId) -> tuple[Member, ...]:
+    def initial_members_of(self, log_id: LogId) -> tuple[Member, ...]:
         """Return the first voters of the log. Members that came later join as learners."""
-        return self._founders.get(log_id, self._partition(log_id).replicas)
+        return self._initial_members.get(log_id, self._partition(log_id).replicas)
 
     def _partition(self, log_id: LogId) -> PartitionInfo:
         name, number = self._by_log[log_id]
@@ -316,7 +318,7 @@ class MetadataTable:
         """Give logs other members."""
         moved: dict[str, dict[int, PartitionInfo]] = {}
         for log_id, replicas in placements:
-            self._founders[log_id] = self.founders_of(log_id)
+            self._initial_members[log_id] = self.initial_members_of(log_id)
             name, number = self._by_log[log_id]
             moved.setdefault(name, {})[number] = PartitionInfo(number, log_id, replicas)
         for name, by_number in moved.items():
@@ -390,7 +392,7 @@ class MetadataTable:
         partitions = self.topics.pop(name).partitions
         for partition in partitions:
             del self._by_log[partition.log_id]
-            self._founders.pop(partition.log_id, None)
+            self._initial_members.pop(partition.log_id, None)
             self.moves.pop(partition.log_id, None)
             self.recoveries.pop(partition.log_id, None)
             self._count(partition, -1)

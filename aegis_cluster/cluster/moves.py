@@ -1,7 +1,7 @@
 """The controller's decisions about nodes that are drained or leave, and about moves of replicas.
 
 These are pure functions, like those of `controller`. An operator's request only stores an intent.
-The next command always follows from the table and a survey of the nodes, so any controller can go
+The next command always follows from the table and the nodes' reports, so any controller can go
 on where another has ended.
 
 The rule it protects: a node is removed only when no partition is placed on it, every move away from
@@ -65,10 +65,10 @@ def named(nodes: Collection[NodeInfo], name: str) -> NodeInfo | None:
     return found[0] if found else None
 
 
-def register_unstarted(table: MetadataTable, founder: NodeInfo) -> RegisterNode | None:
-    """Enter a founder that has never started, unless it has meanwhile."""
-    is_known = founder.node in table.nodes or founder.node in table.removed
-    return None if is_known else RegisterNode(founder)
+def register_unstarted(table: MetadataTable, initial_member: NodeInfo) -> RegisterNode | None:
+    """Enter an initial member that has never started, unless it has meanwhile."""
+    is_known = initial_member.node in table.nodes or initial_member.node in table.removed
+    return None if is_known else RegisterNode(initial_member)
 
 
 def node_named(table: MetadataTable, name: str) -> NodeInfo:

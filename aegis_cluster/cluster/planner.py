@@ -1,4 +1,4 @@
-"""Plans which replicas move where, as a pure function of the metadata and a survey of the nodes.
+"""Plans which replicas move where, as a pure function of the metadata and the nodes' reports.
 
 The idea: nodes that leave are emptied first. A rebalance then parts replicas that share a rack,
 spreads each topic over the nodes, evens out bytes, then the number of the partitions that are
@@ -38,7 +38,7 @@ NEAR: Final = 2
 """So many partitions on either side of the ideal size are as good as it."""
 
 
-class Facts(NamedTuple):
+class DiskUsage(NamedTuple):
     """What the metadata does not know.
 
     sizes: of the logs that have a leader.
@@ -74,25 +74,25 @@ class Plan(NamedTuple):
     leaderless: set[LogId]
 
 
-def plan(table: MetadataTable, facts: Facts) -> Plan:
+def plan(table: MetadataTable, usage: DiskUsage) -> Plan:
     """Return the moves that the states of the nodes, and a rebalance, ask for."""
     steps: list[Step] = []
     blocked: dict[LogId, str] = {}
-    free_bytes = dict(facts.free_bytes)
+    free_bytes = dict(usage.free_bytes)
     # Apart, or a node could get its share from the cluster's own partitions alone.
     for are_own in (False, True):
         topics = [t for t in table.topics.values() if (t.role.replicas != "user") == are_own]
         logs = {p.log_id: p.replicas for topic in topics for p in topic.partitions}
-        layout = _Layout(table, topics, facts.sizes, free_bytes)
+        layout = _Layout(table, topics, usage.sizes, free_bytes)
         blocked |= layout.evacuate(may_shrink=are_own)
         if table.is_rebalancing:
             layout.rebalance()
         steps += [
-            Step(log_id, before, after, facts.sizes.get(log_id, 0))
+            Step(log_id, before, after, usage.sizes.get(log_id, 0))
             for log_id, before in logs.items()
             if (after := tuple(layout.replicas[log_id])) != before
         ]
-    return Plan(steps, blocked, blocked.keys() - facts.sizes.keys())
+    return Plan(steps, blocked, blocked.keys() - usage.sizes.keys())
 
 
 class _Topic(NamedTuple):

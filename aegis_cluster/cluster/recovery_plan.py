@@ -32,14 +32,14 @@ if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.ids import Member
     from aegis_cluster.wire.descriptions import NodeInfo, PartitionInfo
-    from aegis_cluster.wire.messages.recovery import Survey, Surveyed
+    from aegis_cluster.wire.messages.recovery import ReplicaInventory, ShardInventory
 
 
 class Held(NamedTuple):
     """A replica, with its node."""
 
     member: Member
-    replica: Surveyed
+    replica: ReplicaInventory
 
     @property
     def trust(self) -> int:
@@ -59,24 +59,24 @@ class Held(NamedTuple):
 class Survivors:
     """What the nodes that answer have.
 
-    surveys: those of each node's shards, in their order.
+    inventories: those of each node's shards, in their order.
     """
 
-    def __init__(self, surveys: Iterable[tuple[NodeInfo, Sequence[Survey]]]) -> None:
+    def __init__(self, inventories: Iterable[tuple[NodeInfo, Sequence[ShardInventory]]]) -> None:
         self.nodes: dict[Member, NodeInfo] = {}
         self.indexes: dict[Member, int] = {}
         """The index of the metadata in each node's first shard."""
         self.logs: defaultdict[LogId, list[Held]] = defaultdict(list)
         self.positions: defaultdict[LogId, int] = defaultdict(int)
         self.is_ready = True
-        for info, shards in surveys:
+        for info, shards in inventories:
             self.nodes[info.member] = info
             self.indexes[info.member] = shards[0].index
-            for survey in shards:
-                self.is_ready &= survey.is_ready
-                for replica in survey.replicas:
+            for inventory in shards:
+                self.is_ready &= inventory.is_ready
+                for replica in inventory.replicas:
                     self.logs[replica.log].append(Held(info.member, replica))
-                for log_id, offset in (row for rows in survey.positions for row in rows):
+                for log_id, offset in (row for rows in inventory.positions for row in rows):
                     self.positions[log_id] = max(offset, self.positions[log_id])
 
     def best(self, log_id: LogId) -> Held | None:
@@ -91,17 +91,17 @@ class Survivors:
     def serves(self, log_id: LogId, term: int = 0) -> bool:
         return any(each.is_serving and each.term >= term for _, each in self.logs[log_id])
 
-    def has_majority(self, log_id: LogId, founders: Collection[Member] = ()) -> bool:
+    def has_majority(self, log_id: LogId, initial_members: Collection[Member] = ()) -> bool:
         """Whether the log has a leader, or can elect one.
 
-        founders: for a log that nobody has.
+        initial_members: for a log that nobody has.
         """
         if any(replica.is_led for _, replica in self.logs[log_id]):
             return True
         best = self.best(log_id)
         if best is not None and is_leap(best.replica.last_term, self.term(log_id)):
             return False  # an earlier recovery has fenced them all
-        voters = founders if best is None else best.replica.voters
+        voters = initial_members if best is None else best.replica.voters
         damaged = {m for m, it in self.logs[log_id] if not it.is_intact or it.is_contradicted}
         return len((self.nodes.keys() - damaged) & {*voters}) >= quorum_size(len(voters))
 
@@ -144,7 +144,7 @@ class Survivors:
 class Step(NamedTuple):
     """How one partition goes on.
 
-    end_offset, time_ms: of the chosen replica; see `Surveyed`.
+    end_offset, time_ms: of the chosen replica; see `ReplicaInventory`.
     is_empty: no replica with a frame is left.
     missing: the members that have no intact replica that answers.
     """
@@ -230,7 +230,7 @@ def make_plan(
         for partition in topic.partitions:
             log_id = partition.log_id
             is_wanted = wishes.only is None or log_id in wishes.only
-            if is_wanted and not survivors.has_majority(log_id, table.founders_of(log_id)):
+            if is_wanted and not survivors.has_majority(log_id, table.initial_members_of(log_id)):
                 _add(plan, TopicPartition(name, partition.partition), partition, wishes)
     return plan
 

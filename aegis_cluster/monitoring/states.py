@@ -153,12 +153,12 @@ def _verdict(
             return _Verdict("stopped", "overtaken", f"No process runs it, and {lost}.")
         return _Verdict("stopped", "no_process", "No process runs it.")
     if report.state == "waiting":
-        return _Verdict("stuck", "retrying", report.trouble)
+        return _Verdict("stuck", "retrying", report.problem)
     if report.state in ("starting", "standby"):
         return _Verdict("starting", "starting", "It connects, or restores or rebuilds its state.")
     if any(row.records for row in observed.behind) and _has_crashed(observed, RESTARTING_S):
         return _Verdict("failed", "error", "It has made no progress since it ended with an error.")
-    return _stuck(observed, report, stuck_s + report.patience_ms / 1000) or _Verdict(
+    return _stuck(observed, report, stuck_s + report.commit_timeout_ms / 1000) or _Verdict(
         "running",
         "running",
         f"It runs in {processes} {'process' if processes == 1 else 'processes'}.",
@@ -195,8 +195,8 @@ def _stuck(observed: ObservedConsumer, report: Report, stuck_s: float) -> _Verdi
     worst = max(held, key=lambda row: (bool(row.obstacle), row.seconds))
     if worst.obstacle:
         return _Verdict("stuck", worst.obstacle, _obstacle(worst))
-    if report.trouble:
-        return _Verdict("stuck", "paused", report.trouble)
+    if report.problem:
+        return _Verdict("stuck", "paused", report.problem)
     time = seconds(round(1000 * min(worst.seconds or 0, worst.still_s)))
     why = f"It is alive, but has made no progress in {worst.topic} for {time}."
     return _Verdict("stuck", "no_progress", why)

@@ -77,6 +77,6 @@ def as_reported(feed: str, message: Any, now_ms: int) -> Reported:
         elif isinstance(last_ms, int) and last_ms > 0:
             report.lag_ms = max(1, now_ms - last_ms)
     elif is_alive:
-        report.state, report.trouble = ("waiting", fault.text) if fault else ("starting", "")
+        report.state, report.problem = ("waiting", fault.text) if fault else ("starting", "")
     subject = Subject("connector", feed, "")
     return Reported(subject, report, int(is_alive), silent_ms, 0, fault, silent_ms)

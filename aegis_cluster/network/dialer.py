@@ -78,9 +78,9 @@ class Dialer(Generic[S]):
         self._look_up_at = 0.0
 
     @property
-    def trouble(self) -> str | None:
+    def problem(self) -> str | None:
         """The reason why there is no connection, if it is known."""
-        return self.handshakes.trouble or self.name.trouble
+        return self.handshakes.problem or self.name.problem
 
     def dial(self, now: float) -> None:
         """Open a new socket, and close the last one with everything that waits in it."""

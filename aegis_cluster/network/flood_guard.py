@@ -50,7 +50,7 @@ connection still counts as silent."""
 _SURPLUS_S: Final = 10.0
 """The longest stay of a connection that is turned away. If its handshake were cut, its client would
 blame the keys."""
-_TOLD_S: Final = 0.2
+_NOTICE_S: Final = 0.2
 """The time in which the reason reaches it."""
 _DROP_S: Final = 10.0
 """The time for which messages of a closed connection are dropped. ZeroMQ gives every connection a
@@ -148,7 +148,7 @@ class ReadAhead:
         descriptor = self._descriptor_of(frames) if self.surplus else None
         if descriptor is None or descriptor not in self.surplus:
             return False
-        self.surplus[descriptor] = min(self.surplus[descriptor], self._now_s + _TOLD_S)
+        self.surplus[descriptor] = min(self.surplus[descriptor], self._now_s + _NOTICE_S)
         return True
 
     def shed(self, now_s: float) -> None:

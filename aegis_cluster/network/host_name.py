@@ -23,7 +23,7 @@ class HostName:
     """
 
     def __init__(self, endpoint: str, *, on_resolved: Callable[[], object] | None = None) -> None:
-        self.trouble: str | None = None
+        self.problem: str | None = None
         """The reason why the last look-up has failed; None: it has not."""
         self._endpoint = endpoint
         self._on_resolved = on_resolved
@@ -59,7 +59,7 @@ class HostName:
         try:
             answers = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
         except OSError as error:
-            self.trouble = f"The name {host} leads to no address: {error.strerror or error}."
+            self.problem = f"The name {host} leads to no address: {error.strerror or error}."
             self._looking = False
             return
         answers.sort(key=lambda answer: answer[0] is not socket.AF_INET)
@@ -67,7 +67,7 @@ class HostName:
         self._endpoints = [
             f"tcp://[{ip}]:{port}" if ":" in ip else f"tcp://{ip}:{port}" for ip in hosts
         ]
-        self.trouble = None
+        self.problem = None
         self._looking = False
         if self._on_resolved is not None:
             self._on_resolved()

@@ -1,9 +1,9 @@
 """Keeps the bytes of many processes within shared rates, without a clock or a socket.
 
-The idea: one `Ledger` for the whole cluster knows until when each rate is spent. A process books
-bytes there, is told how long to wait, and then has them as credit. It has one booking at a time
-for each rate, so processes take turns, and one that is alone gets all. A small overdraft lets
-those who stay below their rate pass without waiting for the ledger.
+The idea: one `RateTracker` for the whole cluster knows until when each rate is spent. A process
+books bytes there, is told how long to wait, and then has them as credit. It has one booking at a
+time for each rate, so processes take turns, and one that is alone gets all. A small overdraft lets
+those who stay below their rate pass without waiting for the rate tracker.
 
 The rule it protects: in any time, no more passes than the rate gives in that time and `BURST_MS`,
 and in each process two `SHARE_MS` and what was waiting when the time began.
@@ -23,7 +23,7 @@ BURST_MS: Final = 500
 SHARE_MS: Final = 50
 """A process books so much of the rate beyond its need, and may overdraw as much."""
 ALONE_MS: Final = 2_000
-"""After a booking without an answer, a process uses a ledger of its own for this time."""
+"""After a booking without an answer, a process uses a rate tracker of its own for this time."""
 UNUSED_MS: Final = 600_000
 
 
@@ -54,7 +54,7 @@ class Spending:
     delayed_ms: float = 0
 
 
-class Ledger(Generic[B]):
+class RateTracker(Generic[B]):
     """What is spent of each budget in use."""
 
     def __init__(self) -> None:
@@ -124,14 +124,14 @@ class _Account:
 class Pacer(Generic[B]):
     """The budgets of one process. Call `tick` often while `is_busy`, and now and then otherwise.
 
-    book: asks the ledger for bytes, and calls back once: with the wait, or None if no answer came,
-        and the time.
+    book: asks the rate tracker for bytes, and calls back once: with the wait, or None if no answer
+        came, and the time.
     """
 
     def __init__(self, book: Callable[[B, int, Callable[[int | None, int], None]], None]) -> None:
         self._book = book
         self._accounts: dict[B, _Account] = {}
-        self._own: Ledger[B] = Ledger()
+        self._own: RateTracker[B] = RateTracker()
         self._alone_until_ms = -math.inf
 
     @property

@@ -226,7 +226,7 @@ class PlainConnection:
         elif zmtp.is_ready and not self._has_met:
             self._has_met = self.is_up = True
             self.due = 0.0
-            self._tell(CONNECTED)
+            self._notify(CONNECTED)
 
     def send(self, message: Sequence[Part]) -> bool:
         """Send a message. Returns False if there is no connection, or if too much waits."""
@@ -378,9 +378,9 @@ class PlainConnection:
         if not self._has_ended:
             self._has_ended = True
             self._fall_silent()
-            self._tell(UNREACHABLE if self._is_connecting else event)
+            self._notify(UNREACHABLE if self._is_connecting else event)
 
-    def _tell(self, event: int) -> None:
+    def _notify(self, event: int) -> None:
         self._news.append(event)
         self.has_news = True
 

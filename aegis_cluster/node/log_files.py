@@ -22,7 +22,7 @@ from aegis_cluster.storage.inspect.segment import DISK, SegmentReport, inspect_s
 from aegis_cluster.storage.inspect.shard import describe_shard, read_shards
 
 if TYPE_CHECKING:
-    from aegis_cluster.storage.recovery.judge import LogFiles
+    from aegis_cluster.storage.recovery.assessment import LogFiles
 
 __all__ = ["Loss", "SalvagedBatch", "Target", "find", "inspect", "is_in_use", "salvage", "unused"]
 

@@ -107,7 +107,7 @@ def open_shard(
         shard=shard,
         shards=config.shards,
         boot_id=boot_id,
-        founders=tuple(initial_member.member for initial_member in identity.initial_members),
+        initial_members=tuple(initial_member.member for initial_member in identity.initial_members),
         peers=config.numbered_peers,
         join=config.others,
         book=read_book(config.data),

@@ -22,7 +22,7 @@ class RaftConfig:
     election_ticks_max: int = limits.RAFT_ELECTION_TICKS_MAX
     campaign_ticks_min: int = limits.RAFT_ELECTION_TICKS_MIN // 2
     """The shortest time that a campaign waits for replies. The longest is election_ticks_min."""
-    patience_doublings_max: int = 3
+    timeout_doublings_max: int = 3
     """The wait doubles after each term without a leader, at most this many times."""
     busy_factor: int = 5
     """While members are overloaded, replicas wait this many times as long for each other."""

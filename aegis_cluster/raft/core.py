@@ -180,17 +180,17 @@ class Core:
         """Choose a random timeout, so that few replicas campaign at once (Raft §5.2)."""
         config = self.config
         drawn = self._rng.randint(config.election_ticks_min, config.election_ticks_max)
-        self._timeout = drawn * self._patience
+        self._timeout = drawn * self._timeout_factor
 
     @property
-    def _patience(self) -> int:
+    def _timeout_factor(self) -> int:
         """The factor by which to extend the wait before another term.
 
         Voters reply when their votes are on disk. If that takes longer than a campaign waits, each
         term would end before its votes arrive. So the wait doubles with each term without a leader.
         """
         lost = max(0, self._leaderless_terms - 1)
-        return 1 << min(lost, self.config.patience_doublings_max)
+        return 1 << min(lost, self.config.timeout_doublings_max)
 
     def not_leader(self) -> NotLeader:
         return NotLeader("this replica does not lead", leader=self.leader, term=self.term)

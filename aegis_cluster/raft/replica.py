@@ -71,14 +71,14 @@ class Replica(Core):
 
     # -- time and effects -------------------------------------------------------------------------
 
-    def tick(self, is_patient: bool = False) -> None:
+    def tick(self, has_long_timeouts: bool = False) -> None:
         """Count one tick. After a stall, pass the inbox first and call this only once.
 
-        is_patient: members are overloaded, so their messages may come late.
+        has_long_timeouts: members are overloaded, so their messages may come late.
         """
         if self.quiet:
             return
-        self.slowdown = self.config.busy_factor if is_patient else 1
+        self.slowdown = self.config.busy_factor if has_long_timeouts else 1
         self.now += 1
         if self.leadership is not None:
             self.leadership.tick()
@@ -268,7 +268,7 @@ class Replica(Core):
         self._elapsed = 0
         config = self.config
         drawn = self._rng.randint(config.campaign_ticks_min, config.election_ticks_min)
-        self._timeout = drawn * self._patience
+        self._timeout = drawn * self._timeout_factor
 
     def _ask_votes(self, *, transfer: bool) -> None:
         """Start a new term, vote for this replica and ask every other voter (Raft §5.2)."""

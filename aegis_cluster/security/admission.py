@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 import zmq
 
-from aegis_cluster.limits import REFUSED_KEYS_TOLD_MAX
+from aegis_cluster.limits import REFUSED_KEYS_LOGGED_MAX
 from aegis_cluster.security.handshakes import UNDECIDED_STATUS
 from aegis_cluster.security.key_owner import CLIENTS_DOMAIN as CLIENTS_DOMAIN
 from aegis_cluster.security.key_owner import KeyOwner
@@ -85,7 +85,7 @@ class Authenticator:
     def _log_refusal(self, domain: str, public: PublicKey, address: str) -> None:
         if (domain, public) in self._logged:
             return
-        if len(self._logged) >= REFUSED_KEYS_TOLD_MAX:
+        if len(self._logged) >= REFUSED_KEYS_LOGGED_MAX:
             self._logged.clear()
         self._logged.add((domain, public))
         elsewhere = self._keys.peer(public) or self._keys.client(public)

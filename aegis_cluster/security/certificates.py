@@ -45,7 +45,7 @@ class RenewedContext(ssl.SSLContext):
     def __init__(self, files: TlsFiles) -> None:
         """Raises `ConfigError`."""
         self._files = files
-        self._seen = self._judged = _contents(files)
+        self._seen = self._checked = _contents(files)
         self._current = _loaded(files)
         try:
             _require_unexpired(files, self._current)
@@ -65,7 +65,7 @@ class RenewedContext(ssl.SSLContext):
         """Use the files if they have changed, and have then stayed the same since the last look."""
         before = self._seen
         self._seen = _contents(self._files)
-        if self._seen != before or self._seen == self._judged:
+        if self._seen != before or self._seen == self._checked:
             return
         try:
             _require_whole(self._files, self._seen)
@@ -78,7 +78,7 @@ class RenewedContext(ssl.SSLContext):
                 return
             self._current = renewed
             log.info("New connections use the changed files of `[node.tls]`.")
-        self._judged = self._seen
+        self._checked = self._seen
 
 
 def _contents(files: TlsFiles) -> list[bytes]:

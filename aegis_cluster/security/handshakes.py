@@ -68,7 +68,7 @@ class Handshakes:
     """
 
     def __init__(self, endpoint: str, keys: LinkKeys | None, *, who: str) -> None:
-        self.trouble: str | None = None
+        self.problem: str | None = None
         """The reason why handshakes fail; None: none is known."""
         self.rest_s = 0.0
         """Seconds to wait before the next attempt."""
@@ -95,7 +95,7 @@ class Handshakes:
 
     def succeeded(self) -> None:
         """Note that a handshake has succeeded."""
-        self.trouble = None
+        self.problem = None
         self.rest_s = 0.0
         self._pauses.reset()
         self._failures = self._refusals = 0
@@ -106,12 +106,12 @@ class Handshakes:
         event: `UNREACHABLE`, `UNANSWERED`, `UNDECIDED`, or the event of ZeroMQ's monitor.
         """
         if event == UNANSWERED:
-            self.trouble = None
+            self.problem = None
             self.rest_s = NEXT_KEY_S
             self._failures = 0
             return
         if event == UNDECIDED and self._keys is not None and self._keys.is_credential:
-            self.trouble = None
+            self.problem = None
             self.rest_s = REST_S
             return
         if event == UNREACHABLE:
@@ -132,7 +132,7 @@ class Handshakes:
         self._next += 1
         self.rest_s = REST_S if self._failures % count == 0 else NEXT_KEY_S
         if self._failures >= ROUNDS_BEFORE_REPORT * count:
-            self.trouble = self._mismatch(event, count)
+            self.problem = self._mismatch(event, count)
 
     def _refused(self, keys: LinkKeys) -> None:
         self._refusals += 1
@@ -142,7 +142,7 @@ class Handshakes:
         self.rest_s = REST_S
         listed = "clients" if "client" in self._who else "peers"
         advice = keys.advice or f"Copy {keys.own.name}.pub into its public keys of {listed}."
-        self.trouble = (
+        self.problem = (
             f"The node at {self._endpoint} does not accept {self._who}'s key {keys.own.public}"
             f" ({keys.own.name}). {advice}"
         )

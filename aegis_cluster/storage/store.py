@@ -32,7 +32,7 @@ from aegis_cluster.storage.layout import read_layout, shard_dir
 from aegis_cluster.storage.log.partition_log import PartitionLog
 from aegis_cluster.storage.log.segment import HandleCache, LogHome
 from aegis_cluster.storage.log.tail_cache import TailCache
-from aegis_cluster.storage.recovery.judge import ShardFiles
+from aegis_cluster.storage.recovery.assessment import ShardFiles
 from aegis_cluster.storage.recovery.shard import (
     RecoveredLog,
     move_to_removed,

@@ -720,7 +720,7 @@ def knobs(plan: Plan) -> list[tuple[ModuleType, str, object]]:
     They are not `Final`, since compiled modules do not look up the value of a `Final` name.
     """
     wanted: list[tuple[ModuleType, str, object]] = [
-        (machine_clock, "PATIENCE_MS", plan.wall_patience_ms),
+        (machine_clock, "DOUBT_TIMEOUT_MS", plan.wall_patience_ms),
         (last_snapshot, "SNAPSHOT_FRAMES", plan.snapshot_frames),
         (controller, "INTERNAL_PARTITIONS", INTERNAL_PARTITIONS),
         (replicas, "new_config", lambda **chosen: replace(plan.raft, **chosen)),

@@ -82,9 +82,9 @@ def marks_in(fields: Sequence[Any]) -> Any:
 def link_timeout_in(fields: Sequence[Any]) -> int:
     """Return the milliseconds of `link_timeout` that the reply to a HELLO names after the greeting.
     Releases before 0.5 name none."""
-    told = fields[_HELLO_FIELDS] if len(fields) > _HELLO_FIELDS else None
-    if isinstance(told, int) and LINK_TIMEOUT_MS_MIN <= told <= LINK_TIMEOUT_MS_MAX:
-        return told
+    stated = fields[_HELLO_FIELDS] if len(fields) > _HELLO_FIELDS else None
+    if isinstance(stated, int) and LINK_TIMEOUT_MS_MIN <= stated <= LINK_TIMEOUT_MS_MAX:
+        return stated
     return LINK_TIMEOUT_MS_DEFAULT
 
 

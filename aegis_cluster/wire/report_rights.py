@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     Permits = Callable[[Operation, Kind, str], bool]
 
-UNTOLD: Final = "The details need the permission read on its topics."
+REDACTED: Final = "The details need the permission read on its topics."
 
 
 def may(operation: Operation, subject: Subject, permits: Permits) -> bool:
@@ -45,7 +45,7 @@ def visible_part(row: Reported, permits: Permits) -> Reported | None:
     reads = report.reads if report else ()
     may_read = may(Operation.READ, row.subject, permits)
     if not (may_read and all(permits(Operation.READ, Kind.TOPIC, topic) for topic in reads)):
-        fault = fault and replace(fault, text=UNTOLD)
-        report = report and replace(report, trouble=report.trouble and UNTOLD)
+        fault = fault and replace(fault, text=REDACTED)
+        report = report and replace(report, problem=report.problem and REDACTED)
     report = report and replace(report, reads=seen(report.reads), writes=seen(report.writes))
     return replace(row, report=report, fault=fault, outputs=seen(row.outputs))

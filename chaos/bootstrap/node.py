@@ -100,7 +100,9 @@ class FormingNode(SimulatedNode):
         return replace(
             context,
             cluster_id=identity.cluster_id,
-            founders=tuple(initial_member.member for initial_member in identity.initial_members),
+            initial_members=tuple(
+                initial_member.member for initial_member in identity.initial_members
+            ),
             first_nodes=identity.first_nodes,
             has_gone_back=identity.has_gone_back,
         )

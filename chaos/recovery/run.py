@@ -15,7 +15,7 @@ from unittest import mock
 
 from aegis_cluster import AegisError, StreamingEngine
 from aegis_cluster.basics.topic_roles import SUBSCRIPTIONS_TOPIC
-from aegis_cluster.broker.recovery.survey import is_intact
+from aegis_cluster.broker.recovery.inventory import is_intact
 from aegis_cluster.broker.replica.replicas import LEFT
 from aegis_cluster.cli.recover.steps import Recovering
 from aegis_cluster.client.admin import moves as admin_moves

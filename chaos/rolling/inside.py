@@ -41,6 +41,10 @@ RENAMED: Final = {
     b"self.fold = ": b"self.fold = self.state_machine = ",
     b"self.folds = ": b"self.folds = self.state_machines = ",
     b"folded": b"state_index",
+    b"context.founders": b"context.initial_members",
+    b"    founders: tuple[Member, ...]\n": b"    initial_members: tuple[Member, ...]\n",
+    b"PATIENCE_MS": b"DOUBT_TIMEOUT_MS",
+    b"timeout_doublings_max": b"timeout_doublings_max",
 }
 """Words of a release that shared modules, settings and the simulator spell differently today."""
 

@@ -230,7 +230,7 @@ class Host:
             shard=self.key.shard,
             shards=self.shards,
             boot_id=f"boot-{self.key.node}-{self.boots}",
-            founders=cluster.founders if self.key.node not in cluster.wiped else (),
+            initial_members=cluster.initial_members if self.key.node not in cluster.wiped else (),
             peers=tuple(NodeAddress("127.0.0.1", 7100 + 100 * n) for n in range(cluster.nodes)),
             in_memory=cluster.in_memory,
             finalized=self.finalized,
@@ -345,7 +345,7 @@ class Cluster:
         return Member(node, f"incarnation-{node}" + (f"-{wiped}" if wiped else ""))
 
     @property
-    def founders(self) -> tuple[Member, ...]:
+    def initial_members(self) -> tuple[Member, ...]:
         return tuple(
             Member(NodeId(node), f"incarnation-{node}") for node in range(1, self.nodes + 1)
         )

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from aegis_cluster.broker.machine_clock import PATIENCE_MS
+from aegis_cluster.broker.machine_clock import DOUBT_TIMEOUT_MS
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.descriptions import TopicSettings
 from aegis_cluster.wire.frame import FrameKind, iter_frames
@@ -117,7 +117,7 @@ def test_one_wrong_clock_neither_deletes_records_early_nor_keeps_them_for_ever(
     pass_by(cluster, 3_000)
     client.stored(log_id, record(COUNT))
     if for_good:
-        pass_by(cluster, 2 * PATIENCE_MS)
+        pass_by(cluster, 2 * DOUBT_TIMEOUT_MS)
         client.stored(log_id, record(COUNT + 1))
     else:
         client.host.wall_offset_ms = 0
@@ -148,7 +148,7 @@ def test_records_written_before_a_boot_clock_is_corrected_keep_their_retention(
         if restarts:
             host.start()
     client = Client(cluster, cluster.elect(log_id))
-    pass_by(cluster, 2 * PATIENCE_MS)
+    pass_by(cluster, 2 * DOUBT_TIMEOUT_MS)
     assert client.stored(log_id, record(COUNT)) == COUNT
     assert append_times(client.host, log_id)[-1] >= WALL_MS, (
         "append times follow the corrected clock"

@@ -242,7 +242,7 @@ def test_a_tombstone_stays_until_the_last_replica_has_it() -> None:
 
 def test_a_wrong_clock_deletes_no_tombstone(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise lagging readers would keep the old value for ever."""
-    monkeypatch.setattr(machine_clock, "PATIENCE_MS", 1_000)
+    monkeypatch.setattr(machine_clock, "DOUBT_TIMEOUT_MS", 1_000)
     cluster = Cluster()
     log_id = cluster.topic(settings=COMPACTED).partitions[0].log_id
     feed = Feed(cluster, log_id)

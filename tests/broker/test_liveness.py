@@ -37,7 +37,7 @@ def test_a_leader_whose_sync_does_not_return_hands_over_and_reports_it(caplog):
 
 
 def test_a_busy_leader_that_only_sends_is_replaced_once_the_links_to_it_are_lost(monkeypatch):
-    monkeypatch.setattr(Liveness, "needs_patience", True)
+    monkeypatch.setattr(Liveness, "needs_longer_timeouts", True)
 
     def leaders():
         ours = [(node, it) for node in world.nodes for _, it in node.partitions() if it.leads]

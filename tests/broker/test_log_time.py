@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import pytest
 
-from aegis_cluster.broker.machine_clock import PATIENCE_MS, MachineClock, this_machines_clock
+from aegis_cluster.broker.machine_clock import DOUBT_TIMEOUT_MS, MachineClock, this_machines_clock
 from aegis_cluster.broker.replica.log_time import MARKS_MAX, LogTime
 from aegis_cluster.ids import LogIndex
 
@@ -166,7 +166,7 @@ def test_a_lasting_clock_change_is_followed_and_ages_no_frame() -> None:
     world, machine, replica = alone(wrong_ms=-8 * DAY_MS)
     machine.wrong_ms = 0
     while replica.frames[-1].time_ms < START_MS:
-        assert world.now_ms <= PATIENCE_MS + 2 * SECOND_MS
+        assert world.now_ms <= DOUBT_TIMEOUT_MS + 2 * SECOND_MS
         world.wait(SECOND_MS)
         replica.write()
         replica.check()

@@ -189,7 +189,7 @@ def test_replacing_a_member_keeps_the_founders_of_a_partition() -> None:
     cluster.topic()
     table = cluster.elect().alive.table.copy()
     log_id = table.topics["t"].partitions[0].log_id
-    first = table.founders_of(log_id)
+    first = table.initial_members_of(log_id)
     old = table.nodes[NodeId(2)]
     new = cluster.member(NodeId(2))._replace(incarnation="new")
     command = ReplaceMember(replace(old, incarnation="new"), old.member)
@@ -197,7 +197,7 @@ def test_replacing_a_member_keeps_the_founders_of_a_partition() -> None:
     table.apply(LogIndex(table.index + 1), command)
     again = reloaded(table)
     for one in (table, again):
-        assert one.founders_of(log_id) == first
+        assert one.initial_members_of(log_id) == first
         assert new in one.topics["t"].partitions[0].replicas
         assert old.member not in one.topics["t"].partitions[0].replicas
 
@@ -277,7 +277,8 @@ def test_a_partition_that_moves_to_a_dead_node_elects_a_leader_without_delay() -
 def test_a_founder_starts_a_partition_that_has_been_placed_elsewhere(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The founder was down when the topic was created, and without it no majority can remove it."""
+    """The initial member was down when the topic was created, and without it no majority can remove
+    it."""
     cluster = Cluster(3)
     cluster.registered()
     away = next(host for host in cluster.alive if host is not cluster.elect())

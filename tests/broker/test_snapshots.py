@@ -87,7 +87,7 @@ def test_a_table_of_any_size_is_split_into_bounded_slices() -> None:
         )
         log_id += count
         table._add_topic(TopicInfo(f"topic-{number}", TopicSettings(), placed, "token"))
-        table._founders[LogId(log_id - 1)] = (Member(NodeId(9), "nine"),)
+        table._initial_members[LogId(log_id - 1)] = (Member(NodeId(9), "nine"),)
     table.index = LogIndex(77)
     chunks = table.slices()
     loader = TableLoader()

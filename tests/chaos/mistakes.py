@@ -31,7 +31,7 @@ from aegis_cluster.raft.messages import AppendReply, AppendRequest, Envelope, Pr
 from aegis_cluster.raft.replica import Replica
 from aegis_cluster.raft.voters import MembershipHistory
 from aegis_cluster.storage.log import scan
-from aegis_cluster.storage.recovery.judge import LogFiles
+from aegis_cluster.storage.recovery.assessment import LogFiles
 from aegis_cluster.storage.recovery.log import LogRecovery
 from aegis_cluster.storage.shard.rounds import Rounds
 from aegis_cluster.storage.store import ShardStore
@@ -457,13 +457,13 @@ def repeats_are_not_recognised(patch: pytest.MonkeyPatch) -> None:
 
 def old_epochs_are_let_in(patch: pytest.MonkeyPatch) -> None:
     """A former holder of a lease can still write (etcd's locks under Jepsen)."""
-    right = producers._judge
+    right = producers._check_sequence
 
     def judge(state: Any, batch: Any) -> Any:
         is_old = state is not None and batch.producer_epoch < state.epoch
         return producers.APPEND if is_old else right(state, batch)
 
-    patch.setattr(producers, "_judge", judge)
+    patch.setattr(producers, "_check_sequence", judge)
     patch.setattr(producers, "invariant", lambda *_, **__: None)
 
 

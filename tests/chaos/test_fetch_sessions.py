@@ -28,7 +28,7 @@ def test_every_reader_gets_what_was_committed(seed):
 
 
 def a_session_without_a_request_misses_changes(patch):
-    old = "session.due[log_id] = session.untold[log_id] = None"
+    old = "session.due[log_id] = session.unreported[log_id] = None"
     edit(patch, in_shard.FetchSessions.wake, old, f"if session.call: {old}")
 
 

@@ -42,7 +42,7 @@ def a_client_waits_while_pings_are_answered(patch):
 
 
 def timers_ignore_overload(patch):
-    patch.setattr(Liveness, "needs_patience", False)
+    patch.setattr(Liveness, "needs_longer_timeouts", False)
 
 
 def heartbeats_wait_behind_data(patch):

@@ -65,7 +65,7 @@ def create(
     partitions: int | None = None,
     replicas: int | None = None,
     settings: TopicSettings | None = None,
-    founders: int = 0,
+    initial_size: int = 0,
     down: Container[NodeId] = (),
 ) -> CreateTopic:
     return controller.create_topic(
@@ -74,7 +74,7 @@ def create(
         partitions=partitions,
         replicas=replicas,
         settings=settings or TopicSettings(),
-        founders=founders,
+        initial_size=initial_size,
         down=down,
     )
 
@@ -115,12 +115,12 @@ def test_the_default_factor_is_at_most_the_number_of_nodes(nodes: int, factor: i
 def test_nodes_that_are_still_starting_count_for_the_default_factor() -> None:
     """Otherwise a topic created before the third node registers would keep two replicas."""
     with pytest.raises(NotReady, match="waits for as many nodes"):
-        create(table_of(2), founders=3)
-    assert create(table_of(2), founders=3, replicas=2).info.replication_factor == 2, (
+        create(table_of(2), initial_size=3)
+    assert create(table_of(2), initial_size=3, replicas=2).info.replication_factor == 2, (
         "the topic does not have the requested number of replicas"
     )
-    assert create(table_of(3), founders=3).info.replication_factor == 3
-    assert create(table_of(3), founders=1).info.replication_factor == 3
+    assert create(table_of(3), initial_size=3).info.replication_factor == 3
+    assert create(table_of(3), initial_size=1).info.replication_factor == 3
 
 
 def test_leaders_and_replicas_are_spread_evenly() -> None:
@@ -306,7 +306,7 @@ def test_replicas_move_to_the_requested_nodes() -> None:
     assert placed is not None
     assert [member.node for member in placed[1].replicas] == nodes
     assert table.topics["orders"].partitions[1] == placed[1]
-    assert table.founders_of(log_id) == first
+    assert table.initial_members_of(log_id) == first
     assert controller.assign_replicas(table, topic="orders", partition=1, nodes=nodes) is None
 
 
@@ -342,7 +342,7 @@ def test_the_number_of_replicas_can_be_raised_and_lowered() -> None:
     for old, new in zip(before, info.partitions, strict=True):
         assert new.replicas[0] == old.replicas[0], "the first replica was moved"
         assert len(set(new.replicas)) == 3
-        assert table.founders_of(new.log_id) == old.replicas, (
+        assert table.initial_members_of(new.log_id) == old.replicas, (
             "a new replica counts as a founder, but must join as a learner"
         )
     held = Counter(member for placed in info.partitions for member in placed.replicas)
@@ -393,10 +393,10 @@ def test_internal_topics_get_three_replicas_once_there_are_three_nodes() -> None
     assert internal_logs.resized(table) is None
 
 
-@pytest.mark.parametrize("founders", [0, 1, 3])
-def test_internal_topics_get_three_replicas_for_any_number_of_founders(founders: int) -> None:
-    """A controller on a node that joined later does not know the number of founders."""
-    made = controller.internal_topic(table_of(3), GROUPS_TOPIC, founders)
+@pytest.mark.parametrize("initial_size", [0, 1, 3])
+def test_internal_topics_get_three_replicas_for_any_number_of_founders(initial_size: int) -> None:
+    """A controller on a node that joined later does not know the number of initial members."""
+    made = controller.internal_topic(table_of(3), GROUPS_TOPIC, initial_size)
     assert made is not None
     assert {len(placed.replicas) for placed in made.info.partitions} == {3}
 

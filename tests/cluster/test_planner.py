@@ -22,7 +22,7 @@ from aegis_cluster.cluster.metadata import (
     SetRebalancing,
 )
 from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
-from aegis_cluster.cluster.planner import Facts, plan
+from aegis_cluster.cluster.planner import DiskUsage, plan
 from aegis_cluster.errors import (
     ConfigError,
     NotEnoughReplicas,
@@ -59,7 +59,7 @@ class Cluster:
         self.sizes |= {p.log_id: size() for p in self.table.topics[name].partitions}
 
     def plan(self):
-        return plan(self.table, Facts(self.sizes, self.free_bytes))
+        return plan(self.table, DiskUsage(self.sizes, self.free_bytes))
 
     def act(self, name, act, **options):
         self.apply(moves.change_node(self.table, name, act, **options))

@@ -24,7 +24,7 @@ from aegis_cluster.monitoring import lookup
 from aegis_cluster.monitoring.consumer_collector import collector_of
 from aegis_cluster.monitoring.states import STUCK_S, summary_of
 from aegis_cluster.stream import StreamProcessor
-from aegis_cluster.wire.report_rights import UNTOLD
+from aegis_cluster.wire.report_rights import REDACTED
 from tests.security.acl.world import allow, keyed
 
 pytestmark = pytest.mark.usefixtures("quiet")
@@ -191,7 +191,7 @@ def test_acls_decide_who_reports_sees_reads_and_forgets(cluster, tmp_path):
     assert "account-0" in look(cluster, "app")[BALANCES].last_error.text
     seen = look(cluster, "eye")[BALANCES]
     assert (seen.state, seen.lag, seen.last_error.type) == ("failed", 1, "KeyError")
-    assert seen.last_error.text == UNTOLD
+    assert seen.last_error.text == REDACTED
     assert seen.lag_seconds > 10
     assert look(cluster, "stranger") == {}
     with pytest.raises(Forbidden):

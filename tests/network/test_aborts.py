@@ -115,7 +115,7 @@ def test_a_handshake_that_gets_no_answer_is_not_blamed_on_keys(monkeypatch):
             finally:
                 link.close()
             handshakes.failed(events[0])
-        assert handshakes.trouble is None
+        assert handshakes.problem is None
 
 
 def test_a_link_ends_its_connection_before_its_socket_and_sends_its_last_message(monkeypatch):

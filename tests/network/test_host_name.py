@@ -64,8 +64,8 @@ def test_a_name_server_that_does_not_answer_blocks_no_caller(names) -> None:
     assert name.endpoint is None
     name.look_up()
     silent.set()
-    wait_until(lambda: name.trouble is not None, "an answer")
-    assert name.trouble == "The name node-3 leads to no address: Name or service not known."
+    wait_until(lambda: name.problem is not None, "an answer")
+    assert name.problem == "The name node-3 leads to no address: Name or service not known."
 
 
 def test_a_host_keeps_its_old_address_until_a_new_one_is_found(names) -> None:
@@ -75,7 +75,7 @@ def test_a_host_keeps_its_old_address_until_a_new_one_is_found(names) -> None:
     assert heard.wait(PATIENCE_S)
     names["node-1"] = []
     name.look_up()
-    wait_until(lambda: name.trouble is not None, "a refusal")
+    wait_until(lambda: name.problem is not None, "a refusal")
     assert name.endpoint == "tcp://10.0.0.1:7101"
     names["node-1"] = ["10.0.0.2"]
     name.look_up()

@@ -171,7 +171,7 @@ class Authorization:
         table = self._env.table
         needs = declared.needs
         if isinstance(request, CreateTopic):
-            self._tell_if_it_exists(caller, request.name, needs[0])
+            self._report_if_existing(caller, request.name, needs[0])
         if declared.operates and decide(table.acls.rules, caller, ADMINISTER).rule is None:
             needs = OPERATING
         self._check(client, request, needs, request)
@@ -232,7 +232,7 @@ class Authorization:
                 user=caller.user,
             )
 
-    def _tell_if_it_exists(self, caller: Caller, name: str, creating: On) -> None:
+    def _report_if_existing(self, caller: Caller, name: str, creating: On) -> None:
         """Programs make sure of a topic by creating it, which needs no ACL if it is there."""
         table = self._env.table
         if name in table.topics:

@@ -40,7 +40,7 @@ class KeyRequests:
         )
 
     def _ask(self, exchange: Exchange, request: AskKeys) -> None:
-        keys = [key for key in self._judged() if request.user in (None, key.user)]
+        keys = [key for key in self._with_warnings() if request.user in (None, key.user)]
         exchange.reply(Keys(keys))
 
     def _issue(self, exchange: Exchange, request: IssueKey) -> None:
@@ -64,13 +64,13 @@ class KeyRequests:
     def _warn(self) -> None:
         now = self._env.context.client_keys(), self._env.table.acls.version
         if now != self._seen:
-            warnings = {key.warning for key in self._judged() if key.warning}
+            warnings = {key.warning for key in self._with_warnings() if key.warning}
             for warning in sorted(warnings - self._warned):
                 log.warning("%s Delete the file unless that is meant.", warning)
             self._seen = now
             self._warned = warnings
 
-    def _judged(self) -> list[Key]:
+    def _with_warnings(self) -> list[Key]:
         """Whoever makes a key chooses its user, and the one who files it may never look inside."""
         keys = keys_of(self._env)
         rules = self._env.table.acls.rules

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     ReplyFilter = Callable[["Visibility", Any], None]
 
-_UNTOLD: Final = "The details are for users who may see all topics."
+_REDACTED: Final = "The details are for users who may see all topics."
 
 
 class Visibility(NamedTuple):
@@ -48,112 +48,114 @@ class Visibility(NamedTuple):
         )
 
 
-def positions(sight: Visibility, reply: of_groups.GroupPositions) -> None:
-    reply.has_hidden = not all(sight.topic(row.topic) for row in reply.positions)
-    reply.positions = tuple(row for row in reply.positions if sight.topic(row.topic))
+def positions(visibility: Visibility, reply: of_groups.GroupPositions) -> None:
+    reply.has_hidden = not all(visibility.topic(row.topic) for row in reply.positions)
+    reply.positions = tuple(row for row in reply.positions if visibility.topic(row.topic))
 
 
-def group(sight: Visibility, reply: of_groups.GroupState) -> None:
+def group(visibility: Visibility, reply: of_groups.GroupState) -> None:
     if reply.share_topics:
-        reply.has_hidden = not all(map(sight.topic, reply.share_topics))
-        reply.share_topics = tuple(filter(sight.topic, reply.share_topics))
+        reply.has_hidden = not all(map(visibility.topic, reply.share_topics))
+        reply.share_topics = tuple(filter(visibility.topic, reply.share_topics))
     for member in reply.members:
-        member.topics = tuple(name for name in member.topics if sight.topic(name))
+        member.topics = tuple(name for name in member.topics if visibility.topic(name))
         for by_topic in (
             member.assigned_by_topic,
             member.revoking_by_topic,
             member.target_by_topic,
         ):
-            for name in [name for name in by_topic if not sight.topic(name)]:
+            for name in [name for name in by_topic if not visibility.topic(name)]:
                 del by_topic[name]
                 reply.has_hidden = True
 
 
-def described_groups(sight: Visibility, reply: of_groups.DescribedGroups) -> None:
+def described_groups(visibility: Visibility, reply: of_groups.DescribedGroups) -> None:
     """Its handler has left out the groups that are hidden."""
     for row in reply.groups:
-        group(sight, row.state)
-        positions(sight, row.offsets)
+        group(visibility, row.state)
+        positions(visibility, row.offsets)
 
 
-def groups(sight: Visibility, reply: of_groups.ListedGroups) -> None:
-    reply.groups = tuple(row for row in reply.groups if sight.sees(Kind.GROUP, row.name))
+def groups(visibility: Visibility, reply: of_groups.ListedGroups) -> None:
+    reply.groups = tuple(row for row in reply.groups if visibility.sees(Kind.GROUP, row.name))
     for row in reply.groups:
         row.hosted = b""  # only gateways read it, and a share group has its topics there
 
 
-def reports(sight: Visibility, reply: Reports) -> None:
+def reports(visibility: Visibility, reply: Reports) -> None:
     def permits(operation: Operation, kind: Kind, name: str) -> bool:
-        return sight.authorizer.permits(sight.caller, Need(operation, kind, name))
+        return visibility.authorizer.permits(visibility.caller, Need(operation, kind, name))
 
     reply.rows = tuple(seen for row in reply.rows if (seen := visible_part(row, permits)))
 
 
 def dead_letter(
-    sight: Visibility,
+    visibility: Visibility,
     reply: subscriptions.Opened | subscriptions.Polled | subscriptions.SubscriptionState,
 ) -> None:
-    if reply.rules.dead_letter and not sight.topic(reply.rules.dead_letter):
+    if reply.rules.dead_letter and not visibility.topic(reply.rules.dead_letter):
         reply.rules.dead_letter = HIDDEN_TOPIC
 
 
-def queues(sight: Visibility, reply: subscriptions.ListedSubscriptions) -> None:
+def queues(visibility: Visibility, reply: subscriptions.ListedSubscriptions) -> None:
     reply.subscriptions = tuple(
         row
         for row in reply.subscriptions
-        if sight.sees(Kind.QUEUE, row.name) and sight.topic(row.topic)
+        if visibility.sees(Kind.QUEUE, row.name) and visibility.topic(row.topic)
     )
 
 
-def waiting(sight: Visibility, reply: delayed.Counts) -> None:
-    reply.topics = [row for row in reply.topics if sight.topic(row.topic)]
+def waiting(visibility: Visibility, reply: delayed.Counts) -> None:
+    reply.topics = [row for row in reply.topics if visibility.topic(row.topic)]
 
 
-def transaction(sight: Visibility, reply: transactions.TransactionState) -> None:
-    reply.parts = tuple(part for part in reply.parts if sight.topic(part.topic))
+def transaction(visibility: Visibility, reply: transactions.TransactionState) -> None:
+    reply.parts = tuple(part for part in reply.parts if visibility.topic(part.topic))
 
 
-def status(sight: Visibility, reply: records.Status) -> None:
+def status(visibility: Visibility, reply: records.Status) -> None:
     """Hidden partitions lose their names and sizes, but stay: a verdict has to cover them."""
     blank = dict.fromkeys(("partition", "log_start", "high_watermark", "last_stable", "bytes"), 0)
     reply.replicas = [
         row
-        if sight.topic(row.topic)
+        if visibility.topic(row.topic)
         else replace(row, topic=HIDDEN_TOPIC, compaction=None, records_end=None, **blank)
         for row in reply.replicas
     ]
-    reply.damaged = [_trouble(sight, row) for row in reply.damaged]
+    reply.damaged = [_filter_problem(visibility, row) for row in reply.damaged]
     if reply.hidden is not None:
-        hidden = (info for name, info in sight.table.topics.items() if not sight.topic(name))
+        hidden = (
+            info for name, info in visibility.table.topics.items() if not visibility.topic(name)
+        )
         placed = (partition for info in hidden for partition in info.partitions)
         reply.hidden = [(row.log_id, [node for node, _ in row.replicas]) for row in placed]
-    if not sight.sees(Kind.CLUSTER):
+    if not visibility.sees(Kind.CLUSTER):
         reply.identity |= {"scrub": None, "machine": None, "tables": None}
 
 
-def _trouble(sight: Visibility, row: dict[str, Any]) -> dict[str, Any]:
-    if row["topic"] and not sight.topic(row["topic"]):
-        return row | {"topic": HIDDEN_TOPIC, "why": f"A hidden topic has a problem. {_UNTOLD}"}
-    if "advice" in row and not sight.sees_all:
+def _filter_problem(visibility: Visibility, row: dict[str, Any]) -> dict[str, Any]:
+    if row["topic"] and not visibility.topic(row["topic"]):
+        return row | {"topic": HIDDEN_TOPIC, "why": f"A hidden topic has a problem. {_REDACTED}"}
+    if "advice" in row and not visibility.sees_all:
         return row | {"advice": ""}  # it names a topic
-    if row.get("about") != "other disk" or sight.sees_all:
+    if row.get("about") != "other disk" or visibility.sees_all:
         return row
-    return row | {"why": f"The disk of another node is full. {_UNTOLD}"}
+    return row | {"why": f"The disk of another node is full. {_REDACTED}"}
 
 
-def view(sight: Visibility, reply: records.View) -> None:
+def view(visibility: Visibility, reply: records.View) -> None:
     leases = reply.view.get("leases", ())
-    reply.view["leases"] = [lease for lease in leases if sight.sees(Kind.GROUP, lease[0])]
+    reply.view["leases"] = [lease for lease in leases if visibility.sees(Kind.GROUP, lease[0])]
 
 
-def moves(sight: Visibility, reply: of_moves.Moves) -> None:
-    reply.moves = [row if sight.topic(row.topic) else row.anonymous() for row in reply.moves]
-    if any(node.waits for node in reply.nodes) and not sight.sees_all:
+def moves(visibility: Visibility, reply: of_moves.Moves) -> None:
+    reply.moves = [row if visibility.topic(row.topic) else row.anonymous() for row in reply.moves]
+    if any(node.waits for node in reply.nodes) and not visibility.sees_all:
         for node in reply.nodes:
-            node.waits = [_UNTOLD] if node.waits else []
+            node.waits = [_REDACTED] if node.waits else []
 
 
-def users(sight: Visibility, reply: Users) -> None:
+def users(visibility: Visibility, reply: Users) -> None:
     """A credential lets its reader guess at the password, so only administrators get it."""
-    if not sight.authorizer.permits(sight.caller, ADMINISTER):
+    if not visibility.authorizer.permits(visibility.caller, ADMINISTER):
         reply.users = [User(user.name, []) for user in reply.users]

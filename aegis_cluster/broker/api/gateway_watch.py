@@ -45,7 +45,7 @@ class GatewayWatch:
             self._called()
             self.tables = request.tables or {}
         else:
-            self._judge()
+            self._evaluate()
         controller = self._env.controller
         exchange.reply(NodeState(controller.node if controller else 0, self._is_silent))
 
@@ -55,7 +55,7 @@ class GatewayWatch:
         self._called_ms = self._liveness.clock_ms
         self._is_silent = False
 
-    def _judge(self) -> None:
+    def _evaluate(self) -> None:
         if self._called_ms is None or self._is_silent:
             return
         silent_ms = self._liveness.clock_ms - self._called_ms

@@ -11,7 +11,7 @@ from aegis_cluster import versions
 from aegis_cluster.broker.api.table_sizes import table_sizes
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.majority import missing_majority, wanted_voters
-from aegis_cluster.broker.metadata.founders import unstarted
+from aegis_cluster.broker.metadata.initial_members import unstarted
 from aegis_cluster.broker.replica.replicas import LEFT
 from aegis_cluster.errors import Corruption
 from aegis_cluster.ids import NodeId
@@ -87,8 +87,8 @@ class Status:
             self._reports(p for p in asked if p is not None and p.integrity.damage != LEFT)
         )
         linked = sorted({key.node for key in env.links.ups()})
-        troubles = env.parts.report() if logs is None or env.store.space.is_full else []
-        exchange.reply([identity, linked, replicas, troubles, [] if logs is None else None])
+        problems = env.parts.report() if logs is None or env.store.space.is_full else []
+        exchange.reply([identity, linked, replicas, problems, [] if logs is None else None])
 
     def _reports(self, partitions: Iterable[Partition]) -> Iterator[ReplicaReport]:
         tail_bytes = 0

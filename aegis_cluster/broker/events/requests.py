@@ -254,15 +254,15 @@ class EventRequests:
         """Append the batch of a transaction. Its producer's sequence number identifies a repeat."""
         partition = append.partition
         header = append.header
-        judged = partition.state.producers.decide(header)
-        if judged.error is not None:
-            append.answer(refusal(judged.error), judged.wait_for, own=False)
+        sequence_check = partition.state.producers.decide(header)
+        if sequence_check.error is not None:
+            append.answer(refusal(sequence_check.error), sequence_check.wait_for, own=False)
             return
         producer = ProducerId(header.producer_id)
         prepared = partition.state.of(EventStateMachine).prepared_by(producer)
-        if judged.known is None and header.base_sequence == 0:
+        if sequence_check.known is None and header.base_sequence == 0:
             self._decide(append, led, stamp, producer)
-        elif judged.known is not None and prepared is not None:
+        elif sequence_check.known is not None and prepared is not None:
             append.answer(_result(prepared, stamp), prepared.index, own=False)
         else:
             raise InvalidBatch("A transaction appends once in a partition, and sends nothing else.")

@@ -245,7 +245,7 @@ class Reports:
         if consumer.is_inherited and self._may_still_run(last):
             return last
         state = SILENT if consumer.processes else "stopped"
-        return last._replace(report=replace(last.report, state=state, trouble=""))
+        return last._replace(report=replace(last.report, state=state, problem=""))
 
     def _may_still_run(self, process: _Process) -> bool:
         """Whether a process that only the log knows may not have found this coordinator yet. The

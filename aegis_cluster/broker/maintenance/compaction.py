@@ -614,7 +614,7 @@ class Compaction:
             self._on_removed(job.log_id, result.removed_events)
             if job.hidden.before_ms and result.rewritten and self._env.has(under_way.partition):
                 # A restarted follower's clock stands where the last frame has left it.
-                under_way.partition.tell_time()
+                under_way.partition.publish_clock()
             if result.clean_to >= end.offset:
                 state.hidden_events = under_way.hidden_events
             else:  # another pass for the rest, by the same rule

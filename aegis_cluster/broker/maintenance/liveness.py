@@ -37,8 +37,8 @@ if TYPE_CHECKING:
 LOOK_EVERY_MS: Final = 250
 COUNTED_MS_MAX: Final = 400
 """No more of the time between two looks counts, since our own pause says nothing about others."""
-TELL_EVERY_MS: Final = 1_000
-TELL_OFTEN_EVERY_MS: Final = 250
+ANNOUNCE_EVERY_MS: Final = 1_000
+ANNOUNCE_OFTEN_EVERY_MS: Final = 250
 """The same for a shard that is busy, or suspects packet loss."""
 LATE_MS: Final = RAFT_TICK_MS
 LATE_AGAIN_MS: Final = 3_000
@@ -68,8 +68,8 @@ class Liveness:
         self.clock_ms = 0
         """The time in which this shard's own loop has run."""
         self._looked_ms = env.now_ms
-        self._told_ms = env.now_ms - TELL_EVERY_MS
-        self._told_full = False
+        self._announced_ms = env.now_ms - ANNOUNCE_EVERY_MS
+        self._announced_full = False
         self._answered_ms: dict[PeerKey, int] = {}
         """For each link that is up, when it has last brought a reply."""
         self._heard: dict[PeerKey, tuple[int, Member]] = {}
@@ -92,7 +92,7 @@ class Liveness:
         return self._env.now_ms < self._busy_until_ms
 
     @property
-    def needs_patience(self) -> bool:
+    def needs_longer_timeouts(self) -> bool:
         """Whether this shard or a linked one is busy."""
         return self.is_busy or bool(self._busy_shards)
 
@@ -108,7 +108,7 @@ class Liveness:
         was_busy = self.is_busy
         self._busy_until_ms = self._env.now_ms + BUSY_MS
         if not was_busy:
-            self._tell_all()
+            self._announce_to_all()
 
     # ---- packet loss
 
@@ -137,7 +137,7 @@ class Liveness:
 
     def note_unheard_majority(self) -> None:
         """Note that a leader here has stepped down, although its links are up."""
-        if self.needs_patience:
+        if self.needs_longer_timeouts:
             return
         was_lossy = self.is_lossy_here
         self._loss.note_silence(self._env.now_ms)
@@ -149,7 +149,7 @@ class Liveness:
             "Replies from most other nodes come late, so this node's network seems to lose packets."
             " Other nodes lead its partitions meanwhile."
         )
-        self._tell_all()
+        self._announce_to_all()
 
     # ---- our links
 
@@ -158,7 +158,7 @@ class Liveness:
         self._silent.discard(key)
         if key != self._env.here:  # a message to this node's earlier incarnation opens one
             self._answered_ms[key] = self.clock_ms
-            self._tell(key)
+            self._announce(key)
         self._replicas.link_up(key, member)
 
     def link_lost(self, key: PeerKey, member: Member) -> None:
@@ -168,14 +168,14 @@ class Liveness:
         self._busy_shards.discard(key)
         self._replicas.link_lost(key, member)
 
-    def _tell_all(self) -> None:
+    def _announce_to_all(self) -> None:
         env = self._env
-        self._told_ms = env.now_ms
-        self._told_full = env.store.space.is_full
+        self._announced_ms = env.now_ms
+        self._announced_full = env.store.space.is_full
         for key in list(self._answered_ms):
-            self._tell(key)
+            self._announce(key)
 
-    def _tell(self, key: PeerKey) -> None:
+    def _announce(self, key: PeerKey) -> None:
         env = self._env
         is_full = env.store.space.is_full
         sync_ms = self._disks.sync_ms
@@ -230,9 +230,12 @@ class Liveness:
         for key in [key for key, (at_ms, _) in self._heard.items() if at_ms <= since_ms]:
             self._miss(key)
         is_often = self.is_busy or self._loss.is_suspected(env.now_ms)
-        every_ms = TELL_OFTEN_EVERY_MS if is_often else TELL_EVERY_MS
-        if env.now_ms - self._told_ms >= every_ms or env.store.space.is_full != self._told_full:
-            self._tell_all()
+        every_ms = ANNOUNCE_OFTEN_EVERY_MS if is_often else ANNOUNCE_EVERY_MS
+        if (
+            env.now_ms - self._announced_ms >= every_ms
+            or env.store.space.is_full != self._announced_full
+        ):
+            self._announce_to_all()
 
     def _give_up_link(self, key: PeerKey) -> None:
         log.warning(

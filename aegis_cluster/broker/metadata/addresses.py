@@ -65,13 +65,13 @@ class AddressKeeper:
         self._registered: dict[NodeId, NodeInfo] | None = None
         """The nodes in the metadata, since it is fresh."""
         self._index = -1
-        self._untold: set[NodeId] = set()
+        self._unnotified: set[NodeId] = set()
         self._turn = 0
         self._trials = {first_shard(-1 - n): at for n, at in enumerate(self._book.listed)}
         """The addresses in the node's file that have not answered yet, under keys of no node."""
         env.addresses |= {n: at for n, at in self._book.nodes.items() if self._stays(n)}
         env.parts.register(
-            peer_handlers={AskAddresses: self._tell},
+            peer_handlers={AskAddresses: self._answer_addresses},
             jobs=[(EVERY_MS, self.tick)],
             on_metadata=self._metadata_changed,
         )
@@ -119,7 +119,9 @@ class AddressKeeper:
         if not self._metadata.is_fresh:
             return
         self._registered = dict(table.nodes)
-        first = [founder.node for founder in env.context.founders[:METADATA_VOTERS]]
+        first = [
+            initial_member.node for initial_member in env.context.initial_members[:METADATA_VOTERS]
+        ]
         voters = tuple(keepers(table, first)) if follows_size(table) else ()
         removed = tuple(sorted(table.removed))
         if (removed, voters) != (self._book.removed, self._book.voters):
@@ -135,7 +137,7 @@ class AddressKeeper:
     def _ask(self, key: PeerKey) -> None:
         env = self._env
         hello = env.links.greeting(key)
-        self._untold.discard(key.node)
+        self._unnotified.discard(key.node)
         if hello is None or hello.newest < versions.ADDRESSES.since:
             return
 
@@ -143,18 +145,18 @@ class AddressKeeper:
             try:
                 if isinstance(reply, AegisError):
                     raise reply
-                told = read(Addresses, reply.fields)
+                addresses = read(Addresses, reply.fields)
             except AegisError:
-                self._untold.add(key.node)
+                self._unnotified.add(key.node)
                 return
-            self._metadata.heard_of(told.index)
-            for node, host, base_port in told.nodes:
+            self._metadata.heard_of(addresses.index)
+            for node, host, base_port in addresses.nodes:
                 self._claim(node, NodeAddress(host, base_port))
 
         request = AskAddresses(env.table.index, *env.context.address)
         env.call(key, request, answered, wait_ms=WAIT_MS)
 
-    def _tell(self, exchange: Exchange, request: AskAddresses) -> None:
+    def _answer_addresses(self, exchange: Exchange, request: AskAddresses) -> None:
         env = self._env
         hello = exchange.client.hello
         if hello is None or not 1 <= hello.node <= NODE_ID_MAX:
@@ -180,8 +182,8 @@ class AddressKeeper:
         misses = len(linked) < len(keys) or not self._metadata.is_fresh
         if linked and (misses or (is_lost and self._metadata.reader is None)):
             self._turn += 1
-            self._untold.add(linked[self._turn % len(linked)].node)
-        for node in sorted(self._untold):
+            self._unnotified.add(linked[self._turn % len(linked)].node)
+        for node in sorted(self._unnotified):
             self._ask(first_shard(node))
         self._try_listed(is_needed=misses)
         self._write_down()

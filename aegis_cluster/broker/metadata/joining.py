@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.metadata.addresses import first_shard
-from aegis_cluster.broker.metadata.founders import unstarted
+from aegis_cluster.broker.metadata.initial_members import unstarted
 from aegis_cluster.broker.metadata.requests import with_index
 from aegis_cluster.cluster import controller, internal_logs
 from aegis_cluster.cluster.joining import admitted
@@ -76,16 +76,20 @@ class Joining:
 
         def register(table: MetadataTable) -> Command | None:
             nonlocal info, is_new, keepers
-            founders = {each.node: each for each in unstarted(self._env)}
+            initial_members = {each.node: each for each in unstarted(self._env)}
             info = admitted(
                 table,
                 info,
                 replaces=request.replaces,
                 running=self._running(),
                 reserved=self._env.addresses,
-                unstarted=[each for node, each in founders.items() if node not in table.nodes],
+                unstarted=[
+                    each for node, each in initial_members.items() if node not in table.nodes
+                ],
             )
-            is_new = info.node not in founders and not table.nodes.get(info.node, info).boot_id
+            is_new = (
+                info.node not in initial_members and not table.nodes.get(info.node, info).boot_id
+            )
             nodes = len(table.holders()) + is_new
             keepers = 1 if nodes == 2 else internal_logs.size_for(table, nodes)
             if request.dry_run or not is_new:  # a successor registers when it starts

@@ -111,7 +111,7 @@ class MetadataRequests:
             return
         if len(self._reads) >= REQUESTS_WAITING_MAX:
             raise Throttled("Too many requests wait here for newer metadata; ask another node.")
-        deadline_ms = self._env.now_ms + exchange.patience_ms
+        deadline_ms = self._env.now_ms + exchange.refusal_timeout_ms
         self._reads.append(_Read(exchange, request, deadline_ms))
 
     def metadata_changed(self) -> None:
@@ -196,7 +196,7 @@ class MetadataRequests:
     def _create_topic(self, exchange: Exchange, request: messages.CreateTopic) -> None:
         name, partitions, replicas, fields, token = request
         settings = settings_from_fields(fields)
-        founders = len(self._env.context.founders)
+        initial_size = len(self._env.context.initial_members)
         down = self._env.unfit_nodes()
         self._require_files(name, partitions or 1, replicas)
         self._allow_folders(name, 0, partitions or 1)
@@ -212,7 +212,7 @@ class MetadataRequests:
                 replicas=replicas,
                 settings=settings,
                 token=token,
-                founders=founders,
+                initial_size=initial_size,
                 down=down,
             )
 
@@ -276,10 +276,10 @@ class MetadataRequests:
 
     def _internal_topic(self, exchange: Exchange, request: messages.HaveInternalTopic) -> None:
         name = request.name
-        founders = len(self._env.context.founders)
+        initial_size = len(self._env.context.initial_members)
         down = self._env.unfit_nodes()
         self._controller.submit(
-            lambda table: controller.internal_topic(table, name, founders, down),
+            lambda table: controller.internal_topic(table, name, initial_size, down),
             with_index(exchange),
         )
 

@@ -1,4 +1,4 @@
-"""A shard's answers about what it holds: for the controller's surveys, and for elections."""
+"""A shard's answers about what it holds: for the controller's plans, and for elections."""
 
 from __future__ import annotations
 

@@ -1,11 +1,12 @@
 """Carries out what the metadata asks for, while this shard is the controller.
 
-The idea: each round takes a survey, and appends what follows from it (`cluster.moves`): moves end,
-planned ones begin, an empty node is removed, a rebalance begins or ends. The plan is only a cache
-of this controller. Its successor makes a new one from the same table.
+The idea: each round collects the shards' reports, and appends what follows (`cluster.moves`): moves
+end, planned ones begin, an empty node is removed, a rebalance begins or ends. The plan is only a
+cache of this controller. Its successor makes a new one from the same table.
 
-The rule it protects: a node is removed only after a survey that began when it was already empty,
-and in which every node that answers knew that. A leader with older metadata could add it again.
+The rule it protects: a node is removed only after a round of reports that began when it was already
+empty, and in which every node that answers knew that. A leader with older metadata could add it
+again.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex, NodeId
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.metadata.controller import Controller
-    from aegis_cluster.broker.moves.survey import Survey, Surveyor
+    from aegis_cluster.broker.moves.shard_reports import ReportCollector, ShardReports
     from aegis_cluster.cluster.metadata import Command
     from aegis_cluster.cluster.metadata_table import MetadataTable
 
@@ -38,10 +39,12 @@ log = logging.getLogger(__name__)
 class Mover:
     """Drives moves, decommissions and rebalances."""
 
-    def __init__(self, env: Environment, controller: Controller, surveyor: Surveyor) -> None:
+    def __init__(
+        self, env: Environment, controller: Controller, collector: ReportCollector
+    ) -> None:
         self._env = env
         self._controller = controller
-        self._surveyor = surveyor
+        self._collector = collector
         self._is_busy = False
         self._intent: object = None
         """What the plan was made for."""
@@ -80,9 +83,9 @@ class Mover:
         }
         self._is_busy = True
         if self._needs_plan(table):
-            self._surveyor.ask(None, self._make_plan)
+            self._collector.ask(None, self._make_plan)
         else:
-            self._surveyor.ask(sorted(table.moves), self._act)
+            self._collector.ask(sorted(table.moves), self._act)
 
     def _intent_of(self, table: MetadataTable) -> object:
         if not self.is_controller:
@@ -99,43 +102,43 @@ class Mover:
             return True
         return table.is_rebalancing and not (table.moves and self._plans)
 
-    def _make_plan(self, survey: Survey) -> None:
+    def _make_plan(self, reports: ShardReports) -> None:
         env = self._env
         table = self._env.table
-        if not survey.is_sure:
-            self._act(survey)
+        if not reports.is_sure:
+            self._act(reports)
             return
         copied = table.copy()
-        facts = survey.facts
+        usage = reports.usage
 
         def planned(plan: planner.Plan) -> None:
             self.plan = plan
             self._is_stale = False
             self._plans += 1
-            self._plan_at_ms = env.now_ms + PLAN_AGAIN_MS + len(facts.sizes) // 2
+            self._plan_at_ms = env.now_ms + PLAN_AGAIN_MS + len(usage.sizes) // 2
             is_even = not plan.steps or self._plans > PLANS_MAX
             if is_even and copied.is_rebalancing and not copied.moves:
                 self.plan = plan._replace(steps=[])
                 self._submit(partial(moves.set_rebalancing, is_on=False))
-            self._act(survey)
+            self._act(reports)
 
         # In a thread, because tens of thousands of partitions would delay heartbeats.
-        env.transport.read_later(lambda: planner.plan(copied, facts), planned)
+        env.transport.read_later(lambda: planner.plan(copied, usage), planned)
 
     # ---- one round
 
-    def _act(self, survey: Survey) -> None:
+    def _act(self, reports: ShardReports) -> None:
         self._is_busy = False
         table = self._env.table
-        self._note_progress(survey)
-        self._submit(partial(self._advance, survey))
-        for node in survey.empty:
-            if survey.is_sure and not self.waits_of(node, survey):
+        self._note_progress(reports)
+        self._submit(partial(self._advance, reports))
+        for node in reports.empty:
+            if reports.is_sure and not self.waits_of(node, reports):
                 self._submit(partial(moves.remove_node, node=node))
         for node, state in sorted(table.states.items()):
             if (
                 state is NodeState.JOINING
-                and node in survey.free_bytes
+                and node in reports.free_bytes
                 and table.nodes[node].boot_id
             ):
                 self._submit(partial(_welcome, node))
@@ -152,33 +155,33 @@ class Mover:
         if isinstance(result, RemoveNode):
             log.info("%s is decommissioned.", moves.name_of(self._env.table, result.node))
 
-    def _advance(self, survey: Survey, table: MetadataTable) -> Command | None:
-        settled = {log_id: led.voters for log_id, led in survey.led.items()}
-        command = moves.advance(table, settled, self.plan.steps, survey.free_bytes)
+    def _advance(self, reports: ShardReports, table: MetadataTable) -> Command | None:
+        settled = {log_id: led.voters for log_id, led in reports.led.items()}
+        command = moves.advance(table, settled, self.plan.steps, reports.free_bytes)
         begun = {placement.log_id for placement in command.begun} if command else set()
         steps = [step for step in self.plan.steps if step.log_id not in begun]
         self.plan = self.plan._replace(steps=steps)
         # Steps may wait for running moves. If those are stuck, another node may do.
-        is_stuck = any(led.stuck for led in survey.led.values())
+        is_stuck = any(led.stuck for led in reports.led.values())
         self._is_stale = not steps or not (begun or (table.moves and not is_stuck))
         return command
 
-    def waits_of(self, node: NodeId, survey: Survey) -> list[str]:
+    def waits_of(self, node: NodeId, reports: ShardReports) -> list[str]:
         """Return what keeps a node from being removed or drained, apart from moves."""
         table = self._env.table
         since = self._empty_since.get(node, 0)
-        return survey.ties.get(node, []) + [
+        return reports.ties.get(node, []) + [
             f"{moves.name_of(table, other)} has not heard yet that it is empty"
-            for other, index in sorted(survey.indexes.items())
+            for other, index in sorted(reports.indexes.items())
             if index < since and other != node
         ]
 
-    def _note_progress(self, survey: Survey) -> None:
+    def _note_progress(self, reports: ShardReports) -> None:
         now_ms = self._env.now_ms
         before = self._progress
         self._progress = {}
-        for log_id in self._env.table.moves.keys() & survey.led.keys():
-            left = survey.led[log_id].left
+        for log_id in self._env.table.moves.keys() & reports.led.keys():
+            left = reports.led[log_id].left
             known = before.get(log_id)
             self._progress[log_id] = known if known and known[0] == left else (left, now_ms)
 

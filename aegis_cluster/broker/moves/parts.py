@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.broker.moves.held import Holdings
 from aegis_cluster.broker.moves.mover import Mover
 from aegis_cluster.broker.moves.requests import MoveRequests
-from aegis_cluster.broker.moves.survey import Surveyor
+from aegis_cluster.broker.moves.shard_reports import ReportCollector
 from aegis_cluster.limits import MOVE_RATE_DEFAULT
 
 if TYPE_CHECKING:
@@ -32,5 +32,5 @@ def register(
     pace.moves = lambda log_id: log_id in env.table.moves
     env.parts.register(tick=keep_pace)
     Holdings(env, leadership)
-    surveyor = Surveyor(env)
-    MoveRequests(env, controller, finalizing, surveyor, Mover(env, controller, surveyor))
+    collector = ReportCollector(env)
+    MoveRequests(env, controller, finalizing, collector, Mover(env, controller, collector))

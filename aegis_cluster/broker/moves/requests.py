@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.broker.metadata.founders import unstarted
+from aegis_cluster.broker.metadata.initial_members import unstarted
 from aegis_cluster.broker.metadata.requests import with_index
 from aegis_cluster.broker.moves.mover import STALLED_MS
-from aegis_cluster.broker.moves.survey import Survey
+from aegis_cluster.broker.moves.shard_reports import ShardReports
 from aegis_cluster.cluster import moves, planner
 from aegis_cluster.cluster.metadata import NodeState
 from aegis_cluster.errors import AegisError, NotLeader, NotReady, Refused
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.metadata.controller import Controller, Decide
     from aegis_cluster.broker.metadata.finalizing import Finalizing
     from aegis_cluster.broker.moves.mover import Mover
-    from aegis_cluster.broker.moves.survey import Surveyor
+    from aegis_cluster.broker.moves.shard_reports import ReportCollector
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.cluster.metadata import Command
     from aegis_cluster.cluster.metadata_table import MetadataTable
@@ -54,13 +54,13 @@ class MoveRequests:
         env: Environment,
         controller: Controller,
         finalizing: Finalizing,
-        surveyor: Surveyor,
+        collector: ReportCollector,
         mover: Mover,
     ) -> None:
         self._env = env
         self._controller = controller
         self._finalizing = finalizing
-        self._surveyor = surveyor
+        self._collector = collector
         self._mover = mover
         env.parts.register(
             handlers={
@@ -89,10 +89,10 @@ class MoveRequests:
         table = self._table()
         up = {key.node for key in self._env.links.ups()}
         moves.require_finalized(table, table.nodes.keys() - up - {self._env.here.node})
-        founder = moves.named(unstarted(self._env), request.name)
+        initial_member = moves.named(unstarted(self._env), request.name)
         is_taken = moves.named(table.nodes.values(), request.name) is not None
-        if founder is not None and not is_taken and request.act == "decommission":
-            self._decommission_unstarted(exchange, request, founder)
+        if initial_member is not None and not is_taken and request.act == "decommission":
+            self._decommission_unstarted(exchange, request, initial_member)
             return
         decide = partial(moves.change_node, name=request.name, act=request.act, force=request.force)
         is_new = decide(table) is not None
@@ -109,14 +109,15 @@ class MoveRequests:
         self._store(exchange, [] if request.dry_run else decides, _planned(table, _NO_PLAN, notes))
 
     def _decommission_unstarted(
-        self, exchange: Exchange, request: ChangeNode, founder: NodeInfo
+        self, exchange: Exchange, request: ChangeNode, initial_member: NodeInfo
     ) -> None:
-        """Register a founder that has never started, and let it leave. It holds no partition."""
+        """Register an initial member that has never started, and let it leave. It holds no
+        partition."""
         decides: list[Decide] = [
-            partial(moves.register_unstarted, founder=founder),
-            partial(moves.change_node, name=str(founder.node), act=request.act),
+            partial(moves.register_unstarted, initial_member=initial_member),
+            partial(moves.change_node, name=str(initial_member.node), act=request.act),
         ]
-        planned = _planned(self._table(), _NO_PLAN, [f"{founder.name} has never started."])
+        planned = _planned(self._table(), _NO_PLAN, [f"{initial_member.name} has never started."])
         self._store(exchange, [] if request.dry_run else decides, planned)
 
     def _rebalance(self, exchange: Exchange, request: Rebalance) -> None:
@@ -144,35 +145,36 @@ class MoveRequests:
         fields = request.newcomer if isinstance(request, Rebalance) and request.dry_run else None
         newcomer = None if fields is None else node_from_fields(fields)
 
-        def surveyed(survey: Survey) -> None:
-            if not survey.is_sure:
+        def collected(reports: ShardReports) -> None:
+            if not reports.is_sure:
                 raise NotReady("The controller waits for the answers of all nodes.")
             table = self._table().copy()
-            facts = survey.facts
+            usage = reports.usage
             if newcomer is not None:
                 table.nodes[newcomer.node] = newcomer
-                facts = facts._replace(free_bytes={**facts.free_bytes, newcomer.node: NUMBER_MAX})
+                usage = usage._replace(free_bytes={**usage.free_bytes, newcomer.node: NUMBER_MAX})
             if (command := decide(table)) is not None:
                 table.apply(LogIndex(table.index + 1), command)
-            done = _refusing(exchange, partial(planned, table, survey))
-            self._env.transport.read_later(lambda: planner.plan(table, facts), done)
+            done = _refusing(exchange, partial(planned, table, reports))
+            self._env.transport.read_later(lambda: planner.plan(table, usage), done)
 
-        def planned(table: MetadataTable, survey: Survey, plan: planner.Plan) -> None:
+        def planned(table: MetadataTable, reports: ShardReports, plan: planner.Plan) -> None:
             if leaving is not None and leaving in table.nodes:
-                moves.check_can_leave(table, leaving, plan, survey.free_bytes)
+                moves.check_can_leave(table, leaving, plan, reports.free_bytes)
+            answering = reports.free_bytes.keys()
             notes = [
-                f"{info.name} {'is drained' if info.node in survey.free_bytes else 'does not answer'},"
+                f"{info.name} {'is drained' if info.node in answering else 'does not answer'},"
                 " and is left as it is."
                 for info in (table.holders() if table.is_rebalancing else ())
                 if info != newcomer
-                and (info.node not in survey.free_bytes or not table.may_lead(info.node))
+                and (info.node not in answering or not table.may_lead(info.node))
             ]
             decides: list[Decide] = [decide]
             if request.rate:
                 decides.append(lambda t: moves.set_rate(t, request.rate) if t.is_moving else None)
             self._store(exchange, [] if request.dry_run else decides, _planned(table, plan, notes))
 
-        self._surveyor.ask(None, _refusing(exchange, surveyed))
+        self._collector.ask(None, _refusing(exchange, collected))
 
     def _store(self, exchange: Exchange, decides: Sequence[Decide], reply: Planned) -> None:
         """Commit one decision after the other. If that is cut short, the request is repeated."""
@@ -214,22 +216,22 @@ class MoveRequests:
     # ---- progress
 
     def _ask_moves(self, exchange: Exchange, request: AskMoves) -> None:
-        def surveyed(survey: Survey) -> None:
+        def collected(reports: ShardReports) -> None:
             # A deposed controller would say that nothing moves.
             self._env.leader(METADATA_LOG).on_read(
-                lambda: exchange.reply(self._moves(survey)), exchange.refuse
+                lambda: exchange.reply(self._moves(reports)), exchange.refuse
             )
 
         logs = sorted(self._table().moves)
         if request.is_brief:
-            surveyed(Survey())
+            collected(ShardReports())
         else:
-            self._surveyor.ask(logs, _refusing(exchange, surveyed))
+            self._collector.ask(logs, _refusing(exchange, collected))
 
-    def _moves(self, survey: Survey) -> Moves:
+    def _moves(self, reports: ShardReports) -> Moves:
         table = self._env.table
         plan = self._mover.plan
-        rows = [self._running(survey, *move) for move in sorted(table.moves.items())]
+        rows = [self._running(reports, *move) for move in sorted(table.moves.items())]
         rows += _blocked(table, plan)
         nodes = [
             NodeRow(
@@ -237,9 +239,9 @@ class MoveRequests:
                 info.name,
                 info.rack,
                 "removed" if node in table.removed else table.state_of(node).value,
-                node in survey.free_bytes,
+                node in reports.free_bytes,
                 sum(count for member, count in table.holds.items() if member.node == node),
-                self._waits(node, survey),
+                self._waits(node, reports),
             )
             for node, info in sorted((table.nodes | table.removed).items())
         ]
@@ -247,9 +249,9 @@ class MoveRequests:
         rate = table.move_rate or MOVE_RATE_DEFAULT
         return Moves(nodes, rows[:ROWS_MAX], len(plan.steps), waiting, table.is_rebalancing, rate)
 
-    def _running(self, survey: Survey, log_id: LogId, origin: tuple[Member, ...]) -> MoveRow:
+    def _running(self, reports: ShardReports, log_id: LogId, origin: tuple[Member, ...]) -> MoveRow:
         table = self._env.table
-        led = survey.led.get(log_id)
+        led = reports.led.get(log_id)
         row = _row(table, log_id, origin, moves.replicas_of(table, log_id))
         if led is None:
             row.stuck = "it has no leader that answers"
@@ -264,16 +266,16 @@ class MoveRequests:
             )
         return row
 
-    def _waits(self, node: NodeId, survey: Survey) -> list[str]:
+    def _waits(self, node: NodeId, reports: ShardReports) -> list[str]:
         table = self._env.table
         state = table.state_of(node)
         if state is NodeState.LEAVING and not moves.is_empty(table, node):
             return []
-        if state is NodeState.DRAINING and node not in survey.free_bytes and not survey.is_sure:
+        if state is NodeState.DRAINING and node not in reports.free_bytes and not reports.is_sure:
             return ["it has not answered yet"]
-        if state is NodeState.JOINING and node not in survey.free_bytes:
+        if state is NodeState.JOINING and node not in reports.free_bytes:
             return ["it does not answer; start it"]
-        return self._mover.waits_of(node, survey)
+        return self._mover.waits_of(node, reports)
 
 
 def _refusing(exchange: Exchange, then: Callable[[Any], None]) -> Callable[[Any], None]:

@@ -55,7 +55,7 @@ class Exchange:
         return min(self.request.ms_left, REQUEST_WAIT_MS_MAX)
 
     @property
-    def patience_ms(self) -> int:
+    def refusal_timeout_ms(self) -> int:
         """The time after which to refuse, so that the client still waits and gets the reason."""
         return self.wait_ms * 3 // 4
 

@@ -87,7 +87,7 @@ class Sockets(ABC):
         """A new link to a peer counts as lost after this time without a byte."""
         self._connection_limit = ConnectionLimit()
         self._peers: dict[PeerKey, Dialer[Any]] = {}
-        self._trouble: dict[PeerKey, str | None] = {}
+        self._problems: dict[PeerKey, str | None] = {}
         """The last logged reasons why peers can't be reached."""
         self._peers_due = False
         """Whether `link_events` checks all peers next time, not only those with events."""
@@ -140,7 +140,7 @@ class Sockets(ABC):
         peer = self._peers.pop(key, None)
         if peer is not None:
             peer.close()
-            self._trouble.pop(key, None)
+            self._problems.pop(key, None)
 
     def renew_peer(self, key: PeerKey) -> None:
         """Replace the socket of a broken link, and drop everything that is queued in it."""
@@ -158,19 +158,19 @@ class Sockets(ABC):
                 now = time.monotonic()
                 events += [(key, is_up) for is_up in peer.changes(now)]
                 peer.follow(now)
-                self._log_trouble(key, peer.trouble)
+                self._log_problem(key, peer.problem)
         return events
 
     @abstractmethod
     def _has_news(self, link: Any) -> bool:
         """Whether a link has something to report."""
 
-    def _log_trouble(self, key: PeerKey, trouble: str | None) -> None:
+    def _log_problem(self, key: PeerKey, problem: str | None) -> None:
         """Log why a peer can't be reached, once for each reason."""
-        if trouble != self._trouble.get(key):
-            self._trouble[key] = trouble
-            if trouble is not None:
-                log.warning("%s", trouble)
+        if problem != self._problems.get(key):
+            self._problems[key] = problem
+            if problem is not None:
+                log.warning("%s", problem)
 
     # ---- messages
 

@@ -1,1 +1,1 @@
-"""Quotas: their table, the ledger of the controller, and the delays of a shard."""
+"""Quotas: their table, the rate tracker of the controller, and the delays of a shard."""

@@ -1,4 +1,4 @@
-"""Books a shard's bytes in the controller's ledger, wherever the controller is."""
+"""Books a shard's bytes in the controller's rate tracker, wherever the controller is."""
 
 from __future__ import annotations
 

@@ -69,13 +69,13 @@ class Delays:
         if api not in WRITES and api not in READS:
             return
         budget = self.budget(exchange.client, Direction.WRITE if api in WRITES else Direction.READ)
-        if budget is None or (api is Api.TRANSACTION_END and not is_patient(exchange.client)):
+        if budget is None or (api is Api.TRANSACTION_END and not accepts_delays(exchange.client)):
             return
         held = self._held.get(exchange.client)
         if held is not None and held.size >= HELD_BYTES_MAX:
             raise Throttled("A quota holds back many answers to this client. Wait for them.")
         until_ms = math.inf
-        if not is_patient(exchange.client):
+        if not accepts_delays(exchange.client):
             until_ms = self._env.now_ms + exchange.wait_ms // 2
         exchange.hold = partial(self._answer, budget, until_ms)
 
@@ -91,7 +91,7 @@ class Delays:
         if not is_free and not is_end:
             is_free = not size or self.pacer.take(budget, size, env.now_ms)
         is_free = is_free or _stores_nothing(exchange.request.api, message)
-        pays_at_end = is_patient(client) and any(map(_is_transactional, exchange.parts))
+        pays_at_end = accepts_delays(client) and any(map(_is_transactional, exchange.parts))
         if is_free or (pays_at_end and self.pacer.borrow(budget, size, DEBT_BYTES_MAX, env.now_ms)):
             env.transport.reply(client.listener, client.origin, message)
             return
@@ -120,7 +120,7 @@ class Delays:
 
     def notify(self, client: Client, requests: list[int]) -> None:
         """Tell a client that the answers to these requests wait; none: its long polls do."""
-        if is_patient(client):
+        if accepts_delays(client):
             fields = Delayed(requests[: limits.REQUEST_PARTS_MAX])
             notice = encode_reply(Api.QUOTA_LIST, fields, correlation=NOTICE)
             self._env.transport.reply(client.listener, client.origin, notice)
@@ -163,6 +163,6 @@ def _is_transactional(batch: Part) -> bool:
     return has_header and bool(batch_header(batch).attributes & TRANSACTIONAL_BIT)
 
 
-def is_patient(client: Client) -> bool:
+def accepts_delays(client: Client) -> bool:
     """Whether a client stops its deadlines at a notice."""
     return client.release >= versions.QUOTAS.since

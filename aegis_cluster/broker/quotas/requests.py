@@ -1,4 +1,4 @@
-"""Handles requests about quotas: the controller changes them and keeps the ledger of all rates."""
+"""Handles requests about quotas: the controller changes them and keeps the tracker of all rates."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from aegis_cluster.cluster.quotas import change_quotas
 from aegis_cluster.errors import NotReady
 from aegis_cluster.ids import METADATA_LOG
 from aegis_cluster.limits import QUOTAS_MAX
-from aegis_cluster.network.pacing import Ledger
+from aegis_cluster.network.pacing import RateTracker
 from aegis_cluster.wire.messages.quotas import (
     AskQuotas,
     AskUsages,
@@ -35,13 +35,13 @@ EXPIRE_MS: Final = 10_000
 
 
 class QuotaRequests:
-    """The ledger is only in memory: a new controller begins with an empty one."""
+    """The rate tracker is only in memory: a new controller begins with an empty one."""
 
     def __init__(self, env: Environment, metadata: Metadata, controller: Controller) -> None:
         self._env = env
         self._metadata = metadata
         self._controller = controller
-        self._ledger: Ledger[Budget] = Ledger()
+        self._tracker: RateTracker[Budget] = RateTracker()
         env.parts.register(
             handlers={
                 ChangeQuotas: self._change,
@@ -66,18 +66,18 @@ class QuotaRequests:
         exchange.reply(Quotas(table.quotas_index, None if is_known else [*table.quotas.values()]))
 
     def _expire(self) -> None:
-        self._ledger.keep_only(partial(still_holds, self._env.table.quotas), self._env.now_ms)
+        self._tracker.keep_only(partial(still_holds, self._env.table.quotas), self._env.now_ms)
 
     def _usages(self, exchange: Exchange, _: AskUsages) -> None:
         self._env.leader(METADATA_LOG)
         self._expire()
         usages = [
             Usage(budget, min(spent.size, NUMBER_MAX), min(int(spent.delayed_ms), NUMBER_MAX))
-            for budget, spent in self._ledger.spent.items()
+            for budget, spent in self._tracker.spent.items()
         ]
         exchange.reply(Usages(sorted(usages, key=lambda usage: -usage.delayed_ms)[:QUOTAS_MAX]))
 
     def _book(self, exchange: Exchange, request: BookBytes) -> None:
         self._env.leader(METADATA_LOG)
-        wait_ms = self._ledger.book(request.budget, request.size, self._env.now_ms)
+        wait_ms = self._tracker.book(request.budget, request.size, self._env.now_ms)
         exchange.reply(Booked(min(wait_ms, NUMBER_MAX)))

@@ -139,8 +139,8 @@ class ReplicaReconciler:
     def _is_missing(self, log_id: LogId) -> bool:
         """Whether a replica of the log belongs here but is not open.
 
-        A new log needs a majority of its founders to start, so founders count even if they are no
-        longer in the placement.
+        A new log needs a majority of its initial members to start, so initial members count even if
+        they are no longer in the placement.
         """
         env = self._env
         if log_id in env.partitions or log_id in self._preparing or log_id in self._refused:
@@ -149,7 +149,7 @@ class ReplicaReconciler:
         replicas = env.replicas_of(log_id)
         if not replicas or not self._belongs_here(log_id):
             return False
-        return me in replicas or me in env.table.founders_of(log_id)
+        return me in replicas or me in env.table.initial_members_of(log_id)
 
     def _prepare(self) -> None:
         """Prepare the directories of the next replicas in a helper thread."""
@@ -166,7 +166,9 @@ class ReplicaReconciler:
             if placed is not None and self._is_missing(log_id):
                 name = placed[0].name
                 number = placed[1].partition
-                entries.append(ManifestEntry(log_id, name, number, table.founders_of(log_id)))
+                entries.append(
+                    ManifestEntry(log_id, name, number, table.initial_members_of(log_id))
+                )
         if not entries:
             return
         self._preparing = {entry.log_id for entry in entries}

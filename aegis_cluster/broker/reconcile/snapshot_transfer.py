@@ -404,7 +404,7 @@ class SnapshotCopies:
             return
         self._installing.add(log_id)
         is_empty = not partition.log.last_index
-        members = Membership.of(env.table.founders_of(log_id))
+        members = Membership.of(env.table.initial_members_of(log_id))
         body = Body(LOG_BEGIN.index, 0, members, rebuilding=not is_empty).to_values()
         ticket = env.store.snapshots.begin_install(log_id, LOG_BEGIN, body)
         slices = enumerate(self._replicas.state_of(partition.name).slices())

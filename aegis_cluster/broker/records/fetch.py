@@ -22,7 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.broker.network.exchange import refusal
-from aegis_cluster.broker.quotas.delays import is_patient
+from aegis_cluster.broker.quotas.delays import accepts_delays
 from aegis_cluster.broker.records.sessions import FetchSession, FetchSessions
 from aegis_cluster.errors import AegisError, Corruption, Forbidden, NotLeader, OffsetOutOfRange
 from aegis_cluster.ids import LogId, LogIndex
@@ -76,7 +76,7 @@ class FetchCall:
     """Partitions that are confirming their leadership before they deny the offset."""
     confirmed: set[LogId] = field(default_factory=set)
     """Partitions that have confirmed their leadership."""
-    told: dict[LogId, list[Any]] = field(default_factory=dict)
+    reported: dict[LogId, list[Any]] = field(default_factory=dict)
     """In a session, the results of partitions that stay in it."""
     kept: int = 0
     quota: Budget | None = None
@@ -173,7 +173,7 @@ class Fetches:
         """Choose how a quota applies. The caller of a single read takes an empty answer for the
         end of the partition, so its answer is delayed instead, and kept small."""
         quota = self._delays.budget(call.client, Direction.READ)
-        is_old_poll = request.wait_ms > 0 and not is_patient(call.client)
+        is_old_poll = request.wait_ms > 0 and not accepts_delays(call.client)
         if isinstance(request.session, InSession) or is_old_poll:
             call.quota = quota
             call.exchange.hold = None
@@ -351,14 +351,14 @@ class Fetches:
         self, call: FetchCall, session: FetchSession, news: dict[LogId, _Answer]
     ) -> None:
         """Answer with this news, and with the offsets of the other partitions that have changed."""
-        for log_id in session.untold:
+        for log_id in session.unreported:
             if log_id not in news:
                 answer = self._look(call, session.items[log_id], 0)
                 if _is_news(answer):
                     news[log_id] = answer
                 else:
-                    call.told[log_id] = answer.fields
-        session.untold = {}
+                    call.reported[log_id] = answer.fields
+        session.unreported = {}
         items = [session.items[log_id] for log_id in news]
         self._leave(call, session, items, list(news.values()))
 
@@ -510,7 +510,7 @@ class Fetches:
         if call.session is None:
             call.exchange.reply([results], parts)
             return
-        told = call.told
-        call.told = {}
-        logs = [*(item.log_id for item in call.items), *told]
-        call.exchange.reply([[*results, *told.values()], logs, call.kept], parts)
+        reported = call.reported
+        call.reported = {}
+        logs = [*(item.log_id for item in call.items), *reported]
+        call.exchange.reply([[*results, *reported.values()], logs, call.kept], parts)

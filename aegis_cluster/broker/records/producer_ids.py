@@ -57,7 +57,7 @@ class ProducerIds:
             else:
                 exchange.reply([result, 0])
 
-        self.take(self._env.now_ms + exchange.patience_ms, done)
+        self.take(self._env.now_ms + exchange.refusal_timeout_ms, done)
 
     def tick(self) -> None:
         """Refuse callers whose deadline has passed, and ask again for the others."""

@@ -44,7 +44,7 @@ class FetchSession:
     items: dict[LogId, FetchItem] = field(default_factory=dict)
     due: dict[LogId, None] = field(default_factory=dict)
     """Partitions that may have records or an error, in the order in which they are served."""
-    untold: dict[LogId, None] = field(default_factory=dict)
+    unreported: dict[LogId, None] = field(default_factory=dict)
     """Partitions that are new or have changed since the last reply, which gets their offsets."""
 
 
@@ -96,14 +96,14 @@ class FetchSessions:
             log_id = item.log_id
             session.items[log_id] = item
             session.due.pop(log_id, None)  # the reader chooses the order
-            session.due[log_id] = session.untold[log_id] = None
+            session.due[log_id] = session.unreported[log_id] = None
             self._by_log.setdefault(log_id, {})[session] = None
 
     def take_out(self, session: FetchSession, log_id: LogId) -> None:
         """Remove a partition from a session, if it is there."""
         if session.items.pop(log_id, None) is not None:
             session.due.pop(log_id, None)
-            session.untold.pop(log_id, None)
+            session.unreported.pop(log_id, None)
             readers = self._by_log[log_id]
             del readers[session]
             if not readers:
@@ -115,7 +115,7 @@ class FetchSessions:
         readers = self._by_log.get(log_id)
         if readers is not None:
             for session in readers:
-                session.due[log_id] = session.untold[log_id] = None
+                session.due[log_id] = session.unreported[log_id] = None
                 if session.call:
                     calls.append(session.call)
         return calls

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster import versions
 from aegis_cluster.broker.metadata.requests import with_index
 from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine
-from aegis_cluster.broker.recovery.survey import is_incomplete, is_intact, whole_table
+from aegis_cluster.broker.recovery.inventory import is_incomplete, is_intact, whole_table
 from aegis_cluster.broker.replica.snapshots import Copied, Package
 from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.cluster import recovery

@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.recovery.survey import is_incomplete, is_intact
+from aegis_cluster.broker.recovery.inventory import is_incomplete, is_intact
 from aegis_cluster.ids import is_leap
 from aegis_cluster.limits import RECOVERY_SKIP_MAX
 from aegis_cluster.wire.batch import batch_header, encode_batch, with_header

@@ -382,7 +382,7 @@ class Partition:
         if self.leads:
             members = self.replica.membership_at(self.applied)
             if sender not in members.members:
-                self._offers.tell_removed(sender, members)
+                self._offers.notify_removed(sender, members)
         return True
 
     def ask_if_removed(self, placed: Sequence[Member]) -> None:
@@ -452,16 +452,16 @@ class Partition:
         """Request a snapshot of the current state; `snapshot` shows when it is durable."""
         self._manager.want_snapshot(self)
 
-    def tick(self, is_patient: bool = False) -> None:
+    def tick(self, has_long_timeouts: bool = False) -> None:
         """Run one tick of the shard's clock.
 
-        is_patient: see `Replica.tick`.
+        has_long_timeouts: see `Replica.tick`.
         """
         if self._frames.proposed:
             self.step()
         if self._offers.open:
             self._offers.tick(self.settled.held)
-        self.replica.tick(is_patient)
+        self.replica.tick(has_long_timeouts)
 
     def append(
         self,
@@ -609,9 +609,9 @@ class Partition:
     def keep_time(self) -> None:
         """Set the log's clock to the time of day if they differ."""
         if self.serving and self.time.is_off:
-            self.tell_time()
+            self.publish_clock()
 
-    def tell_time(self) -> None:
+    def publish_clock(self) -> None:
         """On the leader, set the log's clock on all replicas."""
         if self.serving:
             with suppress(Refused):  # the next call tries again

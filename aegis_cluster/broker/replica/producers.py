@@ -176,7 +176,7 @@ class ProducerTable:
         producer = ProducerId(batch.producer_id)
         ahead = self._overlay.get(producer)
         state = ahead or self.committed(producer)
-        decision = APPEND if any_sequence and state is None else _judge(state, batch)
+        decision = APPEND if any_sequence and state is None else _check_sequence(state, batch)
         if batch.attributes & TRANSACTIONAL_BIT and decision is APPEND:
             decision = self._admit_another(producer)
         if decision.error is None or ahead is None:
@@ -540,7 +540,7 @@ def _aborted_slices(aborted: list[Aborted]) -> Iterator[list[Any]]:
         yield aborted[start : start + SLICE_ABORTED]
 
 
-def _judge(state: ProducerState | None, batch: BatchHeader) -> Decision:
+def _check_sequence(state: ProducerState | None, batch: BatchHeader) -> Decision:
     if batch.base_sequence < 0 or batch.producer_epoch < 0:
         return Decision(error=InvalidBatch("A batch with a producer id needs epoch and sequence."))
     if state is None:

@@ -90,7 +90,7 @@ class ReplicaManager:
         self.hurry = SlowCommits()
         self.pace = Pace()
         self.changes = LeaderChanges()
-        self._is_patient = False
+        self._has_long_timeouts = False
         self._rotation = CheckRotation(self.partitions)
         self._due: dict[LogId, Partition] = {}
         self._awake: dict[LogId, Partition] = {}
@@ -242,12 +242,12 @@ class ReplicaManager:
         """Whether no replica needs ticks."""
         return not self._awake
 
-    def tick(self, is_patient: bool = False) -> None:
+    def tick(self, has_long_timeouts: bool = False) -> None:
         """Run one Raft tick for every replica that is not quiet.
 
-        is_patient: see `Replica.tick`.
+        has_long_timeouts: see `Replica.tick`.
         """
-        self._is_patient = is_patient
+        self._has_long_timeouts = has_long_timeouts
         self.changes.flush()
         self._ticks += 1
         self.store.rounds.write_behind()
@@ -271,7 +271,7 @@ class ReplicaManager:
             self._tick(partition)
 
     def _tick(self, partition: Partition) -> None:
-        partition.tick(self._is_patient)
+        partition.tick(self._has_long_timeouts)
         if partition.replica.has_effects:
             self._due[partition.log_id] = partition
 

@@ -51,7 +51,7 @@ class Offers:
         self.open[to] = 0
         self._send(self._log.log_id, to, message, None)
 
-    def tell_removed(self, member: Member, members: Membership) -> None:
+    def notify_removed(self, member: Member, members: Membership) -> None:
         """Raft sends nothing to removed members, so they would request votes for ever."""
         begin = self._log.begin
         message = InstallSnapshot(self._replica.term, begin.index, begin.term, members)
@@ -62,7 +62,7 @@ class Offers:
         before = self._replica.membership_at(LogIndex(index - 1))
         now = self._replica.membership_at(index)
         for member in sorted({*before.members} - {*now.members}):
-            self.tell_removed(member, now)
+            self.notify_removed(member, now)
 
     def tick(self, held: LogIndex) -> None:
         """Let Raft try again where an offer is old, or where the member has copied the compacted

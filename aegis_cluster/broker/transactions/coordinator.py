@@ -50,7 +50,7 @@ FORGET_AT_ONCE: Final = 500
 """The expired transactional ids that one frame deletes."""
 RETRY_MS: Final = 100
 """The delay before a marker is sent again."""
-PATIENCE_MS: Final = 2_000
+WAIT_TIMEOUT_MS: Final = 2_000
 """The longest time that a producer waits for the markers when it ends a transaction. A log without
 a leader may get its marker later; the decision stands all the same."""
 
@@ -203,7 +203,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
             self.answer(name, exchange, fields, own=True)
             return
         reply = partial(self._answer_decided, name, identity, after.serial, exchange, fields)
-        self._askers[name].append(_Waiting(exchange, self._now_ms + PATIENCE_MS, reply))
+        self._askers[name].append(_Waiting(exchange, self._now_ms + WAIT_TIMEOUT_MS, reply))
 
     def abort(self, exchange: Exchange, request: AbortTransaction) -> None:
         """Reply [] once the open transaction is aborted and all its markers are written."""

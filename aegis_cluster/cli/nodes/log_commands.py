@@ -30,7 +30,7 @@ from aegis_cluster.wire.exact_json import keeping_digits
 
 if TYPE_CHECKING:
     from aegis_cluster import ReceivedMessage, StreamingEngine
-    from aegis_cluster.storage.recovery.judge import LogFiles
+    from aegis_cluster.storage.recovery.assessment import LogFiles
 
 PUBLISH_CHUNK: Final = 1_000
 

@@ -33,13 +33,13 @@ from aegis_cluster.ids import METADATA_LOG, METADATA_TOPIC
 from aegis_cluster.monitoring.explain.findings import listed
 from aegis_cluster.storage.files.checked_file import unpack_body
 from aegis_cluster.wire.descriptions import node_from_fields
-from aegis_cluster.wire.messages.founding import EMPTY_DISK
+from aegis_cluster.wire.messages.bootstrap import EMPTY_DISK
 from aegis_cluster.wire.messages.recovery import (
     CHOICES_MAX,
     TERM_MAX,
-    AskSurvey,
+    AskInventory,
     RecoverLogs,
-    Survey,
+    ShardInventory,
 )
 
 if TYPE_CHECKING:
@@ -102,7 +102,7 @@ class Recovering:
                 " cluster recover`."
             )
         if plan.steps:  # this reads all committed offsets, so only now
-            survivors = await self._ask_survivors(self._alive, AskSurvey(with_positions=True))
+            survivors = await self._ask_survivors(self._alive, AskInventory(with_positions=True))
             plan = make_plan(table, survivors, source, wishes)
         terms = [step.choice.term for step in plan.steps] + [plan.start.term if plan.start else 0]
         if max(terms) > TERM_MAX:
@@ -114,11 +114,11 @@ class Recovering:
         return list(dict.fromkeys([*map(routes.control, self._known), *self._bootstrap]))
 
     async def _ask_survivors(
-        self, endpoints: Iterable[str], ask: AskSurvey | None = None
+        self, endpoints: Iterable[str], ask: AskInventory | None = None
     ) -> Survivors:
         """Ask all shards of the nodes at these addresses."""
         answers = await asyncio.gather(
-            *(self._ask_node(at, ask or AskSurvey()) for at in endpoints)
+            *(self._ask_node(at, ask or AskInventory()) for at in endpoints)
         )
         nodes = {info.member: (info, shards) for info, shards in filter(None, answers)}
         routes = self._cluster.metadata.routes
@@ -126,8 +126,8 @@ class Recovering:
         return Survivors(nodes[member] for member in sorted(nodes))
 
     async def _ask_node(
-        self, endpoint: str, ask: AskSurvey
-    ) -> tuple[NodeInfo, list[Survey]] | None:
+        self, endpoint: str, ask: AskInventory
+    ) -> tuple[NodeInfo, list[ShardInventory]] | None:
         first = await self._ask_shard(endpoint, ask)
         if first is None:
             return None
@@ -143,7 +143,7 @@ class Recovering:
             )
         return info, [first, *filter(None, shards)]
 
-    async def _ask_shard(self, endpoint: str, ask: AskSurvey) -> Survey | None:
+    async def _ask_shard(self, endpoint: str, ask: AskInventory) -> ShardInventory | None:
         """Return None if nothing of this cluster is there. Any other failure ends the command: a
         node that refuses our key, or is slow, is not lost."""
         cluster = self._cluster
@@ -179,7 +179,7 @@ class Recovering:
                 " restore a backup; `aegis log salvage` saves the records of a stopped node."
             )
         endpoint = self._cluster.metadata.routes.control(survivors.nodes[source])
-        inventory = await self._ask_shard(endpoint, AskSurvey(with_table=True))
+        inventory = await self._ask_shard(endpoint, AskInventory(with_table=True))
         loader = TableLoader()
         if inventory is None:
             raise NotReady(f"The node at {endpoint} has stopped answering. Run the command again.")

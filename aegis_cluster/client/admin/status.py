@@ -25,7 +25,7 @@ from aegis_cluster.client.connection.cluster import ClusterClient, addresses_of
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import METADATA_LOG
-from aegis_cluster.wire.messages.founding import EMPTY_DISK
+from aegis_cluster.wire.messages.bootstrap import EMPTY_DISK
 from aegis_cluster.wire.messages.records import AskMetadata, AskStatus, AskView, StepDown
 
 if TYPE_CHECKING:

@@ -223,7 +223,7 @@ class Link:
         if not self._is_greeted and self.refusal is None:
             timeout_s = self.connect_wait_s(deadline - self._loop.time())
             if not await is_set_within(self._news, timeout_s):
-                unknown = self._dialer.name.trouble
+                unknown = self._dialer.name.problem
                 raise Unavailable(unknown or self._silence())
         if self.refusal is not None:
             raise self.refusal
@@ -233,7 +233,7 @@ class Link:
                 " port 7101), or `kafka.bootstrap` in a test.",
                 endpoint=self.endpoint,
             )
-        problem = self._dialer.handshakes.trouble
+        problem = self._dialer.handshakes.problem
         if not self._is_greeted and problem is not None:
             raise NotAccepted(problem, endpoint=self.endpoint)
 
@@ -436,7 +436,7 @@ class Link:
     def _diagnose(self, event: int) -> None:
         """Before keys are blamed, find out whether the other end is a node at all."""
         address = self._dialer.name.endpoint or ""
-        has_tried_all = self._keys is None or self._dialer.handshakes.trouble is not None
+        has_tried_all = self._keys is None or self._dialer.handshakes.problem is not None
         is_unknown = self.hello is None and self._probe is None and address.startswith("tcp://")
         if event not in (UNREACHABLE, UNANSWERED) and has_tried_all and is_unknown:
             self._probe = started_in_thread(partial(other_protocol, address))
@@ -447,7 +447,7 @@ class Link:
         probe = self._probe
         if probe is not None and not probe.done():
             return
-        if self._dialer.handshakes.trouble is not None or (probe is not None and probe.result()):
+        if self._dialer.handshakes.problem is not None or (probe is not None and probe.result()):
             self._news.set()
 
     def _dial(self) -> None:

@@ -10,7 +10,7 @@ from aegis_cluster.wire.codes import error_to_reply
 from aegis_cluster.wire.descriptions import node_from_fields
 from aegis_cluster.wire.hello import Hello
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.messages.founding import EMPTY_DISK, AskStanding, Found
+from aegis_cluster.wire.messages.bootstrap import EMPTY_DISK, AskBootstrapStatus, BootstrapCluster
 from aegis_cluster.wire.protocol import (
     PROTOCOL_VERSION,
     Api,
@@ -48,10 +48,10 @@ def _fields(empty_node: EmptyNode, request: Request, *, is_admin: bool) -> list[
         theirs = Hello.from_fields(request.fields).cluster_id
         return Hello(PROTOCOL_VERSION, "peer", theirs, 0, "", "", 0).to_fields()
     if api is Api.STANDING and is_admin:
-        is_roll_call = read(AskStanding, request.fields).is_roll_call
+        is_roll_call = read(AskBootstrapStatus, request.fields).is_roll_call
         return list(empty_node.roll_call() if is_roll_call else empty_node.status())
     if api is Api.FOUND and is_admin:
-        initial_members = read(Found, request.fields).founders
+        initial_members = read(BootstrapCluster, request.fields).initial_members
         return list(
             empty_node.create_cluster([node_from_fields(fields) for fields in initial_members])
         )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from aegis_cluster import versions
 from aegis_cluster.errors import AegisError, ConfigError, UnsupportedVersion
-from aegis_cluster.wire.messages.founding import AskStanding, Standing
+from aegis_cluster.wire.messages.bootstrap import AskBootstrapStatus, BootstrapStatus
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
@@ -18,7 +18,7 @@ ANSWER_S: Final = 3.0
 PAUSE_S: Final = 0.25
 """The time between two attempts."""
 
-Answers: TypeAlias = Mapping[str, Standing | AegisError]
+Answers: TypeAlias = Mapping[str, BootstrapStatus | AegisError]
 """By control endpoint."""
 
 
@@ -32,13 +32,13 @@ async def ask_all(
     """Ask each node once, all at the same time."""
     until = min(deadline, client.deadline(ANSWER_S))
 
-    async def ask(endpoint: str) -> Standing | AegisError:
+    async def ask(endpoint: str) -> BootstrapStatus | AegisError:
         try:
-            return await client.ask(endpoint, AskStanding(is_roll_call), until)
+            return await client.ask(endpoint, AskBootstrapStatus(is_roll_call), until)
         except UnsupportedVersion as error:
             hello = client.link(endpoint).hello
             # A node of an older release runs only with a cluster.
-            return Standing(hello.cluster_id, versions.FIRST, [], [], []) if hello else error
+            return BootstrapStatus(hello.cluster_id, versions.FIRST, [], [], []) if hello else error
         except AegisError as error:
             return error
 
@@ -46,12 +46,12 @@ async def ask_all(
     return dict(zip(wanted, await asyncio.gather(*map(ask, wanted)), strict=True))
 
 
-def members_in(answers: Answers) -> dict[str, Standing]:
+def members_in(answers: Answers) -> dict[str, BootstrapStatus]:
     """Return the answers of the nodes that have a cluster. Raises `ConfigError` if they differ."""
     members = {
         at: answer
         for at, answer in answers.items()
-        if isinstance(answer, Standing) and answer.cluster_id
+        if isinstance(answer, BootstrapStatus) and answer.cluster_id
     }
     places = {status.cluster_id: at for at, status in members.items()}
     if len(places) > 1:

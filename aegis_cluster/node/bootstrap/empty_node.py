@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from aegis_cluster import versions
 from aegis_cluster.errors import ConfigError, NotReady
 from aegis_cluster.wire.descriptions import node_from_fields, node_to_fields
-from aegis_cluster.wire.messages.founding import Standing
+from aegis_cluster.wire.messages.bootstrap import BootstrapStatus
 
 if TYPE_CHECKING:
     from aegis_cluster.config import NodeAddress
@@ -77,16 +77,18 @@ class EmptyNode:
         """The sentence for clients and probes."""
         return f"{self.me.name} has an empty disk and waits: {self.why}"
 
-    def status(self) -> Standing:
+    def status(self) -> BootstrapStatus:
         entry = self.entry
         if entry is None:
-            return Standing("", versions.NEWEST, node_to_fields(self.me), [], list(self._peers))
+            return BootstrapStatus(
+                "", versions.NEWEST, node_to_fields(self.me), [], list(self._peers)
+            )
         initial_members = [node_to_fields(node) for node in entry.nodes if entry.is_initial_member]
-        return Standing(
+        return BootstrapStatus(
             entry.cluster_id, entry.release, node_to_fields(entry.me), initial_members, []
         )
 
-    def roll_call(self) -> Standing:
+    def roll_call(self) -> BootstrapStatus:
         """Answer whoever is about to found or restore a cluster. Raises `ConfigError`."""
         if self._is_restoring():
             raise ConfigError(
@@ -96,7 +98,7 @@ class EmptyNode:
         self.roll_calls += 1
         return self.status()
 
-    def create_cluster(self, initial_members: Sequence[NodeInfo]) -> Standing:
+    def create_cluster(self, initial_members: Sequence[NodeInfo]) -> BootstrapStatus:
         """Found a cluster, unless this node has one. Raises `NotReady`."""
         if self.entry is None:
             if not initial_members or not self._is_me(initial_members[0]):
@@ -106,7 +108,7 @@ class EmptyNode:
             )
         return self.status()
 
-    def heard(self, status: Standing, roll_calls: int) -> bool:
+    def heard(self, status: BootstrapStatus, roll_calls: int) -> bool:
         """Take a peer's cluster if this disk is among its founders, and return whether it is.
 
         roll_calls: their number when the peer was asked.

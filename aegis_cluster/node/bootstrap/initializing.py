@@ -30,7 +30,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.ids import NodeId
 from aegis_cluster.node.bootstrap.asking import ANSWER_S, PAUSE_S, ask_all, members_in
 from aegis_cluster.wire.descriptions import node_from_fields, node_to_fields
-from aegis_cluster.wire.messages.founding import Found, Standing
+from aegis_cluster.wire.messages.bootstrap import BootstrapCluster, BootstrapStatus
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
@@ -83,7 +83,9 @@ async def initialize(
                 continue
             is_new = True
             first = control_endpoint(initial_members[0].host, initial_members[0].base_port)
-            request = Found([node_to_fields(initial_member) for initial_member in initial_members])
+            request = BootstrapCluster(
+                [node_to_fields(initial_member) for initial_member in initial_members]
+            )
             status = await client.ask(first, request, client.deadline(ANSWER_S))
         except (NotReady, OutcomeUnknown, Unavailable) as error:
             if client.now() + PAUSE_S >= deadline:
@@ -105,7 +107,7 @@ def _peers_in(answers: Answers) -> list[NodeAddress]:
     lists = {
         tuple(sorted(NodeAddress(*peer) for peer in answer.peers)): at
         for at, answer in answers.items()
-        if isinstance(answer, Standing)
+        if isinstance(answer, BootstrapStatus)
     }
     if len(lists) > 1:
         named = "; ".join(f"{at} has {','.join(map(str, peers))}" for peers, at in lists.items())
@@ -141,7 +143,7 @@ def initial_members_in(answers: Answers, peers: Sequence[NodeAddress]) -> list[N
 
 
 async def _serving(
-    client: ClusterClient, status: Standing, deadline: float, *, is_new: bool
+    client: ClusterClient, status: BootstrapStatus, deadline: float, *, is_new: bool
 ) -> Initialized:
     """Wait for a controller, and in a new cluster for all its nodes."""
     wanted = len(status.founders) if is_new else 1

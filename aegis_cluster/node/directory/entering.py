@@ -32,7 +32,7 @@ def own_incarnation(disk: Disk, directory: str, draw: Callable[[], str]) -> str:
     """Return the incarnation of an empty directory. It is durable, so that a restart during the
     founding does not look like a lost disk."""
     path = f"{directory}/{CANDIDATE_NAME}"
-    version = versions.FOUNDING.since
+    version = versions.BOOTSTRAP.since
     with suppress(FileNotFoundError, CorruptLog):
         incarnation = read_typed(disk, path, kind=CANDIDATE_NAME, version=version, shape=str)
         disk.sync_dir(directory)  # the last start may have ended before that

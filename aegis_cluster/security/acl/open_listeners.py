@@ -21,9 +21,9 @@ class OpenListener(NamedTuple):
     is_serious: bool = False
 
 
-def open_listeners(facts: Mapping[str, Any]) -> Iterator[OpenListener]:
+def open_listeners(machine: Mapping[str, Any]) -> Iterator[OpenListener]:
     """Yield the listeners without authentication, from the facts of `node.diagnostics`."""
-    for listener in facts.get("doors", ()):
+    for listener in machine.get("doors", ()):
         kind = listener["kind"]
         at = HostPort(listener["host"], listener["port"])
         if listener["has_login"] or kind == "http_metrics":

@@ -14,14 +14,14 @@ from aegis_cluster.storage.files.manifest import (
 from aegis_cluster.storage.inspect.segment import DISK, SegmentReport, inspect_segment
 from aegis_cluster.storage.inspect.shard import HANDLES, LIMITS
 from aegis_cluster.storage.log.segment import LogHome, parse_segment_name, segment_name
+from aegis_cluster.storage.recovery.assessment import LogFiles
 from aegis_cluster.storage.recovery.joined import replaced_segments
-from aegis_cluster.storage.recovery.judge import LogFiles
 from aegis_cluster.wire.frame import frame_index
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.journal.checkpoint import LogState
     from aegis_cluster.storage.journal.replay import LogReplay
-    from aegis_cluster.storage.recovery.judge import ShardFiles
+    from aegis_cluster.storage.recovery.assessment import ShardFiles
     from aegis_cluster.storage.types import Damage, Snapshot
 
 

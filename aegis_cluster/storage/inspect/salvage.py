@@ -25,7 +25,7 @@ from aegis_cluster.wire.layout import batch_header
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
-    from aegis_cluster.storage.recovery.judge import LogFiles
+    from aegis_cluster.storage.recovery.assessment import LogFiles
 
 _SALVAGE_PREFIX: Final = "salvage-"
 _SALVAGE_SUFFIX: Final = ".frames"

@@ -1,4 +1,4 @@
-"""Describes the journals and checkpoints of a stopped node, as recovery judges them."""
+"""Describes the journals and checkpoints of a stopped node, as recovery assesses them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from aegis_cluster.storage.journal.checkpoint import CheckpointState
 from aegis_cluster.storage.journal.journal import JOURNAL_NAMES, read_journal, scan_journal
 from aegis_cluster.storage.layout import count_shards, read_layout
 from aegis_cluster.storage.log.segment import HandleCache
-from aegis_cluster.storage.recovery.judge import ShardFiles
+from aegis_cluster.storage.recovery.assessment import ShardFiles
 from aegis_cluster.storage.types import StoreLimits
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ def read_shards(node_dir: str) -> tuple[list[ShardFiles], list[str]]:
 
 def describe_shard(files: ShardFiles) -> dict[str, Any]:
     """Return a shard's checkpoints, journals and problems for a report."""
-    problems = files.slots.errors + [trouble.reason for trouble in files.troubles]
+    problems = files.slots.errors + [file_problem.reason for file_problem in files.file_problems]
     if files.marker is not None:
         reason = files.marker.reason
         last = files.marker.synced_round

@@ -1,4 +1,4 @@
-"""Repairs a shard's files after a restart, as `judge` has decided.
+"""Repairs a shard's files after a restart, as `assessment` has decided.
 
 The idea: each log is restored to the state in checkpoint and journal, everything is synced,
 and a new checkpoint completes the recovery. After a crash before that, recovery simply runs again.
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.files.reserve import Reserve
     from aegis_cluster.storage.journal.replay import LogReplay
     from aegis_cluster.storage.log.tail_cache import TailCache
-    from aegis_cluster.storage.recovery.judge import LogFiles, ShardFiles
+    from aegis_cluster.storage.recovery.assessment import LogFiles, ShardFiles
     from aegis_cluster.storage.types import StoreLimits
 
 SHORT_JOURNAL: Final = 8
@@ -64,7 +64,7 @@ def recover_shard(shard: ShardFiles, cache: TailCache) -> list[RecoveredLog]:
     index_files: list[File] = []
     logs = [_recover_log(shard.files_of(entry), cache, index_files) for entry in shard.entries]
     _sync(shard.disk, logs, index_files)
-    if shard.troubles:
+    if shard.file_problems:
         _set_aside_journals(shard.disk, shard.directory)
     return logs
 

@@ -42,6 +42,8 @@ def report_of(topology: Topology, settings: ProcessorSettings) -> Report:
         reads=tuple(topology.source_topics),
         writes=tuple(writes),
         sinks=tuple(sorted(sinks)),
-        patience_ms=round(1000 * BUSY_INTERVALS * arguments.seconds(settings.commit_interval)),
+        commit_timeout_ms=round(
+            1000 * BUSY_INTERVALS * arguments.seconds(settings.commit_interval)
+        ),
         is_view=any(isinstance(spec, TableSpec) for spec in specs),
     )

@@ -181,11 +181,11 @@ class StreamWorker(Work):
                 self._tasks.engine.session.reporter.error(self._subject, context.last_error)
                 context.last_error = None
         if outage := self._table_sinks.outage or self._tasks.database_sinks.outage:
-            return replace(self._links, state="waiting", trouble=f"A sink is down: {outage.why}")
+            return replace(self._links, state="waiting", problem=f"A sink is down: {outage.why}")
         if self._paused:
-            return replace(self._links, trouble="Its program has called pause().")
+            return replace(self._links, problem="Its program has called pause().")
         if failures := self._tasks.view_failures:
-            return replace(self._links, state="running", trouble=" ".join(failures.values()))
+            return replace(self._links, state="running", problem=" ".join(failures.values()))
         return replace(
             self._links, state="starting" if self.restoring or self._is_filling else "running"
         )

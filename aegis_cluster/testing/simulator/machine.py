@@ -128,7 +128,7 @@ class Machine:
             shard=ShardId(shard),
             shards=self.shards,
             boot_id=f"{self.number}-{boot}",
-            founders=self._initial_members if self.is_initial_member else (),
+            initial_members=self._initial_members if self.is_initial_member else (),
             peers=()
             if self.join
             else tuple(self.address_of(m.node) for m in self._initial_members),

@@ -153,7 +153,7 @@ class Relay(Request[Nothing]):
     fields: list[Any]
 
 
-class TellMark(Request[Nothing]):
+class AnnounceMark(Request[Nothing]):
     """Tell the number of the mark that this run has stored last; see `cluster.disk_marks`."""
 
     api = Api.DISK_MARK

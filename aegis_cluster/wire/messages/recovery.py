@@ -14,7 +14,7 @@ TERM_MAX: Final = 2**31 - 2**20
 """Kafka clients see a term as a leader epoch of 31 bits, and elections need the rest."""
 
 
-class Surveyed(OfPartition):
+class ReplicaInventory(OfPartition):
     """One replica.
 
     is_led: it leads, or hears a leader.
@@ -41,7 +41,7 @@ class Surveyed(OfPartition):
     is_contradicted: bool = False
 
 
-class Survey(Message):
+class ShardInventory(Message):
     """What a shard has.
 
     node: see `wire.descriptions`.
@@ -54,12 +54,12 @@ class Survey(Message):
     node: list[Any]
     index: Number
     is_ready: bool
-    replicas: list[Surveyed]
+    replicas: list[ReplicaInventory]
     table: bytes
     positions: list[list[tuple[Log, Number]]]
 
 
-class AskSurvey(Request[Survey]):
+class AskInventory(Request[ShardInventory]):
     api = Api.SURVEY
     with_table: bool = False
     with_positions: bool = False
@@ -78,7 +78,7 @@ class Choice(Message):
 class NewStart(Message):
     """`__cluster` is to go on from the table of the shard that is asked, in this term.
 
-    index: of that table, as it was surveyed.
+    index: of that table, as its inventory has it.
     followers: the others that have a replica.
     """
 

@@ -55,7 +55,7 @@ class Subject(NamedTuple):
 class Report(Message):
     """What one process says.
 
-    state: `running`; `starting`; `standby` for another process; `waiting` because of `trouble`; or
+    state: `running`; `starting`; `standby` for another process; `waiting` because of `problem`; or
         one of `ENDED`.
     source, sinks: databases, without passwords.
     offsets: partitions of its topic with the next offset to read, if it stores them outside the
@@ -64,11 +64,11 @@ class Report(Message):
     is_partial: it reads only these partitions.
     lag_ms: how far a connector is behind its database.
     due_ms: a schedule's next tick.
-    patience_ms: how long it may work without a commit.
+    commit_timeout_ms: how long it may work without a commit.
     """
 
     state: Token = "running"
-    trouble: Sentence = ""
+    problem: Sentence = ""
     client: Name = ""
     reads: Topics = ()
     writes: Topics = ()
@@ -80,7 +80,7 @@ class Report(Message):
     is_view: bool = False
     lag_ms: Number | None = None
     due_ms: Number | None = None
-    patience_ms: Number = 0
+    commit_timeout_ms: Number = 0
 
 
 class Fault(Message):

@@ -131,8 +131,8 @@ class Members:
             exact = [at for at in knowing if shapes[at].written <= value.keys()]
             best = [at for at in exact if shapes[at].known is not None] or exact or knowing
             return [at for at in best if len(best) == 1 or _knows(self.kinds[at], value)]
-        telling = {key for keys in against.values() for key in keys}
-        tagged = [at for at in possible if telling & shapes[at].tags.keys()]
+        deciding = {key for keys in against.values() for key in keys}
+        tagged = [at for at in possible if deciding & shapes[at].tags.keys()]
         return tagged if len(tagged) == 1 else []
 
     def _unknown(self, value: Any) -> Mismatch:

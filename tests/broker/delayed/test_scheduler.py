@@ -90,7 +90,7 @@ def test_an_idle_scheduler_only_notes_the_time_and_an_empty_one_does_nothing(sit
 
 def test_a_backlog_goes_out_at_its_time_without_waiting_for_ticks(site, monkeypatch):
     monkeypatch.setattr(planning, "BATCH_MESSAGES", 1)
-    monkeypatch.setattr(timetable, "PIECE_BYTES", 1)
+    monkeypatch.setattr(timetable, "CHUNK_BYTES", 1)
     site.scheduler._shipper = shipper = Mock(wraps=site.scheduler._shipper)
 
     async def publish(engine):
@@ -113,7 +113,7 @@ def test_cancels_of_one_moment_get_one_answer_each(site, rounds, monkeypatch):
     exchanges = [cancel(site, receipt) for receipt in receipts]
     site.wait(0.2)
     assert list(map(answers, exchanges)) == [[[n in (0, 2, 3)]] for n in range(5)]
-    assert max(len(call.kwargs["facts"].cancels) for call in rounds.mock_calls) == 2
+    assert max(len(call.kwargs["inputs"].cancels) for call in rounds.mock_calls) == 2
 
 
 @nodes(3)

@@ -234,7 +234,7 @@ def test_a_few_lookups_skip_all_expired_events(old: int, monkeypatch: pytest.Mon
 
 
 def test_a_wrong_clock_hides_no_event(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine_clock, "PATIENCE_MS", 1_000)
+    monkeypatch.setattr(machine_clock, "DOUBT_TIMEOUT_MS", 1_000)
     store = Store()
     store.append(["a", NO_STREAM, ids(0, 1)])
     store.append([SETTINGS_PREFIX + "a", ANY, ids(9), {MAX_AGE_MS: 1_800_000}])

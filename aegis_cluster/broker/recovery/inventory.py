@@ -23,7 +23,7 @@ from aegis_cluster.storage.files.checked_file import pack_body
 from aegis_cluster.wire.batch import batch_header
 from aegis_cluster.wire.descriptions import node_to_fields
 from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
-from aegis_cluster.wire.messages.recovery import AskSurvey, Survey, Surveyed
+from aegis_cluster.wire.messages.recovery import AskInventory, ReplicaInventory, ShardInventory
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -36,19 +36,19 @@ POSITIONS_PER_LIST: Final = 10_000
 
 
 @dataclass(slots=True, eq=False)
-class Surveys:
+class InventoryRequests:
     """Answers the requests.
 
-    is_ready: see `Survey`.
+    is_ready: see `ShardInventory`.
     """
 
     env: Environment
     is_ready: Callable[[], bool]
 
     def __post_init__(self) -> None:
-        self.env.parts.register(handlers={AskSurvey: self._answer})
+        self.env.parts.register(handlers={AskInventory: self._answer})
 
-    def _answer(self, exchange: Exchange, request: AskSurvey) -> None:
+    def _answer(self, exchange: Exchange, request: AskInventory) -> None:
         env = self.env
         packed = b""
         if request.with_table:
@@ -64,11 +64,11 @@ class Surveys:
         rows = list(highest.items())
         size = POSITIONS_PER_LIST
         exchange.reply(
-            Survey(
+            ShardInventory(
                 node_to_fields(env.context.node_info),
                 env.table.index,
                 self.is_ready(),
-                [_surveyed(env, partition) for partition in env.partitions.values()],
+                [_inventory_of(env, partition) for partition in env.partitions.values()],
                 packed,
                 [rows[start : start + size] for start in range(0, len(rows), size)],
             )
@@ -97,11 +97,11 @@ def whole_table(env: Environment) -> MetadataTable:
     return state_machine.table if state_machine.table.index > env.table.index else env.table
 
 
-def _surveyed(env: Environment, partition: Partition) -> Surveyed:
+def _inventory_of(env: Environment, partition: Partition) -> ReplicaInventory:
     replica = partition.replica
     log = partition.log
     is_vacated = is_incomplete(partition) and log.last_index < log.first_index
-    return Surveyed(
+    return ReplicaInventory(
         *partition.name,
         partition.log_id,
         not replica.lacks_leader,

@@ -1,7 +1,7 @@
 """The controller asks all shards for what the metadata does not know.
 
-The rule it protects: a node counts as down only once it has missed surveys for a while. A link
-that is only just being opened says nothing about it.
+The rule it protects: a node counts as down only once it has missed requests for its report for a
+while. A link that is only just being opened says nothing about it.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.broker.network.transport import PeerKey
 from aegis_cluster.cluster.metadata import NodeState
 from aegis_cluster.cluster.moves import emptied
-from aegis_cluster.cluster.planner import Facts
+from aegis_cluster.cluster.planner import DiskUsage
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import LogId, LogIndex, NodeId, ShardId
 from aegis_cluster.wire.messages.base import read
@@ -29,7 +29,7 @@ DOWN_MS: Final = 1_000
 
 
 @dataclass(slots=True)
-class Survey:
+class ShardReports:
     """The answers of all shards.
 
     empty: the leaving nodes that were empty at its beginning, whose ties it has.
@@ -47,8 +47,8 @@ class Survey:
     is_sure: bool = True
 
     @property
-    def facts(self) -> Facts:
-        return Facts({log_id: led.size for log_id, led in self.led.items()}, self.free_bytes)
+    def usage(self) -> DiskUsage:
+        return DiskUsage({log_id: led.size for log_id, led in self.led.items()}, self.free_bytes)
 
     def add(self, node: NodeId, held: Held) -> None:
         self.led |= {led.log: led for chunk in held.led for led in chunk}
@@ -58,14 +58,14 @@ class Survey:
             self.ties.setdefault(tie.node, []).append(tie.what)
 
 
-class Surveyor:
-    """Takes the surveys of one shard."""
+class ReportCollector:
+    """Collects the reports of all shards, for the controller."""
 
     def __init__(self, env: Environment) -> None:
         self._env = env
         self._silent_since_ms: dict[PeerKey, int] = {}
 
-    def ask(self, logs: list[LogId] | None, done: Callable[[Survey], None]) -> None:
+    def ask(self, logs: list[LogId] | None, done: Callable[[ShardReports], None]) -> None:
         """Ask about these logs, or with None about all."""
         env = self._env
         table = self._env.table
@@ -78,7 +78,7 @@ class Surveyor:
             for node, info in sorted(table.nodes.items())
             for shard in range(info.shards)
         ]
-        survey = Survey(empty)
+        reports = ShardReports(empty)
         waiting = set(keys)
         silent = set[NodeId]()
 
@@ -86,21 +86,21 @@ class Surveyor:
             try:
                 if isinstance(reply, AegisError):
                     raise reply
-                survey.add(key.node, read(Held, reply.fields))
+                reports.add(key.node, read(Held, reply.fields))
                 self._silent_since_ms.pop(key, None)
             except AegisError:
                 silent.add(key.node)
                 since_ms = self._silent_since_ms.setdefault(key, env.now_ms)
-                survey.is_sure &= env.now_ms - since_ms >= DOWN_MS
+                reports.is_sure &= env.now_ms - since_ms >= DOWN_MS
             waiting.remove(key)
             if not waiting:
-                survey.free_bytes = {
-                    n: free_bytes for n, free_bytes in survey.free_bytes.items() if n not in silent
+                reports.free_bytes = {
+                    n: free_bytes for n, free_bytes in reports.free_bytes.items() if n not in silent
                 }
-                done(survey)
+                done(reports)
 
         if not keys:
-            done(Survey(is_sure=False))
+            done(ShardReports(is_sure=False))
         request = AskHeld(logs, empty, drained)
         for key in keys:
             env.call(key, request, partial(answered, key), wait_ms=ANSWER_MS)

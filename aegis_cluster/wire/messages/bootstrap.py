@@ -1,4 +1,4 @@
-"""Requests by which nodes with empty disks find their cluster, or found one."""
+"""Requests by which nodes with empty disks find their cluster, or bootstrap one."""
 
 from typing import Annotated, Any
 
@@ -16,34 +16,34 @@ EMPTY_DISK = "empty_disk"
 """Marks, in its details, the refusal of a node that waits for a cluster."""
 
 
-class Standing(Message):
-    """What a node knows about the founding of its cluster.
+class BootstrapStatus(Message):
+    """What a node knows about the bootstrap of its cluster.
 
     cluster_id: empty while it has none.
     node: the node itself; see `wire.descriptions`.
-    founders: empty if it has joined later.
+    initial_members: empty if it has joined later.
     peers: those in its settings, while it has no cluster.
     """
 
     cluster_id: Identifier
     release: Number
     node: list[Any]
-    founders: _Nodes
+    initial_members: _Nodes
     peers: list[tuple[Host, Port]]
 
 
-class AskStanding(Request[Standing]):
+class AskBootstrapStatus(Request[BootstrapStatus]):
     """Asks a node whether it has a cluster.
 
-    is_roll_call: a founding may follow, so the node forgets what it has asked others before.
+    is_roll_call: a bootstrap may follow, so the node forgets what it has asked others before.
     """
 
     api = Api.STANDING
     is_roll_call: bool
 
 
-class Found(Request[Standing]):
-    """Have the first of these nodes found a cluster of them, unless it has one."""
+class BootstrapCluster(Request[BootstrapStatus]):
+    """Have the first of these nodes bootstrap a cluster of them, unless it has one."""
 
     api = Api.FOUND
-    founders: _Nodes
+    initial_members: _Nodes

@@ -1,4 +1,5 @@
-"""What a running node says about the founders of its cluster, also those that never started."""
+"""What a running node says about the initial members of its cluster, also those that never
+started."""
 
 from __future__ import annotations
 
@@ -6,7 +7,11 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.ids import METADATA_LOG
 from aegis_cluster.wire.descriptions import NodeInfo, node_to_fields
-from aegis_cluster.wire.messages.founding import AskStanding, Found, Standing
+from aegis_cluster.wire.messages.bootstrap import (
+    AskBootstrapStatus,
+    BootstrapCluster,
+    BootstrapStatus,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -16,22 +21,24 @@ if TYPE_CHECKING:
 def register(env: Environment) -> None:
     """Tell nodes with empty disks, and `aegis cluster init`, that there is a cluster."""
 
-    def answer(exchange: Exchange, _: AskStanding | Found) -> None:
+    def answer(exchange: Exchange, _: AskBootstrapStatus | BootstrapCluster) -> None:
         context = env.context
-        founders = [node_to_fields(info) for info in context.first_nodes]
+        initial_members = [node_to_fields(info) for info in context.first_nodes]
         me = node_to_fields(context.node_info)
-        exchange.reply(Standing(context.cluster_id, context.finalized, me, founders, []))
+        exchange.reply(
+            BootstrapStatus(context.cluster_id, context.finalized, me, initial_members, [])
+        )
 
-    env.parts.register(handlers={AskStanding: answer, Found: answer})
+    env.parts.register(handlers={AskBootstrapStatus: answer, BootstrapCluster: answer})
 
 
 def unstarted(env: Environment) -> list[NodeInfo]:
-    """Return the founders that have never registered. A node that is no founder itself knows only
-    those that vote on `__cluster`, and not their names."""
+    """Return the initial members that have never registered. A node that is no initial member
+    itself knows only those that vote on `__cluster`, and not their names."""
     table = env.table
     partition = env.partitions.get(METADATA_LOG)
     known = {info.node: info for info in env.context.first_nodes}
-    for member in (*env.context.founders, *(partition.replica.voters if partition else ())):
+    for member in (*env.context.initial_members, *(partition.replica.voters if partition else ())):
         if member.node not in known and (address := env.addresses.get(member.node)) is not None:
             known[member.node] = NodeInfo(*member, f"node-{member.node}", *address, 1, "")
     gone = table.nodes.keys() | table.removed.keys()

@@ -1,6 +1,6 @@
 """Decides which of a shard's files can be used after a stop, without changing any of them.
 
-The idea: checkpoint, journal and damage marker are read first and judged by pure functions
+The idea: checkpoint, journal and damage marker are read first and assessed by pure functions
 (`journal.replay`). Then each log is checked (`recovery.log`). When a shard starts,
 `recovery.shard` carries the decisions out; reports on a stopped node print them, so the two agree.
 
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.types import Snapshot, StoreLimits
 
 
-class Trouble(NamedTuple):
+class FileProblem(NamedTuple):
     """A file, other than a segment, that cannot be used. Its logs therefore count as damaged."""
 
     file: str
@@ -66,24 +66,24 @@ class LogFiles:
     journal: LogReplay = field(default_factory=LogReplay)
     ceiling: LogIndex | None = None
     """After a failed sync, the last index that can be trusted."""
-    troubles: tuple[Trouble, ...] = ()
+    file_problems: tuple[FileProblem, ...] = ()
     snapshot: Snapshot | None = None
     """The log's snapshot, which `decide` reads."""
 
     def decide(self, *, proves_all: bool = False) -> LogRecovery:
-        """Judge the log.
+        """Assess the log.
 
         proves_all: read every frame, including those that the checkpoint covers.
         """
         directory = self.home.directory
-        troubles = [*self.troubles]
+        file_problems = [*self.file_problems]
         try:
             self.snapshot = read_snapshot(self.home.disk, directory, self.entry.log_id)
             if self.snapshot is not None:
                 check_runs(self.home.disk, directory, self.snapshot, reads_all=proves_all)
         except CorruptLog as error:
             self.snapshot = None
-            troubles.append(Trouble(snapshot_path(directory), 0, str(error)))
+            file_problems.append(FileProblem(snapshot_path(directory), 0, str(error)))
         if self.snapshot is not None and not self.snapshot.installed:
             # Everything that it covers was durable here when it was saved, which may be later than
             # the last stored watermark.
@@ -92,11 +92,11 @@ class LogFiles:
         if self.snapshot is not None and self._restarts_after(self.snapshot):
             self.journal.restart(self.snapshot.point)
             log = self._walk(self.snapshot.at, proves_all=proves_all)
-        for trouble in troubles:
+        for file_problem in file_problems:
             # Only a log without its first frames needs its snapshot.
-            if log.damage is None and (trouble in self.troubles or log.begin.index > 0):
+            if log.damage is None and (file_problem in self.file_problems or log.begin.index > 0):
                 index = LogIndex(log.point.index + 1)
-                log.damage = Damage(self.entry.log_id, index, *trouble)
+                log.damage = Damage(self.entry.log_id, index, *file_problem)
         return log
 
     def _walk(self, ceiling: LogIndex | None, *, proves_all: bool) -> LogRecovery:
@@ -136,8 +136,8 @@ class ShardFiles:
         self.disk = disk
         self.node_dir = node_dir
         self.directory = shard_dir(node_dir, shard)
-        self.troubles: list[Trouble] = []
-        """With any such trouble, all logs of this shard count as damaged."""
+        self.file_problems: list[FileProblem] = []
+        """With any such problem, all logs of this shard count as damaged."""
         self.removing: list[ManifestEntry] = []
         """Logs whose removal has begun."""
         self.strays: list[str] = []
@@ -157,7 +157,7 @@ class ShardFiles:
         self.entries, self._unreadable = self._read_manifests()
         if newest is None and self.entries:
             reason = "; ".join(["no checkpoint can be read", *self.slots.errors])
-            self.troubles.append(Trouble(f"{self.directory}/checkpoint", 0, reason))
+            self.file_problems.append(FileProblem(f"{self.directory}/checkpoint", 0, reason))
         self.checkpoint = newest or CheckpointState(0, shard, shards, 0, 0, ())
         self.marker = self._read_marker()
         synced_round = self.marker.synced_round if self.marker else None
@@ -166,7 +166,7 @@ class ShardFiles:
             number, file, position = self.rounds.damage
             reason = f"journal round {number} was durable and cannot be read"
             file = file or f"{self.directory}/{JOURNAL_NAMES[0]}"
-            self.troubles.append(Trouble(file, position, reason))
+            self.file_problems.append(FileProblem(file, position, reason))
         self._replays = replay(self.rounds, self.checkpoint)
 
     def _read_manifests(self) -> tuple[list[ManifestEntry], dict[LogId, str]]:
@@ -204,7 +204,7 @@ class ShardFiles:
         try:
             return read_marker(self.disk, self.directory)
         except CorruptLog as error:
-            self.troubles.append(Trouble(marker_path(self.directory), 0, str(error)))
+            self.file_problems.append(FileProblem(marker_path(self.directory), 0, str(error)))
             return None
 
     def _read_journals(self) -> list[ScannedRound]:
@@ -223,11 +223,11 @@ class ShardFiles:
                 self.journal_ends[path] = max(ends, default=0)
                 all_rounds += rounds
             elif generation > 0:
-                self.troubles.append(Trouble(path, 0, "the journal is missing"))
+                self.file_problems.append(FileProblem(path, 0, "the journal is missing"))
         return all_rounds
 
     def files_of(self, entry: ManifestEntry) -> LogFiles:
-        """Return everything that is needed to judge a log."""
+        """Return everything that is needed to assess a log."""
         log_id = entry.log_id
         state = self._states.get(log_id)
         journal = self._replays.get(log_id, LogReplay())
@@ -237,10 +237,10 @@ class ShardFiles:
                 journal.durable = max(journal.durable, watermark)
         if self.marker is not None:
             journal.durable = self.marker.durable.get(log_id, journal.durable)
-        troubles = [*self.troubles]
+        file_problems = [*self.file_problems]
         if log_id in self._unreadable:
             path = manifest_path(self.node_dir, log_id)
-            troubles.insert(0, Trouble(path, 0, self._unreadable[log_id]))
+            file_problems.insert(0, FileProblem(path, 0, self._unreadable[log_id]))
         directory = partition_dir(self.node_dir, entry)
         return LogFiles(
             entry,
@@ -248,5 +248,5 @@ class ShardFiles:
             state,
             journal,
             None if self.marker is None else journal.durable,
-            tuple(troubles),
+            tuple(file_problems),
         )
