@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.bench import machine
 from aegis_cluster.bench.failover import pause_leader
 from aegis_cluster.bench.figures import FSYNC, less_is_better
-from aegis_cluster.bench.run import Plan, run
+from aegis_cluster.bench.run import BenchPlan, run
 from aegis_cluster.bench.scenarios import GROWTH
 from aegis_cluster.cli.connection import cluster_status
 from peers import asking, backlog, events, later, shards, task_lists
@@ -39,7 +39,7 @@ async def measure(name: str, place: Path, how: How) -> dict[str, Any]:
     """Measure one of `NAMES`, or "scenarios", in an empty directory."""
     seconds, rounds = 2 * how.seconds, how.rounds or 3
     if name == "scenarios":
-        plan, limits = Plan(seconds, 1, SCENARIOS, (FSYNC,)), machine.measure(place, 1.0)
+        plan, limits = BenchPlan(seconds, 1, SCENARIOS, (FSYNC,)), machine.measure(place, 1.0)
         report = await run(plan, limits, place, probe=cluster_status, notify=how.notify)
         async with nodes_in(place) as stage:
             frozen_s = sorted(await pause_leader(stage, 3))[1]
@@ -57,7 +57,7 @@ async def measure(name: str, place: Path, how: How) -> dict[str, Any]:
     elif name == "event_costs":
         figures = await events.costs(place, seconds, rounds)
     else:
-        plan = Plan(seconds, 1, (name,), (FSYNC,))
+        plan = BenchPlan(seconds, 1, (name,), (FSYNC,))
         figures = [
             Figure(f"{f.title}, {f.unit}", f.median, f.must, less_is_better(f.unit), f.extra)
             for f in (await run(plan, [], place, probe=cluster_status, notify=how.notify)).figures

@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 UNFINISHED: Final = ".unfinished"
 """The ending of a file that is being written."""
-MAKE_ROOM: Final = "Make room with `aegis backup prune`, which needs none, and try again."
+FREE_SPACE: Final = "Make room with `aegis backup prune`, which needs none, and try again."
 
 
-class Entry(NamedTuple):
+class ArchiveEntry(NamedTuple):
     """A file of an archive.
 
     modified_s: by the archive's clock.
@@ -35,7 +35,7 @@ class Entry(NamedTuple):
     modified_s: float
 
 
-class Source(Protocol):
+class ArchiveSource(Protocol):
     """Where the files of an archive are read from."""
 
     def read(self, name: str) -> bytes | None:
@@ -46,7 +46,7 @@ def no_check() -> None:
     """Allow any change."""
 
 
-class Archive(Source, Protocol):
+class Archive(ArchiveSource, Protocol):
     """A place for backups, whose `str` is its location.
 
     Calls block, may come from several threads, and raise `StorageFailed`. A change calls `check`
@@ -55,7 +55,7 @@ class Archive(Source, Protocol):
 
     parallel_reads: int
 
-    def entries(self, folder: str) -> Iterator[Entry]:
+    def entries(self, folder: str) -> Iterator[ArchiveEntry]:
         """Yield the files below a folder, in any order."""
 
     def write(
@@ -81,7 +81,7 @@ class Directory:
     def __str__(self) -> str:
         return str(self._path)
 
-    def entries(self, folder: str) -> Iterator[Entry]:
+    def entries(self, folder: str) -> Iterator[ArchiveEntry]:
         with self._explained("read"), suppress(FileNotFoundError):
             for child in list((self._path / folder).iterdir()):
                 name = f"{folder}/{child.name}"
@@ -89,8 +89,8 @@ class Directory:
                     if child.is_dir():
                         yield from self.entries(name)
                     else:
-                        facts = child.stat()
-                        yield Entry(name, facts.st_size, facts.st_mtime)
+                        stat = child.stat()
+                        yield ArchiveEntry(name, stat.st_size, stat.st_mtime)
 
     def read(self, name: str) -> bytes | None:
         with self._explained("read"), suppress(FileNotFoundError):
@@ -132,7 +132,7 @@ class Directory:
         try:
             yield
         except OSError as error:
-            advice = MAKE_ROOM if error.errno in NO_SPACE else "Fix that, and try again."
+            advice = FREE_SPACE if error.errno in NO_SPACE else "Fix that, and try again."
             raise StorageFailed(
                 f"The backups in {self} cannot be {verb}: {error.strerror or error}. Finished"
                 f" backups are not affected. {advice}"

@@ -10,7 +10,7 @@ from aegis_cluster.errors import CorruptLog
 
 if TYPE_CHECKING:
     from aegis_cluster.backup.archive import Archive
-    from aegis_cluster.backup.manifest import Chunk
+    from aegis_cluster.backup.manifest import BackupChunk
 
 
 class Chunks:
@@ -25,11 +25,11 @@ class Chunks:
     def written_bytes(self) -> int:
         return sum(self._written.values())
 
-    def has(self, chunk: Chunk) -> bool:
+    def has(self, chunk: BackupChunk) -> bool:
         """Whether the archive had a file of the chunk's name and size when it was listed."""
         return self._listed.get(chunk.path, (None,))[0] == chunk.size
 
-    def is_sound(self, chunk: Chunk, checked_s: float) -> bool:
+    def is_sound(self, chunk: BackupChunk, checked_s: float) -> bool:
         """Whether a chunk can be used. It is read if its file has changed since `checked_s`."""
         if not self.has(chunk):
             return False
@@ -40,7 +40,7 @@ class Chunks:
                 return False
         return True
 
-    def store(self, chunk: Chunk, data: bytes | bytearray) -> None:
+    def store(self, chunk: BackupChunk, data: bytes | bytearray) -> None:
         """Write a chunk, unless it is there: from another backup, or from one that was killed."""
         if chunk.digest not in self._written and not self.is_sound(chunk, float("-inf")):
             self._archive.write(chunk.path, data)

@@ -20,9 +20,9 @@ from aegis_cluster.backup.cut import Cutter, ask_shard, decode_part
 from aegis_cluster.backup.log_copy import CutLost, Diverged, LogCopy, Runs
 from aegis_cluster.backup.manifest import (
     MANIFESTS,
-    Chunk,
+    BackupChunk,
     Manifest,
-    State,
+    SavedState,
     digest_of,
     encode_manifest,
     encode_slices,
@@ -66,20 +66,20 @@ async def create_backup(
     cluster: ClusterClient,
     archive: Archive,
     *,
-    patience_s: float,
+    timeout_s: float,
     full: bool = False,
     on_progress: Callable[[int, int], object] | None = None,
 ) -> Manifest:
     """Add a backup to an archive.
 
-    patience_s: the longest wait for a leader.
+    timeout_s: the longest wait for a leader.
     full: rely on no earlier backup.
     on_progress: gets the bytes that were read, and an estimate of all.
 
     Raises `Refused`, `StorageFailed`.
     """
     cutter = Cutter(cluster)
-    await cluster.refresh([], cluster.deadline_in(patience_s))
+    await cluster.refresh([], cluster.deadline_in(timeout_s))
     async with Presence(archive, CREATING).kept() as presence:
         await presence.retry_transient(REMOVING)
         chunks = await asyncio.to_thread(Chunks, archive)
@@ -87,7 +87,7 @@ async def create_backup(
         if not full:
             copies = await asyncio.to_thread(_earlier, archive, chunks, cluster.metadata.cluster_id)
         async with cutter.pinning():
-            copying = _Copying(cutter, chunks, copies, patience_s, on_progress)
+            copying = _Copying(cutter, chunks, copies, timeout_s, on_progress)
             cut, logs = await copying.run()
         return await asyncio.to_thread(
             _finish, archive, presence, cutter, cut, logs, chunks.written_bytes
@@ -148,21 +148,21 @@ class _Copying:
         cutter: Cutter,
         chunks: Chunks,
         copies: dict[LogId, LogCopy],
-        patience_s: float,
+        timeout_s: float,
         on_progress: Callable[[int, int], object] | None,
     ) -> None:
         self._cutter = cutter
         self._cluster = cutter.cluster
         self._chunks = chunks
         self._copies = copies
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._on_progress = on_progress or (lambda _done, _total: None)
         self._done_bytes = self._total_bytes = 0
         self._lost: str | None = None
         """Why the present cut cannot be completed."""
 
     def _deadline(self) -> float:
-        return self._cluster.deadline_in(self._patience_s)
+        return self._cluster.deadline_in(self._timeout_s)
 
     async def run(self) -> tuple[Cut, list[SavedLog]]:
         for _ in range(CUTS_MAX):
@@ -263,7 +263,7 @@ class _Copying:
 
     # ---- states
 
-    async def _copy_state(self, cut: Cut, log: LogCut, shard: str) -> State:
+    async def _copy_state(self, cut: Cut, log: LogCut, shard: str) -> SavedState:
         package = b""
         chunks = []
         number = 0
@@ -285,10 +285,10 @@ class _Copying:
             if slices:
                 chunks.append(await asyncio.to_thread(self._store_slices, slices))
             number += 1
-        return State(log.end[0], package, chunks)
+        return SavedState(log.end[0], package, chunks)
 
-    def _store_slices(self, slices: list[bytes]) -> Chunk:
+    def _store_slices(self, slices: list[bytes]) -> BackupChunk:
         data = encode_slices(slices)
-        chunk = Chunk(digest_of(data), len(data))
+        chunk = BackupChunk(digest_of(data), len(data))
         self._chunks.store(chunk, data)
         return chunk

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.backup.manifest import Run, SavedLog, digest_of
+from aegis_cluster.backup.manifest import FrameRun, SavedLog, digest_of
 from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.ids import LogIndex, RecordOffset, Term
 from aegis_cluster.limits import MIB
@@ -25,7 +25,7 @@ from aegis_cluster.wire.frame import FrameKind, frame_payload
 from aegis_cluster.wire.gap import Gap, check_received, decode_gap, encode_gap
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.manifest import Chunk, State
+    from aegis_cluster.backup.manifest import BackupChunk, SavedState
     from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.messages.backups import LogCut, Point
 
@@ -53,13 +53,13 @@ class LogCopy:
     """A `SavedLog` that is being made. Only stored runs are in `runs`."""
 
     begin: LogPoint
-    runs: list[Run] = field(default_factory=list)
-    state: State | None = None
+    runs: list[FrameRun] = field(default_factory=list)
+    state: SavedState | None = None
     compacted_to: int = 0
     doubtful_from: int = 0
 
     @classmethod
-    def of(cls, log: SavedLog, is_sound: Callable[[Chunk], bool]) -> LogCopy:
+    def of(cls, log: SavedLog, is_sound: Callable[[BackupChunk], bool]) -> LogCopy:
         """Begin with a log of an earlier backup, as far as its chunks can be used."""
         runs = list(itertools.takewhile(is_sound, log.runs))
         state = log.state if all(map(is_sound, log.state.chunks)) else None
@@ -96,7 +96,7 @@ class LogCopy:
             kept.state = self.state
         return kept
 
-    def _lasting_runs(self, cut: LogCut) -> list[Run]:
+    def _lasting_runs(self, cut: LogCut) -> list[FrameRun]:
         runs = self.runs
         if self.doubtful_from < cut.clean_to:
             runs = [run for run in runs if run.end.offset <= self.doubtful_from]
@@ -112,7 +112,7 @@ class LogCopy:
         later_bytes = sum(run.size for run in self.runs if run.end.index > state.state_index)
         return later_bytes > sum(chunk.size for chunk in state.chunks) + RUN_BYTES // 16
 
-    def saved(self, cut: LogCut, state: State) -> SavedLog:
+    def saved(self, cut: LogCut, state: SavedState) -> SavedLog:
         name = (cut.log, cut.topic, cut.partition)
         compacted_to = min(self.compacted_to, state.state_index)
         return SavedLog(*name, self.begin, self.runs, state, compacted_to, self.doubtful_from)
@@ -138,7 +138,7 @@ class Runs:
     def is_done(self) -> bool:
         return self.end.index == self._last.index
 
-    def add(self, data: bytes, trusted_to: int) -> list[tuple[Run, bytearray]]:
+    def add(self, data: bytes, trusted_to: int) -> list[tuple[FrameRun, bytearray]]:
         """Return the runs that these frames complete. Raises `Diverged`, `CutLost`."""
         complete = []
         position = 0
@@ -157,7 +157,7 @@ class Runs:
             if self.is_done or self._ends_run(header):
                 run = self._open
                 self._open = bytearray()
-                complete.append((Run(digest_of(run), len(run), self.end), run))
+                complete.append((FrameRun(digest_of(run), len(run), self.end), run))
         if self.is_done and self.end.chain != self._last.chain:
             raise Diverged
         return complete

@@ -30,7 +30,7 @@ _KIND: Final = "backup"
 _DIGEST_BYTES: Final = 16
 
 
-class Chunk(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class BackupChunk(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One file of data."""
 
     digest: bytes
@@ -42,7 +42,7 @@ class Chunk(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return f"{CHUNKS}/{text[:2]}/{text}"
 
 
-class Run(Chunk, frozen=True):
+class FrameRun(BackupChunk, frozen=True):
     """A chunk of whole frames, as the log has them.
 
     end: the log after the last of them.
@@ -51,7 +51,7 @@ class Run(Chunk, frozen=True):
     end: LogPoint
 
 
-class State(msgspec.Struct, array_like=True, frozen=True):
+class SavedState(msgspec.Struct, array_like=True, frozen=True):
     """The state of a log up to the index `state_index`.
 
     package: see `broker.replica.snapshots`.
@@ -60,7 +60,7 @@ class State(msgspec.Struct, array_like=True, frozen=True):
 
     state_index: int
     package: bytes
-    chunks: list[Chunk]
+    chunks: list[BackupChunk]
 
 
 class SavedLog(msgspec.Struct, array_like=True, frozen=True):
@@ -75,8 +75,8 @@ class SavedLog(msgspec.Struct, array_like=True, frozen=True):
     topic: str
     partition: int
     begin: LogPoint
-    runs: list[Run]
-    state: State
+    runs: list[FrameRun]
+    state: SavedState
     compacted_to: int
     doubtful_from: int
 
@@ -93,7 +93,7 @@ class SavedLog(msgspec.Struct, array_like=True, frozen=True):
     def size(self) -> int:
         return sum(chunk.size for chunk in self.chunks())
 
-    def chunks(self) -> list[Chunk]:
+    def chunks(self) -> list[BackupChunk]:
         """Return its chunks in the order in which they are read."""
         return [*self.state.chunks, *self.runs]
 
@@ -123,7 +123,7 @@ class Manifest(msgspec.Struct, array_like=True, omit_defaults=True, frozen=True)
         """The bytes that a restore reads."""
         return sum(log.size for log in self.logs)
 
-    def chunks(self) -> Iterator[Chunk]:
+    def chunks(self) -> Iterator[BackupChunk]:
         for log in self.logs:
             yield from log.chunks()
 

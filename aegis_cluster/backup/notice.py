@@ -49,12 +49,12 @@ async def _hold(cluster: ClusterClient) -> None:
             await lease.lost()
 
 
-async def note_finished(cluster: ClusterClient, manifest: Manifest, patience_s: float) -> None:
+async def note_finished(cluster: ClusterClient, manifest: Manifest, timeout_s: float) -> None:
     """Record a backup as the cluster's last one."""
     if versions.may_write(versions.LAST_BACKUP, manifest.release):
         request = NoteBackup(max(0, int(time.time() * 1_000) - manifest.time_ms))
         try:
-            await cluster.ask_controller(request, cluster.deadline_in(patience_s))
+            await cluster.ask_controller(request, cluster.deadline_in(timeout_s))
         except AegisError as error:
             log.warning("The backup is complete, but `status` may show an earlier one: %s", error)
 

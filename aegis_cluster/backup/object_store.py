@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
-from aegis_cluster.backup.archive import MAKE_ROOM, Entry, no_check
+from aegis_cluster.backup.archive import FREE_SPACE, ArchiveEntry, no_check
 from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.basics.text.extras import install
 from aegis_cluster.errors import ConfigError, StorageFailed
@@ -23,7 +23,7 @@ from aegis_cluster.errors import ConfigError, StorageFailed
 T = TypeVar("T")
 
 SCHEMES: Final = ("s3", "gs", "az")
-PATIENCE_S = 600.0
+RETRY_TIMEOUT_S = 600.0
 """For how long a request is retried after its first transient failure."""
 FIRST_CONTACT_S = 30.0
 """The limit while no connection has ever been made, because the address may be wrong."""
@@ -77,10 +77,10 @@ class ObjectStore:
     def __str__(self) -> str:
         return self._url
 
-    def entries(self, folder: str) -> Iterator[Entry]:
-        def list_all() -> list[Entry]:
+    def entries(self, folder: str) -> Iterator[ArchiveEntry]:
+        def list_all() -> list[ArchiveEntry]:
             return [
-                Entry(item["path"], item["size"], item["last_modified"].timestamp())
+                ArchiveEntry(item["path"], item["size"], item["last_modified"].timestamp())
                 for page in self._store.list(folder, chunk_size=1_000)
                 for item in page
             ]
@@ -146,12 +146,12 @@ class ObjectStore:
                 self._has_connected = True
                 return result
 
-    def _may_retry(self, failure: _Failure, since_s: float) -> bool:
+    def _may_retry(self, failure: _StoreFailure, since_s: float) -> bool:
         self._has_connected |= failure.has_connected
         if not failure.is_transient or self._stopped.is_set():
             return False
         now_s = time.monotonic()
-        left_s = since_s + (PATIENCE_S if self._has_connected else FIRST_CONTACT_S) - now_s
+        left_s = since_s + (RETRY_TIMEOUT_S if self._has_connected else FIRST_CONTACT_S) - now_s
         if left_s <= 0:
             self.stop_retries()  # or the command's clean-up would wait as long again
         elif now_s >= self._warn_at_s:
@@ -159,7 +159,7 @@ class ObjectStore:
             log.warning("%s fails: %s. Retrying for up to %.0f s.", self, failure.reason, left_s)
         return left_s > 0
 
-    def _failed(self, verb: str, failure: _Failure) -> StorageFailed:
+    def _failed(self, verb: str, failure: _StoreFailure) -> StorageFailed:
         return StorageFailed(
             f"The backups in {self} cannot be {verb}: {failure.reason}. {failure.advice}"
         )
@@ -181,7 +181,7 @@ def _private_ca(scheme: str) -> dict[str, Any]:
     return {"client_options": {**options, "root_certificate": certificates}}
 
 
-class _Failure(NamedTuple):
+class _StoreFailure(NamedTuple):
     """Why a request has failed, and what to do about it."""
 
     reason: str
@@ -190,7 +190,7 @@ class _Failure(NamedTuple):
     has_connected: bool = True
 
 
-def _failure_of(text: str) -> _Failure:
+def _failure_of(text: str) -> _StoreFailure:
     """Classify an error of obstore, which gives its status and cause only as text."""
 
     def found(pattern: str) -> str:
@@ -198,7 +198,9 @@ def _failure_of(text: str) -> _Failure:
         return match[1].rstrip(".") if match else ""
 
     if "BadScheme" in text:
-        return _Failure("the address has no TLS, which AWS_ALLOW_HTTP=true allows", _CHECK_ACCESS)
+        return _StoreFailure(
+            "the address has no TLS, which AWS_ALLOW_HTTP=true allows", _CHECK_ACCESS
+        )
     if "InvalidCertificate" in text:
         return _certificate_failure(
             found(r"InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)")
@@ -207,33 +209,35 @@ def _failure_of(text: str) -> _Failure:
         advice = (
             "Check its address and port. One without TLS needs http:// and AWS_ALLOW_HTTP=true."
         )
-        return _Failure("it does not accept a TLS connection", advice)
+        return _StoreFailure("it does not accept a TLS connection", advice)
     again = "Run the command again when the store has recovered."
     kind = found(r"HttpError \{\s+kind: (\w+)")
     if kind == "Timeout":
-        return _Failure("a request timed out", f"{again} A slow link needs AWS_TIMEOUT=5min.", True)
+        return _StoreFailure(
+            "a request timed out", f"{again} A slow link needs AWS_TIMEOUT=5min.", True
+        )
     if kind == "Connect":
         cause = found(r'(?:message|error): "(.*?)"') or "failed"
-        return _Failure(f"no connection ({cause})", f"Check its address. {again}", True, False)
+        return _StoreFailure(f"no connection ({cause})", f"Check its address. {again}", True, False)
     if kind and "kind: Builder" not in text:
-        return _Failure("the connection broke", again, True)
+        return _StoreFailure("the connection broke", again, True)
     status = found(r"status code: (\d+)")
     code = found(r"(?:<Code>|\(code: )(\w+)")
     reason = found(r"<Message>(.+?)</Message>") or found(r"(.*)")
     if status == "507" or "Quota" in code:
-        return _Failure(reason, MAKE_ROOM)
+        return _StoreFailure(reason, FREE_SPACE)
     is_busy = re.fullmatch(r"408|429|5(?!01)\d\d", status)
     if is_busy or code in ("RequestTimeout", "SlowDown", "InternalError", "OperationAborted"):
-        return _Failure(f"{reason} ({status or code})", again, True)
+        return _StoreFailure(f"{reason} ({status or code})", again, True)
     if code == "AccessDenied":
-        return _Failure(reason, "Check the permissions of the credentials in the environment.")
-    return _Failure(reason, _CHECK_ACCESS)
+        return _StoreFailure(reason, "Check the permissions of the credentials in the environment.")
+    return _StoreFailure(reason, _CHECK_ACCESS)
 
 
-def _certificate_failure(why: str) -> _Failure:
+def _certificate_failure(why: str) -> _StoreFailure:
     advice = f"For a private CA, set {CA_VARIABLE} or SSL_CERT_FILE to the file of its certificate."
     if why.startswith("NotValidForName"):
         advice = "Use an address that the certificate names."
     elif why.startswith(("Expired", "NotValidYet")):
         advice = "Renew the certificate, or correct this machine's clock."
-    return _Failure(f"its certificate is not accepted ({why})", advice)
+    return _StoreFailure(f"its certificate is not accepted ({why})", advice)

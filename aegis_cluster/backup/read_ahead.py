@@ -8,16 +8,16 @@ from threading import Thread
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.archive import Source
+    from aegis_cluster.backup.archive import ArchiveSource
 
 
 class ReadAhead:
-    """A `Source` that keeps up to `width` of the next files in flight or in memory.
+    """A `ArchiveSource` that keeps up to `width` of the next files in flight or in memory.
 
     The caller may skip files. One that it asks for out of order, or again, is read directly.
     """
 
-    def __init__(self, source: Source, names: Iterable[str], width: int) -> None:
+    def __init__(self, source: ArchiveSource, names: Iterable[str], width: int) -> None:
         self._source = source
         self._width = width
         self._names = list(dict.fromkeys(names)) if width > 1 else []

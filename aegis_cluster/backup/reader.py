@@ -34,8 +34,8 @@ from aegis_cluster.wire.frame import check_frame
 from aegis_cluster.wire.gap import first_index
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.archive import Archive, Source
-    from aegis_cluster.backup.manifest import Chunk, Manifest, Run, SavedLog
+    from aegis_cluster.backup.archive import Archive, ArchiveSource
+    from aegis_cluster.backup.manifest import BackupChunk, FrameRun, Manifest, SavedLog
     from aegis_cluster.broker.replica.snapshots import Package
     from aegis_cluster.storage.types import LogPoint
 
@@ -70,7 +70,7 @@ def _spellings(name: str) -> tuple[str, str]:
     return str(number_of(name)), name.lstrip("0")
 
 
-def read_manifest(archive: Source, name: str) -> Manifest:
+def read_manifest(archive: ArchiveSource, name: str) -> Manifest:
     """Read a backup's manifest. Raises `CorruptLog`, `UnsupportedVersion`."""
     data = archive.read(f"{MANIFESTS}/{name}")
     if data is None:
@@ -122,7 +122,7 @@ def newest(archive: Archive, cluster: str | None) -> str:
     return next(name for name in reversed(names) if name not in clusters or clusters[name] in meant)
 
 
-def read_chunk(archive: Source, chunk: Chunk) -> bytes:
+def read_chunk(archive: ArchiveSource, chunk: BackupChunk) -> bytes:
     """Read and check a chunk. Raises `CorruptLog`."""
     data = archive.read(chunk.path)
     if data is None:
@@ -134,7 +134,7 @@ def read_chunk(archive: Source, chunk: Chunk) -> bytes:
     return data
 
 
-def read_run(archive: Source, log: SavedLog, before: LogPoint, run: Run) -> bytes:
+def read_run(archive: ArchiveSource, log: SavedLog, before: LogPoint, run: FrameRun) -> bytes:
     """Return frames that lead from `before` to the end of the run. Raises `Corruption`."""
     data = read_chunk(archive, run)
     position = 0
@@ -162,8 +162,8 @@ class Backup:
 
     def __init__(self, archive: Archive, wanted: str | int | None = None) -> None:
         self.archive = archive
-        self._source: Source = archive
-        self._on_used: Callable[[Run], None] | None = None
+        self._source: ArchiveSource = archive
+        self._on_used: Callable[[FrameRun], None] | None = None
         self.name = choose(archive, wanted)[-1]
         with self.checking():
             self.manifest = read_manifest(archive, self.name)
@@ -172,8 +172,8 @@ class Backup:
     def reading(
         self,
         logs: Iterable[SavedLog],
-        source: Source,
-        on_used: Callable[[Run], None] | None = None,
+        source: ArchiveSource,
+        on_used: Callable[[FrameRun], None] | None = None,
     ) -> Iterator[None]:
         """Read chunks from `source` during the block, and those of these logs ahead, in order.
 

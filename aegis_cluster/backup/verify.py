@@ -13,8 +13,8 @@ from aegis_cluster.broker.replica.snapshots import decode_package
 from aegis_cluster.errors import Corruption, PeerViolation
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.archive import Archive, Source
-    from aegis_cluster.backup.manifest import Chunk, Manifest, SavedLog
+    from aegis_cluster.backup.archive import Archive, ArchiveSource
+    from aegis_cluster.backup.manifest import BackupChunk, Manifest, SavedLog
 
 
 def verify_backups(
@@ -32,7 +32,7 @@ def verify_backups(
         with suppress(Corruption):
             sizes |= {chunk.path: chunk.size for chunk in read_manifest(archive, name).chunks()}
     ahead = ReadAhead(archive, sizes, archive.parallel_reads)
-    reading = _Reading(ahead, sum(sizes.values()), on_progress)
+    reading = _Verification(ahead, sum(sizes.values()), on_progress)
     verdicts = {}
     for name in names:
         try:
@@ -44,15 +44,15 @@ def verify_backups(
     return verdicts
 
 
-class _Reading:
+class _Verification:
     def __init__(
-        self, archive: Source, total_bytes: int, on_progress: Callable[[int, int], None]
+        self, archive: ArchiveSource, total_bytes: int, on_progress: Callable[[int, int], None]
     ) -> None:
         self._archive = archive
         self._total_bytes = total_bytes
         self._done_bytes = 0
         self._on_progress = on_progress
-        self._sound: set[Chunk] = set()
+        self._sound: set[BackupChunk] = set()
 
     def damage_of(self, manifest: Manifest) -> str | None:
         for log in manifest.logs:
@@ -75,7 +75,7 @@ class _Reading:
                 self._note(run)
             before = run.end
 
-    def _note(self, chunk: Chunk) -> None:
+    def _note(self, chunk: BackupChunk) -> None:
         self._sound.add(chunk)
         self._done_bytes += chunk.size
         self._on_progress(self._done_bytes, max(self._done_bytes, self._total_bytes))

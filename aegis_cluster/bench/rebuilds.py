@@ -38,7 +38,7 @@ _TABLE: Final = (
 
 
 @dataclass
-class _Report:
+class _RebuildReport:
     stage: Stage
     database: Captured
     sink: str
@@ -74,7 +74,7 @@ async def rebuild_tables(stage: Stage, _seconds: float) -> Sample:
     began = time.perf_counter()
     engine = stage.engine
     async with database_of(stage) as database, stage.topic(1) as sink:
-        report = _Report(stage, database, sink)
+        report = _RebuildReport(stage, database, sink)
         first = f"{sink}-1"
         second = f"{sink}-2"
         await asyncio.to_thread(ask, database.server, *_TABLE)

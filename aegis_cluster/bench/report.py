@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from aegis_cluster.bench.figures import Figure
-    from aegis_cluster.bench.run import Report
+    from aegis_cluster.bench.run import BenchReport
 
 
 def python_of(machine: dict[str, Any]) -> str:
@@ -20,7 +20,7 @@ def python_of(machine: dict[str, Any]) -> str:
     )
 
 
-def table(report: Report) -> list[str]:
+def table(report: BenchReport) -> list[str]:
     """The report as lines of Markdown."""
     machine = report.machine
     return [
@@ -86,7 +86,7 @@ def markdown(heads: tuple[str, ...], rows: list[tuple[str, ...]]) -> list[str]:
     return ["| " + " | ".join(line) + " |" for line in lines]
 
 
-def plot(report: Report, path: Path) -> None:
+def plot(report: BenchReport, path: Path) -> None:
     """Draw every figure as a share of its limit. Raises `ConfigError` without matplotlib."""
     try:
         import matplotlib as library

@@ -31,7 +31,7 @@ DURABILITIES: Final = (FSYNC, MEMORY)
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class BenchPlan:
     """The settings of a run.
 
     only: names of scenarios; empty: all that do not run `apart`.
@@ -54,10 +54,10 @@ class Plan:
 
 
 @dataclass(slots=True)
-class Report:
+class BenchReport:
     """The results of one run of the benchmark."""
 
-    plan: Plan
+    plan: BenchPlan
     machine: dict[str, Any]
     limits: list[Limit] = field(default_factory=list)
     figures: list[Figure] = field(default_factory=list)
@@ -75,13 +75,13 @@ class Report:
 
 
 async def run(
-    plan: Plan,
+    plan: BenchPlan,
     machine_limits: list[Limit],
     directory: Path,
     *,
     probe: Probe,
     notify: Callable[[str], None],
-) -> Report:
+) -> BenchReport:
     """Measure what the plan says, with all files in `directory`.
 
     machine_limits: measured just before.
@@ -89,7 +89,7 @@ async def run(
 
     Raises `WrongCount` if records are missing.
     """
-    report = Report(plan, describe_machine(), machine_limits)
+    report = BenchReport(plan, describe_machine(), machine_limits)
     limits = {limit.name: limit.value for limit in machine_limits}
     for durability in plan.durabilities:
         scenarios = plan.scenarios(durability)
@@ -120,7 +120,7 @@ async def run(
 
 
 async def _repeat(
-    stage: Stage, scenario: Scenario, plan: Plan, notify: Callable[[str], None]
+    stage: Stage, scenario: Scenario, plan: BenchPlan, notify: Callable[[str], None]
 ) -> list[Sample]:
     if scenario.prepare is not None:
         notify(f"{scenario.name}: preparing")

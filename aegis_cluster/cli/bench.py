@@ -14,7 +14,7 @@ import click
 
 from aegis_cluster.bench.machine import measure
 from aegis_cluster.bench.report import plot, table
-from aegis_cluster.bench.run import DURABILITIES, Plan, run
+from aegis_cluster.bench.run import DURABILITIES, BenchPlan, run
 from aegis_cluster.bench.scenarios import SCENARIOS
 from aegis_cluster.cli.connection import cluster_status, json_option
 from aegis_cluster.cli.output.terminal import note, write
@@ -94,7 +94,7 @@ def bench(
         seconds = QUICK_SECONDS
         repeats = 1
     durabilities = DURABILITIES if durability == "both" else (durability,)
-    plan = Plan(seconds, repeats, only, durabilities, partitions)
+    plan = BenchPlan(seconds, repeats, only, durabilities, partitions)
     for name in durabilities:
         plan.scenarios(name)  # refuses unknown names before anything is started
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -482,7 +482,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
             archive = open_archive(location)
             async with contextlib.nullcontext() if self.is_embedded else noticed(self.cluster):
                 manifest = await create_backup(
-                    self.cluster, archive, patience_s=timeout_s, full=full, on_progress=on_progress
+                    self.cluster, archive, timeout_s=timeout_s, full=full, on_progress=on_progress
                 )
         except Exception:
             await note_failed(self.cluster)

@@ -23,7 +23,7 @@ from aegis_cluster.kafka.messages.records import ProduceRequest
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway
-    from aegis_cluster.kafka.messages.base import Request
+    from aegis_cluster.kafka.messages.base import KafkaRequest
 
 FEATURES: Final = {
     "group.version": (1, versions.KAFKA_GROUPS),
@@ -38,7 +38,7 @@ LEVEL_0_SINCE: Final = 4
 
 
 async def api_versions(
-    kinds: Iterable[type[Request[Any]]],
+    kinds: Iterable[type[KafkaRequest[Any]]],
     gateway: Gateway,
     caller: Caller,
     request: ApiVersionsRequest,

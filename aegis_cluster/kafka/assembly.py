@@ -11,7 +11,7 @@ from aegis_cluster.kafka.gateway import Gateway, Settings
 from aegis_cluster.kafka.groups.host import Hosts
 from aegis_cluster.kafka.handlers import HANDLERS
 from aegis_cluster.kafka.server import Server
-from aegis_cluster.kafka.share.sessions import Sessions
+from aegis_cluster.kafka.share.sessions import ShareSessionCache
 from aegis_cluster.wire.descriptions import FIRST_LISTENER
 
 if TYPE_CHECKING:
@@ -38,6 +38,6 @@ def _table_sizes(server: Server) -> dict[str, int]:
     return {
         "connections": len(server.clients),
         "groups": gateway.state(Hosts).count(),
-        "share_sessions": gateway.state(Sessions).count(),
+        "share_sessions": gateway.state(ShareSessionCache).count(),
         **gateway.cluster.table_sizes(),
     }

@@ -224,9 +224,11 @@ class Brokers:
             _, *states = await asyncio.gather(local_state, *others)
         else:
             replies = await asyncio.gather(*map(self._ask_metadata, endpoints.values()))
-            states = [NodeState(told.controller, False) if told else None for told in replies]
+            states = [NodeState(reply.controller, False) if reply else None for reply in replies]
             # The own node does not know the release yet if it has just joined.
-            metadata.release = max([metadata.release, *(told.release for told in replies if told)])
+            metadata.release = max(
+                [metadata.release, *(reply.release for reply in replies if reply)]
+            )
         return {node: state for node, state in zip(endpoints, states, strict=True) if state}
 
     async def _ask_state(self, endpoint: str, request: AskNodeState) -> NodeState | None:
@@ -252,6 +254,6 @@ class Brokers:
         is_up: bool = view.get("state") == "up"
         for said in view.get("nodes", ()):
             if is_up or said["node"] not in self._announced:
-                told = {FIRST_LISTENER: said.get("kafka"), **said.get("kafka_listeners", {})}
-                self._announced[said["node"]] = told if said.get("kafka") else {}
+                reply = {FIRST_LISTENER: said.get("kafka"), **said.get("kafka_listeners", {})}
+                self._announced[said["node"]] = reply if said.get("kafka") else {}
         return is_up

@@ -28,13 +28,13 @@ from typing import (
 )
 
 from aegis_cluster.errors import PeerViolation
-from aegis_cluster.kafka.messages.base import Fixed, Part, Tag, versions
+from aegis_cluster.kafka.messages.base import Fixed, MessagePart, Tag, versions
 from aegis_cluster.limits import KAFKA_REQUEST_ITEMS_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.messages.base import Buffer, Records
 
-P = TypeVar("P", bound=Part)
+P = TypeVar("P", bound=MessagePart)
 
 NULL: Final = -1
 """The length of what is null."""
@@ -56,19 +56,19 @@ class Output(bytearray):
     def size(self) -> int:
         return len(self) + self._records_bytes
 
-    def add_records(self, pieces: Sequence[Buffer], size: int) -> None:
-        self._records.append((len(self), pieces))
+    def add_records(self, chunks: Sequence[Buffer], size: int) -> None:
+        self._records.append((len(self), chunks))
         self._records_bytes += size
 
-    def pieces(self) -> list[Buffer]:
+    def chunks(self) -> list[Buffer]:
         """Return everything in order. Nothing can be added after this."""
         view = memoryview(self)
         done = 0
-        pieces: list[Buffer] = []
+        chunks: list[Buffer] = []
         for at, records in self._records:
-            pieces += (view[done:at], *records)
+            chunks += (view[done:at], *records)
             done = at
-        return [*pieces, view[done:]]
+        return [*chunks, view[done:]]
 
 
 class Encoded(bytes):
@@ -122,14 +122,14 @@ def decode(kind: type[P], version: int, data: Buffer, at: int = 0, *, tags: bool
     return messages[0]
 
 
-def encode(message: Part, version: int, out: Output | None = None) -> Output:
+def encode(message: MessagePart, version: int, out: Output | None = None) -> Output:
     """Append the message to the output; None: to a new one."""
     out = Output() if out is None else out
     _message(type(message), version).write(out, message)
     return out
 
 
-def encode_row(row: Part, message: type[Part], version: int) -> Encoded:
+def encode_row(row: MessagePart, message: type[MessagePart], version: int) -> Encoded:
     """Encode a row without record batches, to be used in many messages of this kind."""
     out = Output()
     _row(type(row), version, message.api.is_flexible(version)).write(out, row)
@@ -156,16 +156,16 @@ def _read_tags(data: memoryview, at: int) -> tuple[dict[int, memoryview], int]:
 
 
 @cache
-def _message(kind: type[Part], version: int) -> Coder:
+def _message(kind: type[MessagePart], version: int) -> Coder:
     return _part(kind, version, kind.api.is_flexible(version))
 
 
 @cache
-def _row(kind: type[Part], version: int, flexible: bool) -> Coder:
+def _row(kind: type[MessagePart], version: int, flexible: bool) -> Coder:
     return _part(kind, version, flexible)
 
 
-def _part(kind: type[Part], version: int, flexible: bool) -> Coder:
+def _part(kind: type[MessagePart], version: int, flexible: bool) -> Coder:
     """A message, or a row in one."""
     hints = get_type_hints(kind, include_extras=True)
     names = [name for name in kind.__struct_fields__ if version in _versions(hints[name])]
@@ -186,7 +186,7 @@ def _part(kind: type[Part], version: int, flexible: bool) -> Coder:
         )
         return skip_tags(data, at) if ends else at
 
-    def write(out: Output, part: Part) -> None:
+    def write(out: Output, part: MessagePart) -> None:
         for fields, write_fields in writes:
             write_fields(out, fields(part))
         if ends:
@@ -199,7 +199,7 @@ def _part(kind: type[Part], version: int, flexible: bool) -> Coder:
 
 
 def _with_tags(
-    rest: Coder, defaults: Part, tags: Mapping[str, int], coders: Mapping[str, Coder]
+    rest: Coder, defaults: MessagePart, tags: Mapping[str, int], coders: Mapping[str, Coder]
 ) -> Coder:
     """A message whose other fields are followed by these optional ones."""
 
@@ -212,7 +212,7 @@ def _with_tags(
                 setattr(values[-1], name, field_values[0])
         return at
 
-    def write(out: Output, part: Part) -> None:
+    def write(out: Output, part: MessagePart) -> None:
         rest.write(out, part)
         sent = [name for name in tags if getattr(part, name) != getattr(defaults, name)]
         _write_varint(out, len(sent))
@@ -403,10 +403,10 @@ def _write_bytes(out: Output, data: bytes, length: Length) -> None:
 
 
 def _write_records(out: Output, records: Records, length: Length) -> None:
-    pieces = (records,) if isinstance(records, bytes | bytearray | memoryview) else records
-    size = sum(map(len, pieces))
+    chunks = (records,) if isinstance(records, bytes | bytearray | memoryview) else records
+    size = sum(map(len, chunks))
     length.write(out, size)
-    out.add_records(pieces, size)
+    out.add_records(chunks, size)
 
 
 def _array(length: Length, nullable: bool, item: Coder) -> Coder:
@@ -451,7 +451,7 @@ def _nullable(row: Coder) -> Coder:
         values.append(None)
         return at + 1
 
-    def write(out: Output, part: Part | None) -> None:
+    def write(out: Output, part: MessagePart | None) -> None:
         if part is None:
             out += b"\xff"
         else:

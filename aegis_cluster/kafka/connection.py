@@ -31,7 +31,7 @@ from aegis_cluster.kafka.records import single_batch
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Peer
-    from aegis_cluster.kafka.messages.base import Buffer, Request, Response
+    from aegis_cluster.kafka.messages.base import Buffer, KafkaRequest, Response
 
 _SIZE: Final = struct.Struct(">i")
 _REQUEST_HEADER: Final = struct.Struct(">hhih")
@@ -39,10 +39,10 @@ _REQUEST_HEADER: Final = struct.Struct(">hhih")
 _RESPONSE_HEADER: Final = struct.Struct(">ii")
 """Size and correlation id."""
 BEFORE_LOGIN: Final = (ApiVersionsRequest, SaslHandshakeRequest, SaslAuthenticateRequest)
-_PIECES_MAX: Final = 1_024
+_CHUNKS_MAX: Final = 1_024
 
 
-class Call(msgspec.Struct, eq=False):
+class KafkaCall(msgspec.Struct, eq=False):
     """A request that has begun.
 
     correlation: None for a bare token of a login.
@@ -51,7 +51,7 @@ class Call(msgspec.Struct, eq=False):
     is_alone: no later write may overlap it.
     """
 
-    request: Request[Any]
+    request: KafkaRequest[Any]
     caller: Caller
     correlation: int | None
     size: int
@@ -59,36 +59,36 @@ class Call(msgspec.Struct, eq=False):
     is_alone: bool = False
 
 
-class Connection:
+class KafkaConnection:
     """Give it what arrives (`receive`), carry out each `next_call`, `answer` these in any order,
     and send what `take_output` returns.
 
     kinds: the requests that are answered, besides Produce.
     """
 
-    def __init__(self, kinds: Iterable[type[Request[Any]]], peer: Peer) -> None:
+    def __init__(self, kinds: Iterable[type[KafkaRequest[Any]]], peer: Peer) -> None:
         self.peer = peer
-        offered: list[type[Request[Any]]] = [*kinds, ProduceRequest]
+        offered: list[type[KafkaRequest[Any]]] = [*kinds, ProduceRequest]
         self._kinds = {kind.api.key: kind for kind in offered}
-        self._pieces: list[Buffer] = []
+        self._chunks: list[Buffer] = []
         """The received bytes that do not form a request yet."""
         self.unread = 0
         """The bytes in these pieces."""
         self._wanted = _SIZE.size
         """Nothing can be read before there are so many."""
-        self._next: Call | None = None
+        self._next: KafkaCall | None = None
         """A request that was read, and waits for those before it."""
-        self._calls: deque[Call] = deque()
+        self._calls: deque[KafkaCall] = deque()
         self._calls_bytes = 0
         self.has_output = False
         """Whether `take_output` would end a call."""
 
     def receive(self, data: bytes) -> None:
         """Take the next bytes from the client."""
-        self._pieces.append(data)
+        self._chunks.append(data)
         self.unread += len(data)
-        if len(self._pieces) > _PIECES_MAX:  # many tiny ones would take far more memory
-            self._pieces = [b"".join(self._pieces)]
+        if len(self._chunks) > _CHUNKS_MAX:  # many tiny ones would take far more memory
+            self._chunks = [b"".join(self._chunks)]
 
     @property
     def is_idle(self) -> bool:
@@ -108,7 +108,7 @@ class Connection:
             return True
         return (self.peer.user is None or bool(self.peer.refusal)) and not self.is_idle
 
-    def next_call(self) -> Call | None:
+    def next_call(self) -> KafkaCall | None:
         """Return the next request that may begin. Raises `PeerViolation`; the connection must be
         closed then."""
         if self.peer.refusal:
@@ -131,7 +131,7 @@ class Connection:
         self._calls_bytes += call.size
         return call
 
-    def answer(self, call: Call, response: Response | None) -> None:
+    def answer(self, call: KafkaCall, response: Response | None) -> None:
         """Take the response to a call; None: the client expects none."""
         call.response = [] if response is None else _framed(call, response)
         self.has_output = self._calls[0].response is not None
@@ -145,7 +145,7 @@ class Connection:
         self.has_output = False
         return output
 
-    def _may_overlap(self, call: Call) -> bool:
+    def _may_overlap(self, call: KafkaCall) -> bool:
         calls = self._calls
         return (
             isinstance(call.request, ProduceRequest)
@@ -157,8 +157,8 @@ class Connection:
 
     def _next_frame(self) -> memoryview | None:
         """Return the next request's bytes, once all of them are there."""
-        pieces = self._pieces
-        data = memoryview(pieces[0] if len(pieces) == 1 else b"".join(pieces))
+        chunks = self._chunks
+        data = memoryview(chunks[0] if len(chunks) == 1 else b"".join(chunks))
         (size,) = _SIZE.unpack_from(data)
         is_known = self.peer.user is not None
         most = limits.KAFKA_REQUEST_BYTES_MAX if is_known else limits.KAFKA_LOGIN_BYTES_MAX
@@ -169,18 +169,18 @@ class Connection:
             )
         end = _SIZE.size + size
         if end > len(data):
-            self._pieces = [data]
+            self._chunks = [data]
             self._wanted = end
             return None
-        self._pieces = [data[end:]] if end < len(data) else []
+        self._chunks = [data[end:]] if end < len(data) else []
         self._wanted = _SIZE.size
         self.unread -= end
         return data[_SIZE.size : end]
 
-    def _read(self, frame: memoryview) -> Call:
+    def _read(self, frame: memoryview) -> KafkaCall:
         if self.peer.sends_bare_tokens:
             token = SaslAuthenticateRequest(bytes(frame))
-            return Call(token, Caller(0, "", self.peer), None, len(frame))
+            return KafkaCall(token, Caller(0, "", self.peer), None, len(frame))
         if len(frame) < _REQUEST_HEADER.size:
             raise PeerViolation("A request is shorter than its header.")
         key, version, correlation, id_bytes = _REQUEST_HEADER.unpack_from(frame)
@@ -192,7 +192,7 @@ class Connection:
         at = _REQUEST_HEADER.size + max(0, id_bytes)
         client_id = str(frame[_REQUEST_HEADER.size : at], "utf-8", "replace")
         caller = Caller(version, client_id, self.peer)
-        request: Request[Any] | None = None
+        request: KafkaRequest[Any] | None = None
         if version not in kind.api.versions:
             if kind is not ApiVersionsRequest:
                 raise PeerViolation(
@@ -206,10 +206,10 @@ class Connection:
             caller = Caller(version, client_id, self.peer, bytes(frame[at:]))
         if request is None:
             request = codec.decode(kind, version, frame, at, tags=kind.api.is_flexible(version))
-        return Call(request, caller, correlation, len(frame))
+        return KafkaCall(request, caller, correlation, len(frame))
 
 
-def _framed(call: Call, response: Response) -> list[Buffer]:
+def _framed(call: KafkaCall, response: Response) -> list[Buffer]:
     if call.correlation is None:  # such a login tells of its failure only by closing
         assert isinstance(response, SaslAuthenticateResponse)
         token = response.auth_bytes
@@ -227,4 +227,4 @@ def _framed(call: Call, response: Response) -> list[Buffer]:
         out += codec.NO_TAGS
     codec.encode(response, version, out)
     _RESPONSE_HEADER.pack_into(out, 0, out.size - _SIZE.size, call.correlation)
-    return out.pieces()
+    return out.chunks()

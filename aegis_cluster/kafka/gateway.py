@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import msgspec
 
 from aegis_cluster.basics.concurrency.tasks import Tasks
-from aegis_cluster.kafka.messages.base import Request
+from aegis_cluster.kafka.messages.base import KafkaRequest
 from aegis_cluster.limits import KAFKA_PARTITIONS_DEFAULT
 from aegis_cluster.wire.descriptions import FIRST_LISTENER
 
@@ -150,4 +150,4 @@ class Gateway:
 
 Handler = Callable[[Gateway, Caller, Any], Awaitable[Any]]
 """Answers one kind of request with its response, or with None if the client expects none."""
-Handlers = Mapping[type[Request[Any]], Handler]
+Handlers = Mapping[type[KafkaRequest[Any]], Handler]

@@ -101,19 +101,19 @@ class Leaders:
         ]
 
     async def look(
-        self, names: Sequence[str] | None, patience_s: float = ELECTION_S
+        self, names: Sequence[str] | None, timeout_s: float = ELECTION_S
     ) -> tuple[list[TopicInfo], dict[LogId, Lead]]:
         """Return the topics as `topics` does, and the leaders of those partitions that have one."""
         if names is not None and len(names) < MANY_TOPICS:
-            return await self._look(names, patience_s)
+            return await self._look(names, timeout_s)
         topics, leads = await self._rounds.join(names)
         wanted = None if names is None else set(names)
         return [info for info in topics if wanted is None or info.name in wanted], leads
 
     async def _look(
-        self, names: Sequence[str] | None, patience_s: float = ELECTION_S
+        self, names: Sequence[str] | None, timeout_s: float = ELECTION_S
     ) -> tuple[list[TopicInfo], dict[LogId, Lead]]:
-        deadline = self._cluster.now() + patience_s
+        deadline = self._cluster.now() + timeout_s
         pauses = Pauses(ELECTION_PAUSES, deadline)
         while True:
             topics, leads = await self._look_here(names)

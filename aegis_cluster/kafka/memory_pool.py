@@ -23,7 +23,7 @@ PROGRESS_BYTES_MIN: Final = 64 * limits.KIB
 _SHARES: Final = 4
 
 
-class Reader(Protocol):
+class PoolClient(Protocol):
     """A connection."""
 
     def go_on(self) -> None: ...
@@ -41,9 +41,9 @@ class MemoryPool:
         self.unsent = 0
         share = max(gateway.settings.memory_share, limits.READ_AHEAD_SHARE_MIN)
         self.total = int(limits.READ_AHEAD_BYTES_TOTAL_MAX * share)
-        self._has_room = asyncio.Event()
-        self._reading: dict[Reader, int] = {}
-        self._waiting: dict[Reader, int] = {}
+        self._has_capacity = asyncio.Event()
+        self._reading: dict[PoolClient, int] = {}
+        self._waiting: dict[PoolClient, int] = {}
         """The bytes that the requests of these connections lack."""
         self._timer: asyncio.TimerHandle | None = None
 
@@ -52,7 +52,7 @@ class MemoryPool:
         self.held += held
         self.unsent += unsent
         if unsent < 0 and self.for_records():
-            self._has_room.set()
+            self._has_capacity.set()
         if held < 0 and self._waiting:
             self._admit()
 
@@ -71,8 +71,8 @@ class MemoryPool:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while not self.for_records():
-                    self._has_room.clear()
-                    await self._has_room.wait()
+                    self._has_capacity.clear()
+                    await self._has_capacity.wait()
 
     # ---- requests
 
@@ -80,7 +80,7 @@ class MemoryPool:
     def is_short(self) -> bool:
         return self.held > self.total * 5 // 8
 
-    def may_read(self, reader: Reader, lacking: int) -> bool:
+    def may_read(self, reader: PoolClient, lacking: int) -> bool:
         """Whether a connection may read a request that lacks so many bytes. If not, its
         `go_on` is called when it may."""
         if not self._reading and not self._waiting and not self.is_short:
@@ -94,7 +94,7 @@ class MemoryPool:
             self._admit()
         return reader not in self._waiting
 
-    def forget(self, reader: Reader) -> None:
+    def forget(self, reader: PoolClient) -> None:
         self._waiting.pop(reader, None)
         if self._reading.pop(reader, None):
             self._admit()
@@ -112,7 +112,7 @@ class MemoryPool:
         if self._reading and self._timer is None:
             self._timer = loop.call_later(PROGRESS_S, self._drop_slow, dict(self._reading))
 
-    def _drop_slow(self, before: dict[Reader, int]) -> None:
+    def _drop_slow(self, before: dict[PoolClient, int]) -> None:
         self._timer = None
         for reader, lacking in list(self._reading.items()):
             if reader in before and 0 <= before[reader] - lacking < PROGRESS_BYTES_MIN:

@@ -16,5 +16,5 @@ async def can_store(cluster: ClusterClient, addition: versions.Addition, deadlin
     if cluster.metadata.release < release:
         await cluster.refresh([], deadline)
     if cluster.metadata.release < release:
-        await cluster.ask_around(lambda told: told.release >= release, deadline)
+        await cluster.ask_around(lambda reply: reply.release >= release, deadline)
     return cluster.metadata.release >= release or await cluster.may_write(addition, deadline)

@@ -30,7 +30,7 @@ class ResponseWriter:
         self.waiting = 0
         """The bytes that wait here; more may wait in the transport."""
         self._transport = transport
-        self._pieces: deque[Buffer] = deque()
+        self._chunks: deque[Buffer] = deque()
         self._descriptor = _NO_SOCKET
         """With TLS and in the simulator, everything goes through the transport."""
         socket = transport.get_extra_info("socket")
@@ -38,31 +38,31 @@ class ResponseWriter:
             self._descriptor = socket.fileno()
             transport.set_write_buffer_limits(0)
 
-    def send(self, pieces: Sequence[Buffer]) -> None:
+    def send(self, chunks: Sequence[Buffer]) -> None:
         """Send these bytes after all earlier ones, unless the connection is closed."""
-        if not pieces or self._transport.is_closing():
+        if not chunks or self._transport.is_closing():
             return
-        if self._descriptor == _NO_SOCKET or (len(pieces) == 1 and not self._pieces):
-            self._transport.write(b"".join(pieces))
+        if self._descriptor == _NO_SOCKET or (len(chunks) == 1 and not self._chunks):
+            self._transport.write(b"".join(chunks))
             return
-        self._pieces += pieces
-        self.waiting += sum(map(len, pieces))
+        self._chunks += chunks
+        self.waiting += sum(map(len, chunks))
         self.flush()
 
     def flush(self) -> None:
         """Send as much as the kernel takes."""
         transport = self._transport
-        pieces = self._pieces
+        chunks = self._chunks
         # The descriptor of a closed transport may be that of another connection.
-        while pieces and not transport.is_closing() and not transport.get_write_buffer_size():
+        while chunks and not transport.is_closing() and not transport.get_write_buffer_size():
             try:
-                sent = system.write_parts(self._descriptor, list(islice(pieces, FRAMES_PER_CALL)))
+                sent = system.write_parts(self._descriptor, list(islice(chunks, FRAMES_PER_CALL)))
             except OSError:  # the transport finds out whether the socket is full or broken
-                byte = bytes(pieces[0][:1])
+                byte = bytes(chunks[0][:1])
                 transport.write(byte)
                 sent = len(byte)
             self.waiting -= sent
-            while pieces and len(pieces[0]) <= sent:
-                sent -= len(pieces.popleft())
+            while chunks and len(chunks[0]) <= sent:
+                sent -= len(chunks.popleft())
             if sent:
-                pieces[0] = memoryview(pieces[0])[sent:]
+                chunks[0] = memoryview(chunks[0])[sent:]

@@ -1,7 +1,7 @@
-"""Moves bytes between sockets and `Connection`s, and has their requests carried out.
+"""Moves bytes between sockets and `KafkaConnection`s, and has their requests carried out.
 
 The rule it protects: memory is limited whatever clients do. A client that sends faster than its
-requests are answered, or does not read the responses, is not read from, and `room` makes clients
+requests are answered, or does not read the responses, is not read from, and `pool` makes clients
 wait for each other. If all connections together still hold too much, the one that holds most is
 closed.
 """
@@ -17,19 +17,19 @@ from typing import TYPE_CHECKING, Final, cast
 from aegis_cluster import limits
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.host import system
-from aegis_cluster.kafka.connection import BEFORE_LOGIN, Connection
+from aegis_cluster.kafka.connection import BEFORE_LOGIN, KafkaConnection
 from aegis_cluster.kafka.gateway import Abandoned, HangUp, Peer
 from aegis_cluster.kafka.memory_pool import MemoryPool
 from aegis_cluster.kafka.messages import groups, share
 from aegis_cluster.kafka.messages.records import FetchRequest, ProduceRequest
-from aegis_cluster.kafka.records.produce import Writer
+from aegis_cluster.kafka.records.produce import ProduceWriter
 from aegis_cluster.kafka.response_writer import ResponseWriter
 from aegis_cluster.kafka.security.access import Rules
 from aegis_cluster.kafka.security.throttling import End, PacedCalls, Pacing
 from aegis_cluster.wire.descriptions import FIRST_LISTENER
 
 if TYPE_CHECKING:
-    from aegis_cluster.kafka.connection import Call
+    from aegis_cluster.kafka.connection import KafkaCall
     from aegis_cluster.kafka.gateway import Gateway, Handlers
     from aegis_cluster.kafka.messages.base import Response
 
@@ -69,7 +69,7 @@ class Server:
         self.gateway = gateway
         self.handlers = handlers
         self.clients: set[Client] = set()
-        self.room = gateway.state(MemoryPool)
+        self.pool = gateway.state(MemoryPool)
         self.pacing = gateway.state(Pacing)
         self.rules = gateway.state(Rules)
         self.read_bytes = READ_BYTES
@@ -82,17 +82,17 @@ class Server:
     def accept(self, listener: str = FIRST_LISTENER) -> Client:
         return Client(self, Peer(user=self._user, number=next(self._numbers), listener=listener))
 
-    def check_room(self) -> None:
+    def check_memory(self) -> None:
         """Read less while memory is short, and close the connections that hold most beyond it."""
-        read_bytes = SHORT_READ_BYTES if self.room.is_short else READ_BYTES
+        read_bytes = SHORT_READ_BYTES if self.pool.is_short else READ_BYTES
         if read_bytes != self.read_bytes:
             self.read_bytes = read_bytes
             for client in self.clients:
                 client.read_at_most(read_bytes)
-        if self.room.held > self.room.total:
+        if self.pool.held > self.pool.total:
             for client in self.clients:
                 client.count_held()
-        while self.room.held > self.room.total:
+        while self.pool.held > self.pool.total:
             largest = max(self.clients, key=lambda client: client.held)
             largest.drop("It holds the most memory, and all connections together hold too much.")
 
@@ -126,10 +126,10 @@ class Client(asyncio.Protocol):
         self._unsent_before = 0
         """The unsent bytes at the last check for silence, unless a request has ended since."""
         self._server = server
-        self._room = server.room
+        self._pool = server.pool
         self._peer = peer
-        self._connection = Connection(server.handlers, peer)
-        self._writer = Writer(server.gateway, peer)
+        self._connection = KafkaConnection(server.handlers, peer)
+        self._writer = ProduceWriter(server.gateway, peer)
         self._paced: PacedCalls | None = None
         self._loop = asyncio.get_running_loop()
         self._is_dropped = False
@@ -190,7 +190,7 @@ class Client(asyncio.Protocol):
 
     def _hold(self, held: int, unsent: int) -> None:
         if held != self.held or unsent != self._unsent:
-            self._room.count(held - self.held, unsent - self._unsent)
+            self._pool.count(held - self.held, unsent - self._unsent)
             self.held = held
             self._unsent = unsent
 
@@ -198,7 +198,7 @@ class Client(asyncio.Protocol):
         self._timer.cancel()
         self._peer.hang_up = None
         self._server.clients.discard(self)
-        self._room.forget(self)
+        self._pool.forget(self)
         self._hold(0, 0)
 
     def go_on(self) -> None:
@@ -233,7 +233,7 @@ class Client(asyncio.Protocol):
         self.count_held()
         may_read = self._may_write and not connection.is_ahead
         lacking = connection.lacking if may_read else 0
-        may_read = self._room.may_read(self, lacking) and may_read
+        may_read = self._pool.may_read(self, lacking) and may_read
         if self._server.read_bytes != READ_BYTES:
             self.read_at_most(max(SHORT_READ_BYTES, min(lacking, READ_BYTES)))
         if self._is_reading != may_read:
@@ -242,22 +242,22 @@ class Client(asyncio.Protocol):
                 self._transport.resume_reading()
             else:
                 self._transport.pause_reading()
-        self._server.check_room()
+        self._server.check_memory()
 
-    def _begin(self, call: Call) -> None:
+    def _begin(self, call: KafkaCall) -> None:
         if self._server.pacing.quotas:
             self._paced = self._paced or PacedCalls(self._server.pacing, self._start, self._end)
             self._paced.begin(call)
         else:
             self._start(call, self._end)
 
-    def _start(self, call: Call, end: End) -> None:
+    def _start(self, call: KafkaCall, end: End) -> None:
         if isinstance(call.request, ProduceRequest):
             self._writer.write(call.caller.version, call.request, partial(end, call))
         else:
             self._server.gateway.tasks.start(self._carry_out(call, end))
 
-    async def _carry_out(self, call: Call, end: End) -> None:
+    async def _carry_out(self, call: KafkaCall, end: End) -> None:
         handler = self._server.handlers[type(call.request)]
         try:
             if not isinstance(call.request, BEFORE_LOGIN):
@@ -273,7 +273,7 @@ class Client(asyncio.Protocol):
             self.drop()  # later responses cannot overtake this one; the client will ask again
             raise
 
-    def _end(self, call: Call, outcome: Response | HangUp | None) -> None:
+    def _end(self, call: KafkaCall, outcome: Response | HangUp | None) -> None:
         if isinstance(outcome, HangUp):
             self.drop(str(outcome))
         else:
@@ -284,7 +284,7 @@ class Client(asyncio.Protocol):
         self.count_held()
         before = self._unsent_before
         self._unsent_before = self._unsent
-        if 0 < before == self._unsent and not self._room.for_records():
+        if 0 < before == self._unsent and not self._pool.for_records():
             self.drop(f"The client has read nothing for {GREETING_S:.0f} s, and others wait.")
         elif self._peer.user is None:
             self.drop(f"The client has not authenticated within {GREETING_S:.0f} s.")

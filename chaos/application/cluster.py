@@ -145,7 +145,7 @@ class Cluster(Users):
     def back_up(self, user: str) -> MemoryArchive:
         async def take() -> None:
             async with StreamingEngine.connect(self.bootstrap) as engine:
-                await create_backup(engine.cluster, archive, patience_s=30)
+                await create_backup(engine.cluster, archive, timeout_s=30)
 
         archive = MemoryArchive()
         self.run(take(), self.world.program(user))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 
-from aegis_cluster.backup.archive import Entry, no_check
+from aegis_cluster.backup.archive import ArchiveEntry, no_check
 
 
 class MemoryArchive:
@@ -21,10 +21,10 @@ class MemoryArchive:
     def __str__(self) -> str:
         return "memory"
 
-    def entries(self, folder: str) -> Iterator[Entry]:
+    def entries(self, folder: str) -> Iterator[ArchiveEntry]:
         for name, (data, modified_s) in list(self.files.items()):
             if name.startswith(f"{folder}/"):
-                yield Entry(name, len(data), modified_s)
+                yield ArchiveEntry(name, len(data), modified_s)
 
     def read(self, name: str) -> bytes | None:
         return self.files[name][0] if name in self.files else None

@@ -88,7 +88,7 @@ class Backups(Workload):
 
     async def _take(self, engine: StreamingEngine) -> None:
         begun_turn = self.watch.turn
-        made = await create.create_backup(engine.cluster, self.archive, patience_s=10)
+        made = await create.create_backup(engine.cluster, self.archive, timeout_s=10)
         if made.name in backup_names(self.archive):
             self.watch.violations += self.watch.check(self.archive, made.name, begun_turn)
             self.counts["backups"] += 1

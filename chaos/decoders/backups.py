@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     import random
 
 NAME: Final = "000001-0123abcd"
-_STATE: Final = manifest.State(0, b"package", [manifest.Chunk(bytes(16), 9)])
-_RUN: Final = manifest.Run(bytes(16), 9, LOG_BEGIN)
+_STATE: Final = manifest.SavedState(0, b"package", [manifest.BackupChunk(bytes(16), 9)])
+_RUN: Final = manifest.FrameRun(bytes(16), 9, LOG_BEGIN)
 _LOG: Final = manifest.SavedLog(LogId(1), "t", 0, LOG_BEGIN, [_RUN], _STATE, 0, 0)
 MANIFEST: Final = manifest.Manifest(NAME, "c", 0, versions.NEWEST, versions.PROGRAM, 0, [_LOG])
 _MEMBER: Final = Member(NodeId(1), "i")

@@ -11,7 +11,7 @@ from aegis_cluster.errors import ConfigError, PeerViolation, Refused, Unauthoriz
 from aegis_cluster.kafka import codec
 from aegis_cluster.kafka.admin import config_values
 from aegis_cluster.kafka.admin.topic_settings import DEFAULTS, write_rules
-from aegis_cluster.kafka.connection import Connection
+from aegis_cluster.kafka.connection import KafkaConnection
 from aegis_cluster.kafka.errors import Refusal
 from aegis_cluster.kafka.gateway import Peer
 from aegis_cluster.kafka.groups import consumer_format
@@ -50,7 +50,7 @@ WRITE: Final = ProduceRequest(
 def _request(message: Any, version: int) -> bytes:
     head = struct.pack(">hhih", message.api.key, version, 1, 1) + b"c"
     tags = codec.NO_TAGS if message.api.is_flexible(version) else b""
-    return b"".join([head, tags, *codec.encode(message, version).pieces()])
+    return b"".join([head, tags, *codec.encode(message, version).chunks()])
 
 
 def _forged_request(rng: random.Random) -> bytes:
@@ -60,7 +60,7 @@ def _forged_request(rng: random.Random) -> bytes:
 
 
 def _receive(data: bytes) -> None:
-    connection = Connection(HANDLERS, Peer())
+    connection = KafkaConnection(HANDLERS, Peer())
     connection.receive(struct.pack(">i", len(data)) + data)
     while (call := connection.next_call()) is not None:
         connection.answer(call, None)

@@ -16,7 +16,7 @@ from aegis_cluster.kafka.messages import (
     topics,
     transactions,
 )
-from aegis_cluster.kafka.messages.base import Fixed, Part, Request, versions
+from aegis_cluster.kafka.messages.base import Fixed, KafkaRequest, MessagePart, versions
 
 if TYPE_CHECKING:
     from random import Random
@@ -27,7 +27,7 @@ REQUESTS = sorted(
         kind
         for module in MODULES
         for kind in vars(module).values()
-        if isinstance(kind, type) and issubclass(kind, Request) and kind is not Request
+        if isinstance(kind, type) and issubclass(kind, KafkaRequest) and kind is not KafkaRequest
     ),
     key=lambda kind: kind.api.key,
 )
@@ -62,7 +62,7 @@ def random_value(hint: Any, version: int, random: Random) -> Any:
         return "".join(random.choices("aé-7", k=random.choice([0, 3, 60, 200])))
     if hint is bool:
         return random.random() < 0.5
-    if issubclass(hint, Part):
+    if issubclass(hint, MessagePart):
         return random_message(hint, version, random)
     code = next((note.code for note in notes if isinstance(note, Fixed)), "")
     if code == "16s":

@@ -23,7 +23,7 @@ from chaos.kafka.wire import Wire
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from aegis_cluster.kafka.messages.base import Request
+    from aegis_cluster.kafka.messages.base import KafkaRequest
 
 R = TypeVar("R", bound=Response)
 T = TypeVar("T")
@@ -77,7 +77,7 @@ class Broker:
             self._wires[client] = self._connect(self._address)
         return self._wires[client]
 
-    def ask(self, request: Request[R], version: int | None = None, client: str = "") -> R:
+    def ask(self, request: KafkaRequest[R], version: int | None = None, client: str = "") -> R:
         """Return the first response that does not ask for another try."""
         wire = self.wire(client)
         return repeated(
@@ -112,7 +112,7 @@ class Pair:
         self.met: Counter[str] = Counter()
         self._offered = {api.api_key: api for api in kafka.ask(ApiVersionsRequest(), 0).api_keys}
 
-    def version(self, kind: type[Request[Any]], least: int = 0, most: int = 1_000) -> int:
+    def version(self, kind: type[KafkaRequest[Any]], least: int = 0, most: int = 1_000) -> int:
         """Draw a version that both brokers have."""
         offered = self._offered[kind.api.key]
         least, most = max(least, offered.min_version), min(most, offered.max_version)

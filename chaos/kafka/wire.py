@@ -11,24 +11,27 @@ from aegis_cluster.kafka.messages.base import Response
 from aegis_cluster.kafka.messages.cluster import ApiVersionsRequest
 
 if TYPE_CHECKING:
-    from aegis_cluster.kafka.messages.base import Request
+    from aegis_cluster.kafka.messages.base import KafkaRequest
 
 R = TypeVar("R", bound=Response)
 
 
 def framed(
-    request: Request[Any], version: int | None = None, correlation: int = 0, client_id: str = "wire"
+    request: KafkaRequest[Any],
+    version: int | None = None,
+    correlation: int = 0,
+    client_id: str = "wire",
 ) -> bytes:
     """Return a request as it is sent; version: None for the newest."""
     api, name = request.api, client_id.encode()
     version = request.newest_version if version is None else version
     header = struct.pack(">hhih", api.key, version, correlation, len(name)) + name
     tags = codec.NO_TAGS if api.is_flexible(version) else b""
-    body = header + tags + b"".join(codec.encode(request, version).pieces())
+    body = header + tags + b"".join(codec.encode(request, version).chunks())
     return struct.pack(">i", len(body)) + body
 
 
-def response_in(body: bytes, request: Request[R], version: int | None = None) -> R:
+def response_in(body: bytes, request: KafkaRequest[R], version: int | None = None) -> R:
     """Return the response in what follows the size."""
     version = request.newest_version if version is None else version
     tags = request.api.is_flexible(version) and not isinstance(request, ApiVersionsRequest)
@@ -51,17 +54,17 @@ class Wire:
         """Return so many bytes, or fewer at the end of the connection."""
         return self._incoming.read(count)
 
-    def send(self, request: Request[Any], version: int | None = None) -> None:
+    def send(self, request: KafkaRequest[Any], version: int | None = None) -> None:
         self.write(framed(request, version, client_id=self._client_id))
 
-    def receive(self, request: Request[R], version: int | None = None) -> R:
+    def receive(self, request: KafkaRequest[R], version: int | None = None) -> R:
         """Return the next response. Raises `ConnectionError` if the broker has closed."""
         size = self.read(4)
         if len(size) < 4:
             raise ConnectionResetError("The broker has closed the connection.")
         return response_in(self.read(int.from_bytes(size, "big")), request, version)
 
-    def ask(self, request: Request[R], version: int | None = None) -> R:
+    def ask(self, request: KafkaRequest[R], version: int | None = None) -> R:
         self.send(request, version)
         return self.receive(request, version)
 

@@ -86,7 +86,7 @@ def back_up(seed: int) -> Taken:
             with _markers_lost(lost):
                 world.run(asyncio.sleep(0.5))
                 before = copy.deepcopy(shop.known)
-                ask(world, lambda engine: create_backup(engine.cluster, archive, patience_s=CALL_S))
+                ask(world, lambda engine: create_backup(engine.cluster, archive, timeout_s=CALL_S))
     return Taken(archive, before, shop)
 
 

@@ -83,7 +83,7 @@ class Site:
         self.do(publish)
 
     async def backup(self, engine):
-        return summary_of(await create_backup(engine.cluster, self.archive, patience_s=10))
+        return summary_of(await create_backup(engine.cluster, self.archive, timeout_s=10))
 
     def wait(self, seconds):
         self.world.run(asyncio.sleep(seconds))
@@ -148,9 +148,7 @@ def test_a_large_state_is_not_written_again_for_a_few_frames(site):
         site.do(from_many)
 
     def state():
-        return (
-            site.do(lambda e: create_backup(e.cluster, site.archive, patience_s=9)).logs[-1].state
-        )
+        return site.do(lambda e: create_backup(e.cluster, site.archive, timeout_s=9)).logs[-1].state
 
     publish(50)
     first = state()
@@ -166,7 +164,7 @@ def test_many_small_backups_do_not_leave_as_many_files(site, monkeypatch):
     orders(site)
     for _ in range(5):
         site.fill(1)
-        manifest = site.do(lambda engine: create_backup(engine.cluster, site.archive, patience_s=9))
+        manifest = site.do(lambda engine: create_backup(engine.cluster, site.archive, timeout_s=9))
         assert len(manifest.logs[-1].runs) <= 2
     assert site.is_whole()
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from aegis_cluster.backup import log_copy
 from aegis_cluster.backup.log_copy import CutLost, Diverged, LogCopy, Runs
-from aegis_cluster.backup.manifest import Chunk, Run, State, digest_of
+from aegis_cluster.backup.manifest import BackupChunk, FrameRun, SavedState, digest_of
 from aegis_cluster.backup.reader import read_run
 from aegis_cluster.errors import Corruption
 from aegis_cluster.storage.types import LOG_BEGIN, LogPoint
@@ -51,8 +51,10 @@ def cut_of(first=0, last=10, **fields):
 
 def copy_of(*sizes, state_index=4, compacted_to=3):
     """Its runs end at the frames 2, 4, 6 and so on."""
-    runs = [Run(bytes([n]), size, POINTS[2 * n]) for n, size in enumerate(sizes, start=1)]
-    return LogCopy(LOG_BEGIN, runs, State(state_index, b"", [Chunk(b"s", 100)]), compacted_to, 8)
+    runs = [FrameRun(bytes([n]), size, POINTS[2 * n]) for n, size in enumerate(sizes, start=1)]
+    return LogCopy(
+        LOG_BEGIN, runs, SavedState(state_index, b"", [BackupChunk(b"s", 100)]), compacted_to, 8
+    )
 
 
 def gap(first, last):
@@ -122,11 +124,11 @@ def test_runs_depend_on_their_frames_alone(at_once, run_bytes, monkeypatch):
         data += frame
         is_drawn = int.from_bytes(point.chain) % run_bytes < len(frame)
         if len(data) >= run_bytes * (1 if is_drawn else 4) or point == POINTS[-1]:
-            wanted.append((Run(digest_of(data), len(data), point), data))
+            wanted.append((FrameRun(digest_of(data), len(data), point), data))
             data = b""
     runs = Runs(copy_of(), cut_of(last=-1))
-    pieces = [b"".join(FRAMES[at : at + at_once]) for at in range(0, len(FRAMES), at_once)]
-    assert [run for piece in pieces for run in runs.add(piece, 0)] == wanted
+    parts = [b"".join(FRAMES[at : at + at_once]) for at in range(0, len(FRAMES), at_once)]
+    assert [run for part in parts for run in runs.add(part, 0)] == wanted
 
 
 @pytest.mark.parametrize("first", [1, 2, 3])
@@ -152,7 +154,7 @@ def test_frames_that_do_not_go_with_the_copy_or_the_cut_are_refused():
 
 def test_a_whole_chunk_is_refused_at_another_place_of_the_log():
     archive, log = MemoryArchive(), copy_of().saved(cut_of(), copy_of().state)
-    run = Run(digest_of(FRAMES[1]), len(FRAMES[1]), POINTS[2])
+    run = FrameRun(digest_of(FRAMES[1]), len(FRAMES[1]), POINTS[2])
     archive.write(run.path, FRAMES[1])
     assert read_run(archive, log, POINTS[1], run) == FRAMES[1]
     with pytest.raises(Corruption, match=r"bytes instead of 1$"):

@@ -61,7 +61,7 @@ class Shelf:
         await asyncio.sleep(0.01)
         before, full, progress = set(self.archive.files), self.rng.random() < 0.3, Mock()
         made = await create_backup(
-            self.engine.cluster, self.archive, patience_s=9, full=full, on_progress=progress
+            self.engine.cluster, self.archive, timeout_s=9, full=full, on_progress=progress
         )
         chunks = {chunk.path for log in made.logs for chunk in (*log.runs, *log.state.chunks)}
         info, runs = summary_of(made), made.logs[-1].runs
@@ -215,7 +215,7 @@ def test_no_manifest_is_written_if_chunks_may_have_gone(happens, monkeypatch):
         may_be_gone = happens in ("a pause and a removal", "a loss")
         with pytest.raises(RequestTimeout, match="removed") if may_be_gone else nullcontext():
             await create_backup(
-                shelf.engine.cluster, shelf.archive, patience_s=9, on_progress=meanwhile
+                shelf.engine.cluster, shelf.archive, timeout_s=9, on_progress=meanwhile
             )
         assert any(shelf.archive.entries("backups")) != may_be_gone
 
@@ -245,7 +245,7 @@ def test_a_command_renews_its_file_through_failures_of_the_store():
 
 def test_the_status_has_the_age_of_the_last_backup_also_after_a_restart():
     async def back_up(engine):
-        made = await create_backup(engine.cluster, MemoryArchive(), patience_s=9)
+        made = await create_backup(engine.cluster, MemoryArchive(), timeout_s=9)
         await asyncio.sleep(5)  # the age is that of the cut
         await note_finished(engine.cluster, made, 9)
 
@@ -265,7 +265,7 @@ def test_failed_backups_are_counted_until_one_finishes(release, count):
             await engine.backup("nonsense://place")
 
     async def back_up(engine):
-        manifest = await create_backup(engine.cluster, MemoryArchive(), patience_s=9)
+        manifest = await create_backup(engine.cluster, MemoryArchive(), timeout_s=9)
         await note_finished(engine.cluster, manifest, 9)
 
     def failed() -> int:

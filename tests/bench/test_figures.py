@@ -20,7 +20,7 @@ from aegis_cluster.bench.figures import (
 )
 from aegis_cluster.bench.machine import Limit
 from aegis_cluster.bench.report import plot, table
-from aegis_cluster.bench.run import Plan, Report
+from aegis_cluster.bench.run import BenchPlan, BenchReport
 from aegis_cluster.bench.scenarios import SCENARIOS
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.wire.partitioner import partition_for
@@ -108,8 +108,8 @@ def test_the_written_values_are_the_same_in_every_run() -> None:
 
 def test_a_plan_refuses_an_unknown_scenario() -> None:
     with pytest.raises(ConfigError, match="publish_many"):
-        Plan(only=("publish_some",)).scenarios(FSYNC)
-    assert [one.name for one in Plan(only=("latency",)).scenarios(FSYNC)] == ["latency"]
+        BenchPlan(only=("publish_some",)).scenarios(FSYNC)
+    assert [one.name for one in BenchPlan(only=("latency",)).scenarios(FSYNC)] == ["latency"]
 
 
 def test_the_names_of_scenarios_are_unique() -> None:
@@ -117,7 +117,7 @@ def test_the_names_of_scenarios_are_unique() -> None:
     assert len(set(names)) == len(names)
 
 
-def report() -> Report:
+def report() -> BenchReport:
     samples = [Sample(10, 1.0, {P50_MS: 2.0, P99_MS: 9.0}, extra={"syncs/s": 300.0})]
     found = figures_of(
         scenario(Goal(P50_MS, "wire", 3.0, 1.0), Goal(P99_MS, "wire")), FSYNC, samples, LIMITS
@@ -131,7 +131,7 @@ def report() -> Report:
         "python": "3",
         "load": 0.1,
     }
-    return Report(Plan(), machine, [Limit("wire", "there and back", "ms", 1.0)], found)
+    return BenchReport(BenchPlan(), machine, [Limit("wire", "there and back", "ms", 1.0)], found)
 
 
 def test_the_table_shows_figures_limits_and_extra_values() -> None:

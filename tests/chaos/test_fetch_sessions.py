@@ -6,7 +6,7 @@ import pytest
 
 from aegis_cluster.broker.records import sessions as in_shard
 from aegis_cluster.client.read.sessions import FetchSession
-from aegis_cluster.kafka.records.reading import Reading
+from aegis_cluster.kafka.records.reading import ConsumerReads
 from aegis_cluster.kafka.records.repeated_fetch import RepeatedFetch
 from tests.chaos.fetch_sessions import Run
 from tests.planted import find
@@ -47,15 +47,15 @@ def a_new_session_lacks_the_quiet_partitions(patch):
 
 
 def records_that_did_not_fit_are_not_read_again(patch):
-    edit(patch, Reading.end, "self._due |= self._spent", "pass")
+    edit(patch, ConsumerReads.end, "self._due |= self._spent", "pass")
 
 
 def records_between_two_fetches_are_forgotten(patch):
-    edit(patch, Reading.answered, "self._due[cursor] = None", "pass")
+    edit(patch, ConsumerReads.answered, "self._due[cursor] = None", "pass")
 
 
 def a_fetch_that_waits_forgets_aborted_transactions(patch):
-    edit(patch, Reading._take, "if earlier and cursor.result", "if False and cursor.result")
+    edit(patch, ConsumerReads._take, "if earlier and cursor.result", "if False and cursor.result")
 
 
 def only_one_changed_row_of_librdkafka_counts(patch):

@@ -11,7 +11,7 @@ import pytest
 
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.kafka.codec import NO_TAGS, decode, encode
-from aegis_cluster.kafka.messages.base import Api, Part
+from aegis_cluster.kafka.messages.base import Api, MessagePart
 from aegis_cluster.kafka.messages.cluster import ApiVersionsRequest, MetadataRequest
 from aegis_cluster.kafka.messages.groups import (
     ConsumerGroupHeartbeatResponse,
@@ -36,7 +36,7 @@ every_message = pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.
 
 
 def written(message, version) -> bytes:
-    return b"".join(encode(message, version).pieces())
+    return b"".join(encode(message, version).chunks())
 
 
 def samples(kind):
@@ -99,11 +99,11 @@ def test_a_length_takes_no_memory_that_its_bytes_do_not_pay_for(version, count):
     assert held_bytes(*(dict(frame.locals) for frame in refused.traceback[1:])) < 50_000
 
 
-class Empty(Part):
+class Empty(MessagePart):
     """A row that takes no bytes."""
 
 
-class ManyEmpty(Part):
+class ManyEmpty(MessagePart):
     items: Sequence[Empty] = ()
 
 
@@ -140,9 +140,9 @@ def test_records_are_not_copied():
     partitions = [PartitionData(1, records=[batch, more]), PartitionData(2, records=batch)]
     response = FetchResponse(responses=[FetchableTopicResponse("t", partitions)])
     out = encode(response, 12)
-    pieces = out.pieces()
-    assert [piece for piece in pieces if piece is batch or piece is more] == [batch, more, batch]
-    assert out.size == sum(map(len, pieces))
+    chunks = out.chunks()
+    assert [chunk for chunk in chunks if chunk is batch or chunk is more] == [batch, more, batch]
+    assert out.size == sum(map(len, chunks))
 
 
 def test_kafkas_notation_of_versions():

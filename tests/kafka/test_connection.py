@@ -10,7 +10,7 @@ import pytest
 
 from aegis_cluster import limits
 from aegis_cluster.errors import PeerViolation
-from aegis_cluster.kafka.connection import Connection
+from aegis_cluster.kafka.connection import KafkaConnection
 from aegis_cluster.kafka.gateway import Peer
 from aegis_cluster.kafka.handlers import HANDLERS
 from aegis_cluster.kafka.messages.cluster import (
@@ -37,8 +37,8 @@ OFFERED = {
 """Clients switch whole features off if one old version is missing from this list."""
 
 
-def fed(*requests: bytes, user: str | None = "") -> Connection:
-    connection = Connection(HANDLERS, Peer(user=user))
+def fed(*requests: bytes, user: str | None = "") -> KafkaConnection:
+    connection = KafkaConnection(HANDLERS, Peer(user=user))
     connection.receive(b"".join(requests))
     return connection
 

@@ -15,14 +15,14 @@ from kafka import errors
 
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import groups, share
-from aegis_cluster.kafka.messages.base import Part
+from aegis_cluster.kafka.messages.base import MessagePart
 from chaos.decoders.kafka_messages import REQUESTS
 
 DEFINITIONS = files("kafka.protocol.schemas.resources")
 
 
 def parts_in(hint):
-    if isinstance(hint, type) and issubclass(hint, Part):
+    if isinstance(hint, type) and issubclass(hint, MessagePart):
         return [hint]
     return [part for inner in get_args(hint) for part in parts_in(inner)]
 
@@ -61,7 +61,7 @@ def test_defaults_of_the_newer_groups_which_kafka_python_lacks():
     assert {
         f"{kind.__name__}.{field.name}": field.default
         for kind in (*newer, *vars(share).values())
-        if isinstance(kind, type) and issubclass(kind, Part)
+        if isinstance(kind, type) and issubclass(kind, MessagePart)
         for field in msgspec.structs.fields(kind)
         if isinstance(field.default, int) and field.default
     } == {

@@ -51,13 +51,13 @@ def test_pieces_arrive_in_order_at_a_slow_reader():
         [random.randbytes(random.choice(sizes)) for _ in range(count)]
         for count in (1, 3_000, 1, 2, 0, 1, 500)
     ]
-    wanted = b"".join(piece for pieces in responses for piece in pieces)
+    wanted = b"".join(chunk for chunks in responses for chunk in chunks)
 
     async def main():
         found = bytearray()
         async with connected() as (sender, far):
-            for pieces in responses:
-                sender.outlet.send(pieces)
+            for chunks in responses:
+                sender.outlet.send(chunks)
             assert sender.is_paused
             while len(found) < len(wanted):
                 found += await asyncio.get_running_loop().sock_recv(far, 30_000)
@@ -68,13 +68,13 @@ def test_pieces_arrive_in_order_at_a_slow_reader():
 
 
 def test_what_waits_is_counted_and_not_copied_and_a_broken_connection_ends():
-    pieces = [b"head", bytes(20 * MIB), b"tail"]
+    chunks = [b"head", bytes(20 * MIB), b"tail"]
 
     async def main():
         async with connected() as (sender, far):
-            sender.outlet.send(pieces)
-            rest, tail = sender.outlet._pieces
-            assert rest.obj is pieces[1]
+            sender.outlet.send(chunks)
+            rest, tail = sender.outlet._chunks
+            assert rest.obj is chunks[1]
             assert sender.outlet.waiting == len(rest) + len(tail) > MIB
             assert sender.transport.get_write_buffer_size() == 1
             far.close()

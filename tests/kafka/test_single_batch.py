@@ -25,7 +25,7 @@ with_batches = pytest.mark.parametrize("version", ProduceRequest.api.versions[3:
 
 def written(message, version) -> bytes:
     tags = codec.NO_TAGS if message.api.is_flexible(version) else b""
-    return tags + b"".join(codec.encode(message, version).pieces())
+    return tags + b"".join(codec.encode(message, version).chunks())
 
 
 def usual(transactional_id=None, size=200) -> ProduceRequest:

@@ -69,7 +69,12 @@ def a_fetch_goes_beyond_its_list_of_aborted_transactions(patch):
 
 
 def readers_of_committed_records_get_open_ones(patch):
-    edit(patch, reading.Reading._new_sessions, "Isolation.COMMITTED if", "Isolation.UNCOMMITTED if")
+    edit(
+        patch,
+        reading.ConsumerReads._new_sessions,
+        "Isolation.COMMITTED if",
+        "Isolation.UNCOMMITTED if",
+    )
 
 
 def a_record_of_exactly_the_time_is_not_found(patch):
@@ -84,7 +89,12 @@ def the_stable_end_is_the_high_watermark(patch):
 
 
 def a_refused_write_is_acknowledged(patch):
-    edit(patch, produce.Writer._replied, "_fail_as_shard(write, item, item.header, result)", "pass")
+    edit(
+        patch,
+        produce.ProduceWriter._replied,
+        "_fail_as_shard(write, item, item.header, result)",
+        "pass",
+    )
 
 
 def a_write_loses_its_producer(patch):
@@ -98,7 +108,10 @@ def a_write_loses_its_producer(patch):
 
 def a_write_overtakes_those_that_wait(patch):
     edit(
-        patch, produce.Writer.write, "self._waiting.append(write)", "self._waiting.insert(1, write)"
+        patch,
+        produce.ProduceWriter.write,
+        "self._waiting.append(write)",
+        "self._waiting.insert(1, write)",
     )
 
 
@@ -114,7 +127,7 @@ def _let_each_write_wait_for_its_link(patch):
 
 def a_batch_that_meets_no_link_does_not_hold_back_the_next(patch):
     _let_each_write_wait_for_its_link(patch)
-    edit(patch, produce.Writer._line_up, "len(item.given) < BATCH_HEADER_BYTES", "True")
+    edit(patch, produce.ProduceWriter._line_up, "len(item.given) < BATCH_HEADER_BYTES", "True")
 
 
 def a_batch_behind_a_failed_one_is_told_of_a_gap(patch):
@@ -131,7 +144,7 @@ def other_records_count_as_a_repeat(patch):
 
 
 def writes_go_on_behind_one_that_has_ended_its_connection(patch):
-    edit(patch, produce.Writer._send_waiting, "return  # it stays", "pass  # it stays")
+    edit(patch, produce.ProduceWriter._send_waiting, "return  # it stays", "pass  # it stays")
 
 
 def a_compacted_topic_takes_records_without_keys(patch):

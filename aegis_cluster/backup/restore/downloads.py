@@ -19,15 +19,15 @@ from aegis_cluster.storage.files.disk import read_file
 from aegis_cluster.storage.log.segment import HEADER_BYTES, parse_segment_name
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.archive import Source
-    from aegis_cluster.backup.manifest import Chunk
+    from aegis_cluster.backup.archive import ArchiveSource
+    from aegis_cluster.backup.manifest import BackupChunk
     from aegis_cluster.storage.files.disk import Disk
 
 
 class Downloads:
-    """A `Source` of chunks that keeps them in a folder. Its calls also raise `OSError`."""
+    """A `ArchiveSource` of chunks that keeps them in a folder. Its calls also raise `OSError`."""
 
-    def __init__(self, source: Source, disk: Disk, folder: str) -> None:
+    def __init__(self, source: ArchiveSource, disk: Disk, folder: str) -> None:
         self._source = source
         self._disk = disk
         self._folder = folder
@@ -52,7 +52,7 @@ class Downloads:
                 with closing(self._disk.open(f"{self._folder}/{digest}", create=True)) as file:
                     file.pwrite(data, 0)
 
-    def release(self, chunk: Chunk) -> None:
+    def release(self, chunk: BackupChunk) -> None:
         """Remove a chunk whose frames are written."""
         self._disk.remove(f"{self._folder}/{chunk.digest.hex()}")
 
@@ -65,7 +65,7 @@ class Downloads:
         """Return the digests of the chunks that are here."""
         return {*self._disk.list_dir(self._folder)} if self._disk.exists(self._folder) else set()
 
-    def reclaim(self, directory: str, runs: Sequence[Chunk]) -> None:
+    def reclaim(self, directory: str, runs: Sequence[BackupChunk]) -> None:
         """Turn the segments of a replica that an earlier attempt has written into chunks.
 
         It cuts them off from the end, so it needs room for one chunk, and may be killed too.
@@ -99,12 +99,12 @@ class _Segments:
         self.size = size
 
     def read_from(self, position: int) -> bytes:
-        pieces = []
+        parts = []
         end = self.size
         for start, path in reversed(self._starts):
             first = max(start, position)
-            pieces.append(self._disk.open(path).pread(end - first, HEADER_BYTES + first - start))
+            parts.append(self._disk.open(path).pread(end - first, HEADER_BYTES + first - start))
             if start <= position:
                 break
             end = start
-        return b"".join(reversed(pieces))
+        return b"".join(reversed(parts))

@@ -31,7 +31,7 @@ from aegis_cluster.wire.restored_batches import BATCHES_MAX, as_restored, empty_
 from aegis_cluster.wire.rewrite import with_records
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.archive import Source
+    from aegis_cluster.backup.archive import ArchiveSource
     from aegis_cluster.backup.restore.logs import Progress, SavedCluster
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.ids import LogId
@@ -45,7 +45,7 @@ REQUEST_BYTES: Final = 1 * MIB
 TRY_S: Final = 10.0
 
 
-class Kept(NamedTuple):
+class CommittedPart(NamedTuple):
     """The part of one saved log that readers of committed records get.
 
     aborted: by producer, the last and the first offset of each aborted transaction, in order.
@@ -85,7 +85,7 @@ class TopicRestore:
         cluster: ClusterClient,
         timeout: float,
         replicas: int | None = None,
-        source: Source | None = None,
+        source: ArchiveSource | None = None,
     ) -> int:
         """Restore the topic, and return the number of its records.
 
@@ -96,13 +96,13 @@ class TopicRestore:
         """
         backup = self._saved.backup
         with backup.reading(self._logs, source or backup.archive):
-            kept = await self._survey()
+            kept = await self._committed_parts()
         info = await self._create(cluster, cluster.deadline(timeout), replicas)
         with backup.reading(self._logs, source or backup.archive):
             return await self._send(cluster, info, kept, timeout)
 
     async def _send(
-        self, cluster: ClusterClient, info: TopicInfo, kept: list[Kept], timeout: float
+        self, cluster: ClusterClient, info: TopicInfo, kept: list[CommittedPart], timeout: float
     ) -> int:
         records = 0
         for number, log in enumerate(kept):
@@ -123,7 +123,7 @@ class TopicRestore:
                 await ask(partial(DeleteRecords, before=log.start))
         return records
 
-    async def _survey(self) -> list[Kept]:
+    async def _committed_parts(self) -> list[CommittedPart]:
         """Read the topic once, which checks it and shows how its transactions end. A thread reads,
         so that the client answers its nodes; in short steps, so that the command can be stopped."""
         saved = self._saved
@@ -143,7 +143,7 @@ class TopicRestore:
             endings.end(log)
             for producer, first, last in log.state.producers.aborted:
                 aborted[int(producer)].append((int(last), int(first)))
-            kept.append(Kept(log.log_id, log.start_offset, end, aborted))
+            kept.append(CommittedPart(log.log_id, log.start_offset, end, aborted))
         return kept
 
     def _count(self, size: int) -> None:
@@ -170,7 +170,7 @@ class TopicRestore:
         await cluster.know([self._name], deadline, index)
         return await cluster.topic(self._name, deadline)
 
-    def _requests(self, log: Kept) -> Iterator[list[bytes]]:
+    def _requests(self, log: CommittedPart) -> Iterator[list[bytes]]:
         batches: list[bytes] = []
         size = 0
         for batch in self._batches(log):
@@ -183,7 +183,7 @@ class TopicRestore:
         if batches:
             yield batches
 
-    def _batches(self, log: Kept) -> Iterator[bytes]:
+    def _batches(self, log: CommittedPart) -> Iterator[bytes]:
         """Yield batches for all offsets from 0 to the end of the log."""
         offset = 0
         for run in self._saved.backup.frames(self._saved.log(log.log_id)):

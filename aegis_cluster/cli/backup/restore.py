@@ -34,7 +34,7 @@ from aegis_cluster.node_config import own_node_config
 from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:
-    from aegis_cluster.backup.archive import Archive, Source
+    from aegis_cluster.backup.archive import Archive, ArchiveSource
     from aegis_cluster.backup.restore.directory import Restored
     from aegis_cluster.backup.restore.logs import Progress
 
@@ -283,7 +283,7 @@ def _about_security(restored: Restored, *, is_embedded: bool, is_node: bool) -> 
 
 
 @contextmanager
-def _cached(backup: Backup, topic: str, size_bytes: int) -> Iterator[Source]:
+def _cached(backup: Backup, topic: str, size_bytes: int) -> Iterator[ArchiveSource]:
     """Keep what is downloaded of a topic in the user's cache, if that has room, until the block
     has succeeded. A topic is read twice, and again by each attempt."""
     from aegis_cluster.backup.restore.downloads import Downloads

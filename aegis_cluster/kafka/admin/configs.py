@@ -69,7 +69,7 @@ _OWN: Final = ("advertised.listeners", "broker.id", "node.id")
 _REPLICA: Final = re.compile(r"[0-9]+:[0-9]+")
 
 
-class _Wanted(NamedTuple):
+class _ConfigChanges(NamedTuple):
     """The changes of one resource."""
 
     kind: int
@@ -205,7 +205,7 @@ async def alter_configs(
         left_out = sorted(known.keys() - {new.name for new in given})
         steps = [IncrementalAlterableConfig(name, DELETE) for name in left_out]
         steps += [IncrementalAlterableConfig(new.name, SET, new.value) for new in given]
-        wanted.append(_Wanted(resource.resource_type, resource.resource_name, steps))
+        wanted.append(_ConfigChanges(resource.resource_type, resource.resource_name, steps))
     access = access_of(gateway, caller, request)
     return AlterConfigsResponse(
         responses=await _alter_all(gateway, access, wanted, dry=request.validate_only)
@@ -216,7 +216,8 @@ async def alter_incrementally(
     gateway: Gateway, caller: Caller, request: IncrementalAlterConfigsRequest
 ) -> IncrementalAlterConfigsResponse:
     wanted = [
-        _Wanted(row.resource_type, row.resource_name, row.configs) for row in request.resources
+        _ConfigChanges(row.resource_type, row.resource_name, row.configs)
+        for row in request.resources
     ]
     access = access_of(gateway, caller, request)
     responses = await _alter_all(gateway, access, wanted, dry=request.validate_only)
@@ -224,7 +225,7 @@ async def alter_incrementally(
 
 
 async def _alter_all(
-    gateway: Gateway, access: Access, wanted: Sequence[_Wanted], *, dry: bool
+    gateway: Gateway, access: Access, wanted: Sequence[_ConfigChanges], *, dry: bool
 ) -> list[AlterConfigsResourceResponse]:
     topics = NamedTopics(gateway, (name for kind, name, _ in wanted if kind == TOPIC))
     await topics.look()
@@ -232,7 +233,7 @@ async def _alter_all(
 
 
 async def _alter(
-    gateway: Gateway, access: Access, topics: NamedTopics, wanted: _Wanted, *, dry: bool
+    gateway: Gateway, access: Access, topics: NamedTopics, wanted: _ConfigChanges, *, dry: bool
 ) -> AlterConfigsResourceResponse:
     kind, name, steps = wanted
     try:

@@ -163,7 +163,7 @@ def changes_for(
         if (setting := SETTINGS.get(name))
     }
     if stores and texts:
-        changes["kafka_configs"] = _in_pieces(texts)
+        changes["kafka_configs"] = _in_chunks(texts)
     if not stores:
         for name in _PROMISES:
             if texts.get(name) not in (None, CONFIGS[name].default):
@@ -181,13 +181,13 @@ def changes_for(
 
 def _stored(settings: TopicSettings) -> dict[str, str]:
     """Return the stored texts that are valid, and that our own client has not outdated."""
-    pieces = dict(settings.kafka_configs)
+    chunks = dict(settings.kafka_configs)
     texts = {}
-    for name in pieces.keys() & CONFIGS.keys():
+    for name in chunks.keys() & CONFIGS.keys():
         text = ""
-        for start, piece in _piece_names(name).items():
+        for start, chunk in _chunk_names(name).items():
             if len(text) == start:
-                text += pieces.get(piece, "")
+                text += chunks.get(chunk, "")
         with suppress(ConfigError):  # any client can store any text
             text = checked(name, text)
             setting = SETTINGS.get(name)
@@ -196,16 +196,16 @@ def _stored(settings: TopicSettings) -> dict[str, str]:
     return texts
 
 
-def _in_pieces(texts: Mapping[str, str | None]) -> dict[str, str | None]:
-    pieces: dict[str, str | None] = {}
+def _in_chunks(texts: Mapping[str, str | None]) -> dict[str, str | None]:
+    chunks: dict[str, str | None] = {}
     for name, text in texts.items():
-        for start, piece in _piece_names(name).items():
+        for start, chunk in _chunk_names(name).items():
             is_there = text is not None and start < max(1, len(text))
-            pieces[piece] = (text or "")[start : start + TEXT_CHARS_MAX] if is_there else None
-    return pieces
+            chunks[chunk] = (text or "")[start : start + TEXT_CHARS_MAX] if is_there else None
+    return chunks
 
 
-def _piece_names(name: str) -> dict[int, str]:
+def _chunk_names(name: str) -> dict[int, str]:
     """Return the names under which a text is stored, by their first positions in it. Clients of
     release 0.2 refuse all metadata that has a longer piece."""
     most = LIST_CHARS_MAX if name.endswith(".throttled.replicas") else TEXT_CHARS_MAX

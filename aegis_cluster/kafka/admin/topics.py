@@ -261,9 +261,9 @@ async def delete_topics(
             is_seen = access.sees(Kind.TOPIC, name)
             if is_seen and asked.name is not None and topics.is_missing(name):
                 return DeletableTopicResult(name, error_code=ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
-            told = name if is_seen else asked.name
-            refusal = access.refusal(Kind.TOPIC, told or "")
-            return DeletableTopicResult(told, asked.topic_id, *refusal_of(refusal))
+            shown_name = name if is_seen else asked.name
+            refusal = access.refusal(Kind.TOPIC, shown_name or "")
+            return DeletableTopicResult(shown_name, asked.topic_id, *refusal_of(refusal))
         try:
             info = None if name is None else topics.changeable(name)
             if info is None or (asked.name is None and topic_id(info) != asked.topic_id):

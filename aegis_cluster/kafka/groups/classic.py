@@ -26,8 +26,8 @@ from aegis_cluster.kafka.groups.protocol import (
     CONSUMER,
     EMPTY,
     STABLE,
-    Group,
-    Member,
+    GroupBase,
+    MemberBase,
     Sender,
 )
 from aegis_cluster.kafka.messages.groups import (
@@ -46,7 +46,7 @@ PREPARING: Final = "PreparingRebalance"
 COMPLETING: Final = "CompletingRebalance"
 
 
-class ClassicMember(Member, frozen=True):
+class ClassicMember(MemberBase, frozen=True):
     """A member of a classic group.
 
     protocols: its data for each protocol that it speaks, the preferred one first.
@@ -59,7 +59,7 @@ class ClassicMember(Member, frozen=True):
     assignment: bytes = b""
 
 
-class ClassicGroup(Group[ClassicMember]):
+class ClassicGroup(GroupBase[ClassicMember]):
     """A request that has to wait is known by its *ticket*, under which it is answered later."""
 
     kind = CLASSIC
@@ -104,7 +104,7 @@ class ClassicGroup(Group[ClassicMember]):
         )
         self.check_protocols(member, known)
         if known is None:
-            self._check_room()
+            self._check_capacity()
         else:
             kept = {"generation": known.generation, "assignment": known.assignment}
             member = replace(member, instance=known.instance, **kept)
@@ -323,7 +323,7 @@ class ClassicGroup(Group[ClassicMember]):
         self._heard(self.members[name], now_ms)
 
     def _joined(self, member: ClassicMember) -> JoinGroupResponse:
-        told = self.members.values() if member.name == self._leader else ()
+        listed_members = self.members.values() if member.name == self._leader else ()
         return JoinGroupResponse(
             generation_id=self.epoch,
             protocol_type=self._protocol_type,
@@ -332,7 +332,7 @@ class ClassicGroup(Group[ClassicMember]):
             member_id=member.name,
             members=[
                 JoinGroupResponseMember(other.name, other.instance, other.protocols[self._protocol])
-                for other in told
+                for other in listed_members
             ],
         )
 

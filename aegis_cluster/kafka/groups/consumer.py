@@ -26,8 +26,8 @@ from aegis_cluster.kafka.groups.protocol import (
     EMPTY,
     STABLE,
     Client,
-    Group,
-    Member,
+    GroupBase,
+    MemberBase,
     Sender,
 )
 from aegis_cluster.kafka.messages.groups import (
@@ -66,7 +66,7 @@ EAGER_HEARTBEAT_MS: Final = 200
 """The heartbeat interval of a member that waits for partitions."""
 
 
-class ConsumerMember(Member, frozen=True):
+class ConsumerMember(MemberBase, frozen=True):
     """A member of a consumer group.
 
     last_epoch: the one before, which it still sends if an answer was lost.
@@ -142,7 +142,7 @@ def check_heartbeat(request: ConsumerGroupHeartbeatRequest) -> None:
         raise Refusal(ErrorCode.INVALID_REGULAR_EXPRESSION, why) from error
 
 
-class ConsumerGroup(Group[ConsumerMember]):
+class ConsumerGroup(GroupBase[ConsumerMember]):
     """No request waits here."""
 
     kind = CONSUMER
@@ -284,7 +284,7 @@ class ConsumerGroup(Group[ConsumerMember]):
             raise Refusal(ErrorCode.INVALID_REQUEST, "A member cannot change its instance id.")
         known = known or static
         if known is None:
-            self._check_room()
+            self._check_capacity()
             member = ConsumerMember(name, instance, client, SESSION_TIMEOUT_MS, 0)
         else:
             self._forget(known.name)

@@ -28,7 +28,7 @@ from aegis_cluster.ids import NodeId
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.groups.classic import ClassicGroup
 from aegis_cluster.kafka.groups.consumer import ConsumerGroup
-from aegis_cluster.kafka.groups.protocol import CONSUMER, SHARE, Group
+from aegis_cluster.kafka.groups.protocol import CONSUMER, SHARE, GroupBase
 from aegis_cluster.kafka.groups.share import ShareGroup
 from aegis_cluster.kafka.release import can_store
 from aegis_cluster.limits import (
@@ -43,10 +43,10 @@ from aegis_cluster.wire.messages.hosted import AskMembers, Change, KeepMembers, 
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Gateway
-    from aegis_cluster.kafka.groups.protocol import Member
+    from aegis_cluster.kafka.groups.protocol import MemberBase
 
 T = TypeVar("T")
-G = TypeVar("G", bound=Group[Any])
+G = TypeVar("G", bound=GroupBase[Any])
 
 _log = logging.getLogger(__name__)
 
@@ -57,10 +57,10 @@ RENEW_SHARE: Final = 3
 PACKS_FROM: Final = 16 * KIB
 """A change of this size is compressed."""
 
-_KINDS: Final[dict[str, type[Group[Any]]]] = {CONSUMER: ConsumerGroup, SHARE: ShareGroup}
+_KINDS: Final[dict[str, type[GroupBase[Any]]]] = {CONSUMER: ConsumerGroup, SHARE: ShareGroup}
 
 
-class _Request(NamedTuple):
+class _HostRequest(NamedTuple):
     """See `Hosts.ask`."""
 
     step: Callable[[Host, object], Any]
@@ -101,7 +101,7 @@ class Hosts:
             host = self._hosts[name] = Host(self._gateway, name)
             self._gateway.tasks.start(self._run(host))
         answer: asyncio.Future[T | Refusal] = asyncio.get_running_loop().create_future()
-        host.take(_Request(step, answer, is_fenced_later))
+        host.take(_HostRequest(step, answer, is_fenced_later))
         outcome = await answer
         if isinstance(outcome, Refusal):
             raise outcome
@@ -141,17 +141,17 @@ class Host:
     numbers: for its commits.
     """
 
-    group: Group[Any]
+    group: GroupBase[Any]
 
     def __init__(self, gateway: Gateway, name: str) -> None:
         self.name = name
         self.token = uuid.uuid4().hex
         self.numbers = itertools.count(1)
         self._gateway = gateway
-        self._arrived: list[_Request] = []
+        self._arrived: list[_HostRequest] = []
         self._unanswered: dict[asyncio.Future[Any], None] = {}  # ordered, so that a seed repeats
         self._woken = asyncio.Event()
-        self._stored: dict[str, tuple[Member | None, int]] = {}
+        self._stored: dict[str, tuple[MemberBase | None, int]] = {}
         """Each member as the coordinator has it, and its bytes there."""
         self._renew_at_ms = 0
 
@@ -174,7 +174,7 @@ class Host:
             self.group.answers = answers
         return cast("G", self.group)
 
-    def take(self, request: _Request) -> None:
+    def take(self, request: _HostRequest) -> None:
         self._arrived.append(request)
         self._unanswered[request.answer] = None
         self._woken.set()
@@ -206,7 +206,7 @@ class Host:
         for ticket in list(self._unanswered):
             self._answer(ticket, Refusal(ErrorCode.NOT_COORDINATOR))
 
-    def _decide(self, request: _Request) -> None:
+    def _decide(self, request: _HostRequest) -> None:
         try:
             answer = request.step(self, request.answer)
         except Refusal as refusal:
@@ -292,7 +292,7 @@ class Host:
             raise _too_large(KAFKA_GROUP_PACKED_BYTES_MAX, " when it is compressed")
         return [packed]
 
-    async def _keep(self, change: Change | None, causes: list[_Request]) -> None:
+    async def _keep(self, change: Change | None, causes: list[_HostRequest]) -> None:
         try:
             parts = [] if change is None else await self._pack(change)
         except Refusal as refusal:

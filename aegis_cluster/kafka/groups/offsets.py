@@ -369,9 +369,9 @@ async def offset_fetch(
         return OffsetFetchResponse(groups=groups)
     asked = OffsetFetchRequestGroup(request.group_id, topics=request.topics)
     fetched = await _fetch(gateway, access, asked, deadline, stable=stable)
-    is_told = caller.version > 1 and fetched.error_code == ErrorCode.GROUP_AUTHORIZATION_FAILED
+    is_reported = caller.version > 1 and fetched.error_code == ErrorCode.GROUP_AUTHORIZATION_FAILED
     # Version 1 has no code for the whole request, and aiokafka reads none.
-    if fetched.error_code and not is_told:
+    if fetched.error_code and not is_reported:
         fetched.topics = [
             OffsetFetchResponseTopic(
                 topic.name, [_no_offset(at, fetched.error_code) for at in topic.partition_indexes]

@@ -42,7 +42,7 @@ _SPELLINGS: Final = {
 _MATCHED: Final = 0
 
 
-class _Step(NamedTuple):
+class _PatternStep(NamedTuple):
     """Takes a character; or, if it is free, nothing where `anchor` holds.
 
     then: the next steps.
@@ -64,7 +64,7 @@ class Pattern:
             raise ValueError(f"it has more than {TOPIC_PATTERN_CHARS_MAX} characters")
         for theirs, ours in _SPELLINGS.items():
             text = text.replace(theirs, ours)
-        self._steps = [_Step([], is_free=False)]
+        self._steps = [_PatternStep([], is_free=False)]
         self._takers = dict.fromkeys(_ALL, 0)
         """The steps that take each character."""
         self._tried: set[str] = set()
@@ -76,7 +76,7 @@ class Pattern:
             first = self._sequence(tree, _MATCHED, tree.state.flags)
         except (re.error, OverflowError, RecursionError) as error:
             raise ValueError(str(error)) from error
-        self._steps.append(_Step([first]))
+        self._steps.append(_PatternStep([first]))
 
     def matches(self, name: str) -> bool:
         """Whether the whole name matches."""
@@ -110,7 +110,7 @@ class Pattern:
 
     # ---- each of these adds steps that lead to `then`, and returns the first
 
-    def _add(self, step: _Step) -> int:
+    def _add(self, step: _PatternStep) -> int:
         if len(self._steps) >= STEPS_MAX:
             raise ValueError("it repeats too much")
         self._steps.append(step)
@@ -125,17 +125,17 @@ class Pattern:
         match kind:
             case "BRANCH":
                 return self._add(
-                    _Step([self._sequence(branch, then, flags) for branch in value[1]])
+                    _PatternStep([self._sequence(branch, then, flags) for branch in value[1]])
                 )
             case "SUBPATTERN":
                 return self._sequence(value[3], then, (flags | value[1]) & ~value[2])
             case "MAX_REPEAT" | "MIN_REPEAT":
                 return self._repeat(value, then, flags)
             case "AT":
-                return self._add(_Step([then], anchor=str(value)))
+                return self._add(_PatternStep([then], anchor=str(value)))
         if kind not in ("ANY", "LITERAL", "NOT_LITERAL", "IN"):
             raise ValueError("it has a reference, a look-around or a possessive repeat")
-        at = self._add(_Step([then], is_free=False))
+        at = self._add(_PatternStep([then], is_free=False))
         for char in _chars(kind, tuple(value) if kind == "IN" else value, flags):
             self._takers[char] |= 1 << at
         return at
@@ -144,13 +144,13 @@ class Pattern:
         least, most, items = value
         first = then
         if most == _parser.MAXREPEAT:
-            first = self._add(_Step([then]))
+            first = self._add(_PatternStep([then]))
             self._steps[first].then.append(self._sequence(items, first, flags))
         else:
             for _ in range(most - least):
-                first = self._add(_Step([self._sequence(items, first, flags), then]))
+                first = self._add(_PatternStep([self._sequence(items, first, flags), then]))
         for _ in range(least):
-            first = self._add(_Step([self._sequence(items, first, flags)]))
+            first = self._add(_PatternStep([self._sequence(items, first, flags)]))
         return first
 
 

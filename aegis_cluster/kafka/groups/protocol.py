@@ -47,7 +47,7 @@ class Sender(NamedTuple):
     epoch: int
 
 
-class Member(msgspec.Struct, frozen=True, array_like=True):
+class MemberBase(msgspec.Struct, frozen=True, array_like=True):
     """The state in a stored row.
 
     instance: the name of a static member (KIP-345).
@@ -64,10 +64,10 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.msgpack.decode(row.state, type=cls)
 
 
-M = TypeVar("M", bound=Member)
+M = TypeVar("M", bound=MemberBase)
 
 
-class Group(Generic[M]):
+class GroupBase(Generic[M]):
     """The members of one group. A member that changes is replaced by another object.
 
     epoch: the generation, or the group epoch.
@@ -140,7 +140,7 @@ class Group(Generic[M]):
             raise Refusal(ErrorCode.FENCED_INSTANCE_ID, why)
         raise Refusal(ErrorCode.UNKNOWN_MEMBER_ID, "The group has no such member. Join again.")
 
-    def _check_room(self) -> None:
+    def _check_capacity(self) -> None:
         if len(self.members) >= GROUP_MEMBERS_MAX:
             why = f"The group has {GROUP_MEMBERS_MAX} members, the limit."
             raise Refusal(ErrorCode.GROUP_MAX_SIZE_REACHED, why)

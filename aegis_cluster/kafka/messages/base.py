@@ -75,17 +75,17 @@ class Api:
         return version in self._flexible
 
 
-class Part(msgspec.Struct):
+class MessagePart(msgspec.Struct):
     """A row in a message, or something that clients put into a field of bytes."""
 
     api: ClassVar[Api] = Api(-1, "0+")
 
 
-class Response(Part):
+class Response(MessagePart):
     """The answer to a request. It has the versions of its request, which sets `api`."""
 
 
-class Request(Part, Generic[R]):
+class KafkaRequest(MessagePart, Generic[R]):
     """A request that is answered with R."""
 
     def __init_subclass__(cls) -> None:

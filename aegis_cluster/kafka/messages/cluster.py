@@ -11,27 +11,27 @@ from aegis_cluster.kafka.messages.base import (
     Int16,
     Int32,
     Int64,
-    Part,
-    Request,
+    KafkaRequest,
+    MessagePart,
     Response,
     Tag,
     Uuid,
 )
 
 
-class ApiVersion(Part):
+class ApiVersion(MessagePart):
     api_key: Int16 = 0
     min_version: Int16 = 0
     max_version: Int16 = 0
 
 
-class SupportedFeatureKey(Part):
+class SupportedFeatureKey(MessagePart):
     name: str = ""
     min_version: Int16 = 0
     max_version: Int16 = 0
 
 
-class FinalizedFeatureKey(Part):
+class FinalizedFeatureKey(MessagePart):
     name: str = ""
     max_version_level: Int16 = 0
     min_version_level: Int16 = 0
@@ -46,20 +46,20 @@ class ApiVersionsResponse(Response):
     finalized_features: Annotated[Sequence[FinalizedFeatureKey], "3+", Tag(2)] = ()
 
 
-class ApiVersionsRequest(Request[ApiVersionsResponse]):
+class ApiVersionsRequest(KafkaRequest[ApiVersionsResponse]):
     api = Api(18, "0-4", flexible="3+")
     client_software_name: Annotated[str, "3+"] = ""
     client_software_version: Annotated[str, "3+"] = ""
 
 
-class MetadataResponseBroker(Part):
+class MetadataResponseBroker(MessagePart):
     node_id: Int32 = 0
     host: str = ""
     port: Int32 = 0
     rack: Annotated[str | None, "1+"] = None
 
 
-class MetadataResponsePartition(Part):
+class MetadataResponsePartition(MessagePart):
     error_code: Int16 = 0
     partition_index: Int32 = 0
     leader_id: Int32 = 0
@@ -69,7 +69,7 @@ class MetadataResponsePartition(Part):
     offline_replicas: Annotated[Sequence[Int32], "5+"] = ()
 
 
-class MetadataResponseTopic(Part):
+class MetadataResponseTopic(MessagePart):
     error_code: Int16 = 0
     name: str | None = ""
     topic_id: Annotated[Uuid, "10+"] = NO_ID
@@ -87,12 +87,12 @@ class MetadataResponse(Response):
     cluster_authorized_operations: Annotated[Int32, "8-10"] = UNKNOWN_OPERATIONS
 
 
-class MetadataRequestTopic(Part):
+class MetadataRequestTopic(MessagePart):
     topic_id: Annotated[Uuid, "10+"] = NO_ID
     name: str | None = ""
 
 
-class MetadataRequest(Request[MetadataResponse]):
+class MetadataRequest(KafkaRequest[MetadataResponse]):
     api = Api(3, "0-12", flexible="9+")
     topics: Sequence[MetadataRequestTopic] | None = ()
     allow_auto_topic_creation: Annotated[bool, "4+"] = True
@@ -100,7 +100,7 @@ class MetadataRequest(Request[MetadataResponse]):
     include_topic_authorized_operations: Annotated[bool, "8+"] = False
 
 
-class Coordinator(Part):
+class Coordinator(MessagePart):
     key: str = ""
     node_id: Int32 = 0
     host: str = ""
@@ -119,14 +119,14 @@ class FindCoordinatorResponse(Response):
     coordinators: Annotated[Sequence[Coordinator], "4+"] = ()
 
 
-class FindCoordinatorRequest(Request[FindCoordinatorResponse]):
+class FindCoordinatorRequest(KafkaRequest[FindCoordinatorResponse]):
     api = Api(10, "0-4", flexible="3+")
     key: Annotated[str, "0-3"] = ""
     key_type: Annotated[Int8, "1+"] = 0
     coordinator_keys: Annotated[Sequence[str], "4+"] = ()
 
 
-class DescribeClusterBroker(Part):
+class DescribeClusterBroker(MessagePart):
     broker_id: Int32 = 0
     host: str = ""
     port: Int32 = 0
@@ -144,7 +144,7 @@ class DescribeClusterResponse(Response):
     cluster_authorized_operations: Int32 = UNKNOWN_OPERATIONS
 
 
-class DescribeClusterRequest(Request[DescribeClusterResponse]):
+class DescribeClusterRequest(KafkaRequest[DescribeClusterResponse]):
     api = Api(60, "0-1", flexible="0+")
     include_cluster_authorized_operations: bool = False
     endpoint_type: Annotated[Int8, "1+"] = 1

@@ -13,19 +13,19 @@ from aegis_cluster.kafka.messages.base import (
     Int16,
     Int32,
     Int64,
-    Part,
-    Request,
+    KafkaRequest,
+    MessagePart,
     Response,
     Uuid,
 )
 
 
-class OffsetCommitResponsePartition(Part):
+class OffsetCommitResponsePartition(MessagePart):
     partition_index: Int32 = 0
     error_code: Int16 = 0
 
 
-class OffsetCommitResponseTopic(Part):
+class OffsetCommitResponseTopic(MessagePart):
     name: str = ""
     partitions: Sequence[OffsetCommitResponsePartition] = ()
 
@@ -35,19 +35,19 @@ class OffsetCommitResponse(Response):
     topics: Sequence[OffsetCommitResponseTopic] = ()
 
 
-class OffsetCommitRequestPartition(Part):
+class OffsetCommitRequestPartition(MessagePart):
     partition_index: Int32 = 0
     committed_offset: Int64 = 0
     committed_leader_epoch: Annotated[Int32, "6+"] = -1
     committed_metadata: str | None = ""
 
 
-class OffsetCommitRequestTopic(Part):
+class OffsetCommitRequestTopic(MessagePart):
     name: str = ""
     partitions: Sequence[OffsetCommitRequestPartition] = ()
 
 
-class OffsetCommitRequest(Request[OffsetCommitResponse]):
+class OffsetCommitRequest(KafkaRequest[OffsetCommitResponse]):
     api = Api(8, "2-9", flexible="8+")
     group_id: str = ""
     generation_id_or_member_epoch: Int32 = -1
@@ -57,7 +57,7 @@ class OffsetCommitRequest(Request[OffsetCommitResponse]):
     topics: Sequence[OffsetCommitRequestTopic] = ()
 
 
-class OffsetFetchResponsePartition(Part):
+class OffsetFetchResponsePartition(MessagePart):
     partition_index: Int32 = 0
     committed_offset: Int64 = 0
     committed_leader_epoch: Annotated[Int32, "5+"] = -1
@@ -65,12 +65,12 @@ class OffsetFetchResponsePartition(Part):
     error_code: Int16 = 0
 
 
-class OffsetFetchResponseTopic(Part):
+class OffsetFetchResponseTopic(MessagePart):
     name: str = ""
     partitions: Sequence[OffsetFetchResponsePartition] = ()
 
 
-class OffsetFetchResponseGroup(Part):
+class OffsetFetchResponseGroup(MessagePart):
     group_id: str = ""
     topics: Sequence[OffsetFetchResponseTopic] = ()
     error_code: Int16 = 0
@@ -83,19 +83,19 @@ class OffsetFetchResponse(Response):
     groups: Annotated[Sequence[OffsetFetchResponseGroup], "8+"] = ()
 
 
-class OffsetFetchRequestTopic(Part):
+class OffsetFetchRequestTopic(MessagePart):
     name: str = ""
     partition_indexes: Sequence[Int32] = ()
 
 
-class OffsetFetchRequestGroup(Part):
+class OffsetFetchRequestGroup(MessagePart):
     group_id: str = ""
     member_id: Annotated[str | None, "9+"] = None
     member_epoch: Annotated[Int32, "9+"] = -1
     topics: Sequence[OffsetFetchRequestTopic] | None = ()
 
 
-class OffsetFetchRequest(Request[OffsetFetchResponse]):
+class OffsetFetchRequest(KafkaRequest[OffsetFetchResponse]):
     api = Api(9, "1-9", flexible="6+")
     group_id: Annotated[str, "1-7"] = ""
     topics: Annotated[Sequence[OffsetFetchRequestTopic] | None, "1-7"] = ()
@@ -103,7 +103,7 @@ class OffsetFetchRequest(Request[OffsetFetchResponse]):
     require_stable: Annotated[bool, "7+"] = False
 
 
-class JoinGroupResponseMember(Part):
+class JoinGroupResponseMember(MessagePart):
     member_id: str = ""
     group_instance_id: Annotated[str | None, "5+"] = None
     metadata: bytes = b""
@@ -121,12 +121,12 @@ class JoinGroupResponse(Response):
     members: Sequence[JoinGroupResponseMember] = ()
 
 
-class JoinGroupRequestProtocol(Part):
+class JoinGroupRequestProtocol(MessagePart):
     name: str = ""
     metadata: bytes = b""
 
 
-class JoinGroupRequest(Request[JoinGroupResponse]):
+class JoinGroupRequest(KafkaRequest[JoinGroupResponse]):
     api = Api(11, "0-9", flexible="6+")
     group_id: str = ""
     session_timeout_ms: Int32 = 0
@@ -143,7 +143,7 @@ class HeartbeatResponse(Response):
     error_code: Int16 = 0
 
 
-class HeartbeatRequest(Request[HeartbeatResponse]):
+class HeartbeatRequest(KafkaRequest[HeartbeatResponse]):
     api = Api(12, "0-4", flexible="4+")
     group_id: str = ""
     generation_id: Int32 = 0
@@ -151,7 +151,7 @@ class HeartbeatRequest(Request[HeartbeatResponse]):
     group_instance_id: Annotated[str | None, "3+"] = None
 
 
-class MemberResponse(Part):
+class MemberResponse(MessagePart):
     member_id: str = ""
     group_instance_id: str | None = ""
     error_code: Int16 = 0
@@ -163,13 +163,13 @@ class LeaveGroupResponse(Response):
     members: Annotated[Sequence[MemberResponse], "3+"] = ()
 
 
-class MemberIdentity(Part):
+class MemberIdentity(MessagePart):
     member_id: str = ""
     group_instance_id: str | None = None
     reason: Annotated[str | None, "5+"] = None
 
 
-class LeaveGroupRequest(Request[LeaveGroupResponse]):
+class LeaveGroupRequest(KafkaRequest[LeaveGroupResponse]):
     api = Api(13, "0-5", flexible="4+")
     group_id: str = ""
     member_id: Annotated[str, "0-2"] = ""
@@ -184,12 +184,12 @@ class SyncGroupResponse(Response):
     assignment: bytes = b""
 
 
-class SyncGroupRequestAssignment(Part):
+class SyncGroupRequestAssignment(MessagePart):
     member_id: str = ""
     assignment: bytes = b""
 
 
-class SyncGroupRequest(Request[SyncGroupResponse]):
+class SyncGroupRequest(KafkaRequest[SyncGroupResponse]):
     api = Api(14, "0-5", flexible="4+")
     group_id: str = ""
     generation_id: Int32 = 0
@@ -200,7 +200,7 @@ class SyncGroupRequest(Request[SyncGroupResponse]):
     assignments: Sequence[SyncGroupRequestAssignment] = ()
 
 
-class DescribedGroupMember(Part):
+class DescribedGroupMember(MessagePart):
     member_id: str = ""
     group_instance_id: Annotated[str | None, "4+"] = None
     client_id: str = ""
@@ -209,7 +209,7 @@ class DescribedGroupMember(Part):
     member_assignment: bytes = b""
 
 
-class DescribedGroup(Part):
+class DescribedGroup(MessagePart):
     error_code: Int16 = 0
     group_id: str = ""
     group_state: str = ""
@@ -224,13 +224,13 @@ class DescribeGroupsResponse(Response):
     groups: Sequence[DescribedGroup] = ()
 
 
-class DescribeGroupsRequest(Request[DescribeGroupsResponse]):
+class DescribeGroupsRequest(KafkaRequest[DescribeGroupsResponse]):
     api = Api(15, "0-5", flexible="5+")
     groups: Sequence[str] = ()
     include_authorized_operations: Annotated[bool, "3+"] = False
 
 
-class ListedGroup(Part):
+class ListedGroup(MessagePart):
     group_id: str = ""
     protocol_type: str = ""
     group_state: Annotated[str, "4+"] = ""
@@ -243,13 +243,13 @@ class ListGroupsResponse(Response):
     groups: Sequence[ListedGroup] = ()
 
 
-class ListGroupsRequest(Request[ListGroupsResponse]):
+class ListGroupsRequest(KafkaRequest[ListGroupsResponse]):
     api = Api(16, "0-5", flexible="3+")
     states_filter: Annotated[Sequence[str], "4+"] = ()
     types_filter: Annotated[Sequence[str], "5+"] = ()
 
 
-class DeletableGroupResult(Part):
+class DeletableGroupResult(MessagePart):
     group_id: str = ""
     error_code: Int16 = 0
 
@@ -259,17 +259,17 @@ class DeleteGroupsResponse(Response):
     results: Sequence[DeletableGroupResult] = ()
 
 
-class DeleteGroupsRequest(Request[DeleteGroupsResponse]):
+class DeleteGroupsRequest(KafkaRequest[DeleteGroupsResponse]):
     api = Api(42, "0-2", flexible="2+")
     groups_names: Sequence[str] = ()
 
 
-class OffsetDeleteResponsePartition(Part):
+class OffsetDeleteResponsePartition(MessagePart):
     partition_index: Int32 = 0
     error_code: Int16 = 0
 
 
-class OffsetDeleteResponseTopic(Part):
+class OffsetDeleteResponseTopic(MessagePart):
     name: str = ""
     partitions: Sequence[OffsetDeleteResponsePartition] = ()
 
@@ -280,27 +280,27 @@ class OffsetDeleteResponse(Response):
     topics: Sequence[OffsetDeleteResponseTopic] = ()
 
 
-class OffsetDeleteRequestPartition(Part):
+class OffsetDeleteRequestPartition(MessagePart):
     partition_index: Int32 = 0
 
 
-class OffsetDeleteRequestTopic(Part):
+class OffsetDeleteRequestTopic(MessagePart):
     name: str = ""
     partitions: Sequence[OffsetDeleteRequestPartition] = ()
 
 
-class OffsetDeleteRequest(Request[OffsetDeleteResponse]):
+class OffsetDeleteRequest(KafkaRequest[OffsetDeleteResponse]):
     api = Api(47, "0")
     group_id: str = ""
     topics: Sequence[OffsetDeleteRequestTopic] = ()
 
 
-class HeartbeatPartitions(Part):
+class HeartbeatPartitions(MessagePart):
     topic_id: Uuid = NO_ID
     partitions: Sequence[Int32] = ()
 
 
-class HeartbeatAssignment(Part):
+class HeartbeatAssignment(MessagePart):
     topic_partitions: Sequence[HeartbeatPartitions] = ()
 
 
@@ -314,7 +314,7 @@ class ConsumerGroupHeartbeatResponse(Response):
     assignment: HeartbeatAssignment | None = None
 
 
-class ConsumerGroupHeartbeatRequest(Request[ConsumerGroupHeartbeatResponse]):
+class ConsumerGroupHeartbeatRequest(KafkaRequest[ConsumerGroupHeartbeatResponse]):
     api = Api(68, "0-1", flexible="0+")
     group_id: str = ""
     member_id: str = ""
@@ -328,17 +328,17 @@ class ConsumerGroupHeartbeatRequest(Request[ConsumerGroupHeartbeatResponse]):
     topic_partitions: Sequence[HeartbeatPartitions] | None = None
 
 
-class DescribedPartitions(Part):
+class DescribedPartitions(MessagePart):
     topic_id: Uuid = NO_ID
     topic_name: str = ""
     partitions: Sequence[Int32] = ()
 
 
-class DescribedAssignment(Part):
+class DescribedAssignment(MessagePart):
     topic_partitions: Sequence[DescribedPartitions] = ()
 
 
-class ConsumerGroupMember(Part):
+class ConsumerGroupMember(MessagePart):
     member_id: str = ""
     instance_id: str | None = None
     rack_id: str | None = None
@@ -352,7 +352,7 @@ class ConsumerGroupMember(Part):
     member_type: Annotated[Int8, "1+"] = -1
 
 
-class DescribedConsumerGroup(Part):
+class DescribedConsumerGroup(MessagePart):
     error_code: Int16 = 0
     error_message: str | None = None
     group_id: str = ""
@@ -369,18 +369,18 @@ class ConsumerGroupDescribeResponse(Response):
     groups: Sequence[DescribedConsumerGroup] = ()
 
 
-class ConsumerGroupDescribeRequest(Request[ConsumerGroupDescribeResponse]):
+class ConsumerGroupDescribeRequest(KafkaRequest[ConsumerGroupDescribeResponse]):
     api = Api(69, "0-1", flexible="0+")
     group_ids: Sequence[str] = ()
     include_authorized_operations: bool = False
 
 
-class ProtocolPartitions(Part):
+class ProtocolPartitions(MessagePart):
     topic: str = ""
     partitions: Sequence[Int32] = ()
 
 
-class ConsumerProtocolSubscription(Part):
+class ConsumerProtocolSubscription(MessagePart):
     """The subscription that the clients' own assignors write into
     `JoinGroupRequestProtocol.metadata`."""
 
@@ -391,7 +391,7 @@ class ConsumerProtocolSubscription(Part):
     rack_id: Annotated[str | None, "3+"] = None
 
 
-class ConsumerProtocolAssignment(Part):
+class ConsumerProtocolAssignment(MessagePart):
     """The assignment that the clients' own assignors write into
     `SyncGroupRequestAssignment.assignment`."""
 

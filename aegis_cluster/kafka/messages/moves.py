@@ -3,16 +3,24 @@
 from collections.abc import Sequence
 from typing import Annotated
 
-from aegis_cluster.kafka.messages.base import Api, Int8, Int16, Int32, Part, Request, Response
+from aegis_cluster.kafka.messages.base import (
+    Api,
+    Int8,
+    Int16,
+    Int32,
+    KafkaRequest,
+    MessagePart,
+    Response,
+)
 
 
-class ReassignablePartitionResponse(Part):
+class ReassignablePartitionResponse(MessagePart):
     partition_index: Int32 = 0
     error_code: Int16 = 0
     error_message: str | None = None
 
 
-class ReassignableTopicResponse(Part):
+class ReassignableTopicResponse(MessagePart):
     name: str = ""
     partitions: Sequence[ReassignablePartitionResponse] = ()
 
@@ -25,31 +33,31 @@ class AlterPartitionReassignmentsResponse(Response):
     responses: Sequence[ReassignableTopicResponse] = ()
 
 
-class ReassignablePartition(Part):
+class ReassignablePartition(MessagePart):
     partition_index: Int32 = 0
     replicas: Sequence[Int32] | None = None
 
 
-class ReassignableTopic(Part):
+class ReassignableTopic(MessagePart):
     name: str = ""
     partitions: Sequence[ReassignablePartition] = ()
 
 
-class AlterPartitionReassignmentsRequest(Request[AlterPartitionReassignmentsResponse]):
+class AlterPartitionReassignmentsRequest(KafkaRequest[AlterPartitionReassignmentsResponse]):
     api = Api(45, "0-1", flexible="0+")
     timeout_ms: Int32 = 60_000
     allow_replication_factor_change: Annotated[bool, "1+"] = True
     topics: Sequence[ReassignableTopic] = ()
 
 
-class OngoingPartitionReassignment(Part):
+class OngoingPartitionReassignment(MessagePart):
     partition_index: Int32 = 0
     replicas: Sequence[Int32] = ()
     adding_replicas: Sequence[Int32] = ()
     removing_replicas: Sequence[Int32] = ()
 
 
-class OngoingTopicReassignment(Part):
+class OngoingTopicReassignment(MessagePart):
     name: str = ""
     partitions: Sequence[OngoingPartitionReassignment] = ()
 
@@ -61,24 +69,24 @@ class ListPartitionReassignmentsResponse(Response):
     topics: Sequence[OngoingTopicReassignment] = ()
 
 
-class ListPartitionReassignmentsTopics(Part):
+class ListPartitionReassignmentsTopics(MessagePart):
     name: str = ""
     partition_indexes: Sequence[Int32] = ()
 
 
-class ListPartitionReassignmentsRequest(Request[ListPartitionReassignmentsResponse]):
+class ListPartitionReassignmentsRequest(KafkaRequest[ListPartitionReassignmentsResponse]):
     api = Api(46, "0", flexible="0+")
     timeout_ms: Int32 = 60_000
     topics: Sequence[ListPartitionReassignmentsTopics] | None = None
 
 
-class PartitionResult(Part):
+class PartitionResult(MessagePart):
     partition_id: Int32 = 0
     error_code: Int16 = 0
     error_message: str | None = None
 
 
-class ReplicaElectionResult(Part):
+class ReplicaElectionResult(MessagePart):
     topic: str = ""
     partition_result: Sequence[PartitionResult] = ()
 
@@ -89,12 +97,12 @@ class ElectLeadersResponse(Response):
     replica_election_results: Sequence[ReplicaElectionResult] = ()
 
 
-class TopicPartitions(Part):
+class TopicPartitions(MessagePart):
     topic: str = ""
     partitions: Sequence[Int32] = ()
 
 
-class ElectLeadersRequest(Request[ElectLeadersResponse]):
+class ElectLeadersRequest(KafkaRequest[ElectLeadersResponse]):
     api = Api(43, "0-2", flexible="2+")
     election_type: Annotated[Int8, "1+"] = 0
     topic_partitions: Sequence[TopicPartitions] | None = ()

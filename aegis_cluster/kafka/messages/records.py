@@ -10,20 +10,20 @@ from aegis_cluster.kafka.messages.base import (
     Int16,
     Int32,
     Int64,
-    Part,
+    KafkaRequest,
+    MessagePart,
     Records,
-    Request,
     Response,
     Uuid,
 )
 
 
-class BatchIndexAndErrorMessage(Part):
+class BatchIndexAndErrorMessage(MessagePart):
     batch_index: Int32 = 0
     batch_index_error_message: str | None = None
 
 
-class PartitionProduceResponse(Part):
+class PartitionProduceResponse(MessagePart):
     index: Int32 = 0
     error_code: Int16 = 0
     base_offset: Int64 = 0
@@ -33,7 +33,7 @@ class PartitionProduceResponse(Part):
     error_message: Annotated[str | None, "8+"] = None
 
 
-class TopicProduceResponse(Part):
+class TopicProduceResponse(MessagePart):
     name: str = ""
     partition_responses: Sequence[PartitionProduceResponse] = ()
 
@@ -43,17 +43,17 @@ class ProduceResponse(Response):
     throttle_time_ms: Annotated[Int32, "1+"] = 0
 
 
-class PartitionProduceData(Part):
+class PartitionProduceData(MessagePart):
     index: Int32 = 0
     records: memoryview | None = None
 
 
-class TopicProduceData(Part):
+class TopicProduceData(MessagePart):
     name: str = ""
     partition_data: Sequence[PartitionProduceData] = ()
 
 
-class ProduceRequest(Request[ProduceResponse]):
+class ProduceRequest(KafkaRequest[ProduceResponse]):
     """Versions 0 to 2 have records in an older format, and are refused. But librdkafka compresses
     nothing unless it sees version 0 in the list."""
 
@@ -64,12 +64,12 @@ class ProduceRequest(Request[ProduceResponse]):
     topic_data: Sequence[TopicProduceData] = ()
 
 
-class AbortedTransaction(Part):
+class AbortedTransaction(MessagePart):
     producer_id: Int64 = 0
     first_offset: Int64 = 0
 
 
-class PartitionData(Part):
+class PartitionData(MessagePart):
     partition_index: Int32 = 0
     error_code: Int16 = 0
     high_watermark: Int64 = 0
@@ -80,12 +80,12 @@ class PartitionData(Part):
     records: Records | None = b""
 
 
-class FetchableTopicResponse(Part):
+class FetchableTopicResponse(MessagePart):
     topic: str = ""
     partitions: Sequence[PartitionData] = ()
 
 
-class FetchedById(Part):
+class FetchedById(MessagePart):
     topic_id: Uuid = NO_ID
     partitions: Sequence[PartitionData] = ()
 
@@ -98,7 +98,7 @@ class FetchResponse(Response):
     responses_by_id: Annotated[Sequence[FetchedById], "13+"] = ()
 
 
-class FetchPartition(Part):
+class FetchPartition(MessagePart):
     partition: Int32 = 0
     current_leader_epoch: Annotated[Int32, "9+"] = -1
     fetch_offset: Int64 = 0
@@ -107,23 +107,23 @@ class FetchPartition(Part):
     partition_max_bytes: Int32 = 0
 
 
-class FetchTopic(Part):
+class FetchTopic(MessagePart):
     topic: str = ""
     partitions: Sequence[FetchPartition] = ()
 
 
-class FetchById(Part):
+class FetchById(MessagePart):
     topic_id: Uuid = NO_ID
     partitions: Sequence[FetchPartition] = ()
 
 
-class ForgottenTopic(Part):
+class ForgottenTopic(MessagePart):
     topic: Annotated[str, "0-12"] = ""
     topic_id: Annotated[Uuid, "13+"] = NO_ID
     partitions: Sequence[Int32] = ()
 
 
-class FetchRequest(Request[FetchResponse]):
+class FetchRequest(KafkaRequest[FetchResponse]):
     api = Api(1, "4-13", flexible="12+")
     replica_id: Int32 = -1
     max_wait_ms: Int32 = 0
@@ -142,7 +142,7 @@ class FetchRequest(Request[FetchResponse]):
         return self.api.versions[-1] if self.topics_by_id else 12
 
 
-class ListOffsetsPartitionResponse(Part):
+class ListOffsetsPartitionResponse(MessagePart):
     partition_index: Int32 = 0
     error_code: Int16 = 0
     timestamp: Int64 = -1
@@ -150,7 +150,7 @@ class ListOffsetsPartitionResponse(Part):
     leader_epoch: Annotated[Int32, "4+"] = -1
 
 
-class ListOffsetsTopicResponse(Part):
+class ListOffsetsTopicResponse(MessagePart):
     name: str = ""
     partitions: Sequence[ListOffsetsPartitionResponse] = ()
 
@@ -160,32 +160,32 @@ class ListOffsetsResponse(Response):
     topics: Sequence[ListOffsetsTopicResponse] = ()
 
 
-class ListOffsetsPartition(Part):
+class ListOffsetsPartition(MessagePart):
     partition_index: Int32 = 0
     current_leader_epoch: Annotated[Int32, "4+"] = -1
     timestamp: Int64 = 0
 
 
-class ListOffsetsTopic(Part):
+class ListOffsetsTopic(MessagePart):
     name: str = ""
     partitions: Sequence[ListOffsetsPartition] = ()
 
 
-class ListOffsetsRequest(Request[ListOffsetsResponse]):
+class ListOffsetsRequest(KafkaRequest[ListOffsetsResponse]):
     api = Api(2, "1-7", flexible="6+")
     replica_id: Int32 = 0
     isolation_level: Annotated[Int8, "2+"] = 0
     topics: Sequence[ListOffsetsTopic] = ()
 
 
-class EpochEndOffset(Part):
+class EpochEndOffset(MessagePart):
     error_code: Int16 = 0
     partition: Int32 = 0
     leader_epoch: Int32 = -1
     end_offset: Int64 = -1
 
 
-class OffsetForLeaderTopicResult(Part):
+class OffsetForLeaderTopicResult(MessagePart):
     topic: str = ""
     partitions: Sequence[EpochEndOffset] = ()
 
@@ -195,30 +195,30 @@ class OffsetForLeaderEpochResponse(Response):
     topics: Sequence[OffsetForLeaderTopicResult] = ()
 
 
-class OffsetForLeaderPartition(Part):
+class OffsetForLeaderPartition(MessagePart):
     partition: Int32 = 0
     current_leader_epoch: Int32 = -1
     leader_epoch: Int32 = 0
 
 
-class OffsetForLeaderTopic(Part):
+class OffsetForLeaderTopic(MessagePart):
     topic: str = ""
     partitions: Sequence[OffsetForLeaderPartition] = ()
 
 
-class OffsetForLeaderEpochRequest(Request[OffsetForLeaderEpochResponse]):
+class OffsetForLeaderEpochRequest(KafkaRequest[OffsetForLeaderEpochResponse]):
     api = Api(23, "2-4", flexible="4+")
     replica_id: Annotated[Int32, "3+"] = -2
     topics: Sequence[OffsetForLeaderTopic] = ()
 
 
-class DeleteRecordsPartitionResult(Part):
+class DeleteRecordsPartitionResult(MessagePart):
     partition_index: Int32 = 0
     low_watermark: Int64 = 0
     error_code: Int16 = 0
 
 
-class DeleteRecordsTopicResult(Part):
+class DeleteRecordsTopicResult(MessagePart):
     name: str = ""
     partitions: Sequence[DeleteRecordsPartitionResult] = ()
 
@@ -228,17 +228,17 @@ class DeleteRecordsResponse(Response):
     topics: Sequence[DeleteRecordsTopicResult] = ()
 
 
-class DeleteRecordsPartition(Part):
+class DeleteRecordsPartition(MessagePart):
     partition_index: Int32 = 0
     offset: Int64 = 0
 
 
-class DeleteRecordsTopic(Part):
+class DeleteRecordsTopic(MessagePart):
     name: str = ""
     partitions: Sequence[DeleteRecordsPartition] = ()
 
 
-class DeleteRecordsRequest(Request[DeleteRecordsResponse]):
+class DeleteRecordsRequest(KafkaRequest[DeleteRecordsResponse]):
     api = Api(21, "0-2", flexible="2+")
     topics: Sequence[DeleteRecordsTopic] = ()
     timeout_ms: Int32 = 0

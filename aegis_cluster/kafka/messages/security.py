@@ -10,8 +10,8 @@ from aegis_cluster.kafka.messages.base import (
     Int16,
     Int32,
     Int64,
-    Part,
-    Request,
+    KafkaRequest,
+    MessagePart,
     Response,
 )
 
@@ -21,7 +21,7 @@ class SaslHandshakeResponse(Response):
     mechanisms: Sequence[str] = ()
 
 
-class SaslHandshakeRequest(Request[SaslHandshakeResponse]):
+class SaslHandshakeRequest(KafkaRequest[SaslHandshakeResponse]):
     api = Api(17, "0-1")
     mechanism: str = ""
 
@@ -33,19 +33,19 @@ class SaslAuthenticateResponse(Response):
     session_lifetime_ms: Annotated[Int64, "1+"] = 0
 
 
-class SaslAuthenticateRequest(Request[SaslAuthenticateResponse]):
+class SaslAuthenticateRequest(KafkaRequest[SaslAuthenticateResponse]):
     api = Api(36, "0-2", flexible="2+")
     auth_bytes: bytes = b""
 
 
-class AclDescription(Part):
+class AclDescription(MessagePart):
     principal: str = ""
     host: str = ""
     operation: Int8 = 0
     permission_type: Int8 = 0
 
 
-class DescribeAclsResource(Part):
+class DescribeAclsResource(MessagePart):
     resource_type: Int8 = 0
     resource_name: str = ""
     pattern_type: Int8 = 3
@@ -59,7 +59,7 @@ class DescribeAclsResponse(Response):
     resources: Sequence[DescribeAclsResource] = ()
 
 
-class DescribeAclsRequest(Request[DescribeAclsResponse]):
+class DescribeAclsRequest(KafkaRequest[DescribeAclsResponse]):
     api = Api(29, "1-3", flexible="2+")
     resource_type_filter: Int8 = 0
     resource_name_filter: str | None = ""
@@ -70,7 +70,7 @@ class DescribeAclsRequest(Request[DescribeAclsResponse]):
     permission_type: Int8 = 0
 
 
-class AclCreationResult(Part):
+class AclCreationResult(MessagePart):
     error_code: Int16 = 0
     error_message: str | None = None
 
@@ -80,7 +80,7 @@ class CreateAclsResponse(Response):
     results: Sequence[AclCreationResult] = ()
 
 
-class AclCreation(Part):
+class AclCreation(MessagePart):
     resource_type: Int8 = 0
     resource_name: str = ""
     resource_pattern_type: Int8 = 3
@@ -90,12 +90,12 @@ class AclCreation(Part):
     permission_type: Int8 = 0
 
 
-class CreateAclsRequest(Request[CreateAclsResponse]):
+class CreateAclsRequest(KafkaRequest[CreateAclsResponse]):
     api = Api(30, "1-3", flexible="2+")
     creations: Sequence[AclCreation] = ()
 
 
-class DeleteAclsMatchingAcl(Part):
+class DeleteAclsMatchingAcl(MessagePart):
     error_code: Int16 = 0
     error_message: str | None = None
     resource_type: Int8 = 0
@@ -107,7 +107,7 @@ class DeleteAclsMatchingAcl(Part):
     permission_type: Int8 = 0
 
 
-class DeleteAclsFilterResult(Part):
+class DeleteAclsFilterResult(MessagePart):
     error_code: Int16 = 0
     error_message: str | None = None
     matching_acls: Sequence[DeleteAclsMatchingAcl] = ()
@@ -118,7 +118,7 @@ class DeleteAclsResponse(Response):
     filter_results: Sequence[DeleteAclsFilterResult] = ()
 
 
-class DeleteAclsFilter(Part):
+class DeleteAclsFilter(MessagePart):
     resource_type_filter: Int8 = 0
     resource_name_filter: str | None = ""
     pattern_type_filter: Int8 = 3
@@ -128,22 +128,22 @@ class DeleteAclsFilter(Part):
     permission_type: Int8 = 0
 
 
-class DeleteAclsRequest(Request[DeleteAclsResponse]):
+class DeleteAclsRequest(KafkaRequest[DeleteAclsResponse]):
     api = Api(31, "1-3", flexible="2+")
     filters: Sequence[DeleteAclsFilter] = ()
 
 
-class EntityData(Part):
+class EntityData(MessagePart):
     entity_type: str = ""
     entity_name: str | None = ""
 
 
-class ValueData(Part):
+class ValueData(MessagePart):
     key: str = ""
     value: Float64 = 0.0
 
 
-class EntryData(Part):
+class EntryData(MessagePart):
     entity: Sequence[EntityData] = ()
     values: Sequence[ValueData] = ()
 
@@ -155,19 +155,19 @@ class DescribeClientQuotasResponse(Response):
     entries: Sequence[EntryData] | None = ()
 
 
-class ComponentData(Part):
+class ComponentData(MessagePart):
     entity_type: str = ""
     match_type: Int8 = 0
     match: str | None = ""
 
 
-class DescribeClientQuotasRequest(Request[DescribeClientQuotasResponse]):
+class DescribeClientQuotasRequest(KafkaRequest[DescribeClientQuotasResponse]):
     api = Api(48, "0-1", flexible="1+")
     components: Sequence[ComponentData] = ()
     strict: bool = False
 
 
-class AlterEntryResult(Part):
+class AlterEntryResult(MessagePart):
     error_code: Int16 = 0
     error_message: str | None = None
     entity: Sequence[EntityData] = ()
@@ -178,29 +178,29 @@ class AlterClientQuotasResponse(Response):
     entries: Sequence[AlterEntryResult] = ()
 
 
-class OpData(Part):
+class OpData(MessagePart):
     key: str = ""
     value: Float64 = 0.0
     remove: bool = False
 
 
-class AlterEntryData(Part):
+class AlterEntryData(MessagePart):
     entity: Sequence[EntityData] = ()
     ops: Sequence[OpData] = ()
 
 
-class AlterClientQuotasRequest(Request[AlterClientQuotasResponse]):
+class AlterClientQuotasRequest(KafkaRequest[AlterClientQuotasResponse]):
     api = Api(49, "0-1", flexible="1+")
     entries: Sequence[AlterEntryData] = ()
     validate_only: bool = False
 
 
-class CredentialInfo(Part):
+class CredentialInfo(MessagePart):
     mechanism: Int8 = 0
     iterations: Int32 = 0
 
 
-class DescribeUserScramCredentialsResult(Part):
+class DescribeUserScramCredentialsResult(MessagePart):
     user: str = ""
     error_code: Int16 = 0
     error_message: str | None = None
@@ -214,16 +214,16 @@ class DescribeUserScramCredentialsResponse(Response):
     results: Sequence[DescribeUserScramCredentialsResult] = ()
 
 
-class UserName(Part):
+class UserName(MessagePart):
     name: str = ""
 
 
-class DescribeUserScramCredentialsRequest(Request[DescribeUserScramCredentialsResponse]):
+class DescribeUserScramCredentialsRequest(KafkaRequest[DescribeUserScramCredentialsResponse]):
     api = Api(50, "0", flexible="0+")
     users: Sequence[UserName] | None = ()
 
 
-class AlterUserScramCredentialsResult(Part):
+class AlterUserScramCredentialsResult(MessagePart):
     user: str = ""
     error_code: Int16 = 0
     error_message: str | None = None
@@ -234,12 +234,12 @@ class AlterUserScramCredentialsResponse(Response):
     results: Sequence[AlterUserScramCredentialsResult] = ()
 
 
-class ScramCredentialDeletion(Part):
+class ScramCredentialDeletion(MessagePart):
     name: str = ""
     mechanism: Int8 = 0
 
 
-class ScramCredentialUpsertion(Part):
+class ScramCredentialUpsertion(MessagePart):
     name: str = ""
     mechanism: Int8 = 0
     iterations: Int32 = 0
@@ -247,7 +247,7 @@ class ScramCredentialUpsertion(Part):
     salted_password: bytes = b""
 
 
-class AlterUserScramCredentialsRequest(Request[AlterUserScramCredentialsResponse]):
+class AlterUserScramCredentialsRequest(KafkaRequest[AlterUserScramCredentialsResponse]):
     api = Api(51, "0", flexible="0+")
     deletions: Sequence[ScramCredentialDeletion] = ()
     upsertions: Sequence[ScramCredentialUpsertion] = ()

@@ -13,9 +13,9 @@ from aegis_cluster.kafka.messages.base import (
     Int16,
     Int32,
     Int64,
-    Part,
+    KafkaRequest,
+    MessagePart,
     Records,
-    Request,
     Response,
     Uuid,
 )
@@ -34,7 +34,7 @@ class ShareGroupHeartbeatResponse(Response):
     assignment: HeartbeatAssignment | None = None
 
 
-class ShareGroupHeartbeatRequest(Request[ShareGroupHeartbeatResponse]):
+class ShareGroupHeartbeatRequest(KafkaRequest[ShareGroupHeartbeatResponse]):
     api = Api(76, "1", flexible="0+")
     group_id: str = ""
     member_id: str = ""
@@ -43,7 +43,7 @@ class ShareGroupHeartbeatRequest(Request[ShareGroupHeartbeatResponse]):
     subscribed_topic_names: Sequence[str] | None = None
 
 
-class ShareGroupMember(Part):
+class ShareGroupMember(MessagePart):
     member_id: str = ""
     rack_id: str | None = None
     member_epoch: Int32 = 0
@@ -53,7 +53,7 @@ class ShareGroupMember(Part):
     assignment: DescribedAssignment = field(default_factory=DescribedAssignment)
 
 
-class DescribedShareGroup(Part):
+class DescribedShareGroup(MessagePart):
     error_code: Int16 = 0
     error_message: str | None = None
     group_id: str = ""
@@ -70,7 +70,7 @@ class ShareGroupDescribeResponse(Response):
     groups: Sequence[DescribedShareGroup] = ()
 
 
-class ShareGroupDescribeRequest(Request[ShareGroupDescribeResponse]):
+class ShareGroupDescribeRequest(KafkaRequest[ShareGroupDescribeResponse]):
     api = Api(77, "1", flexible="0+")
     group_ids: Sequence[str] = ()
     include_authorized_operations: bool = False
@@ -79,7 +79,7 @@ class ShareGroupDescribeRequest(Request[ShareGroupDescribeResponse]):
 # ---- records
 
 
-class AcknowledgementBatch(Part):
+class AcknowledgementBatch(MessagePart):
     """Acknowledges a range of offsets.
 
     acknowledge_types: one for all offsets, or one for each.
@@ -90,42 +90,42 @@ class AcknowledgementBatch(Part):
     acknowledge_types: Sequence[Int8] = ()
 
 
-class SharePartition(Part):
+class SharePartition(MessagePart):
     partition_index: Int32 = 0
     acknowledgement_batches: Sequence[AcknowledgementBatch] = ()
 
 
-class ShareTopic(Part):
+class ShareTopic(MessagePart):
     topic_id: Uuid = NO_ID
     partitions: Sequence[SharePartition] = ()
 
 
-class ForgottenShareTopic(Part):
+class ForgottenShareTopic(MessagePart):
     topic_id: Uuid = NO_ID
     partitions: Sequence[Int32] = ()
 
 
-class ShareLeader(Part):
+class ShareLeader(MessagePart):
     """-1: the client asks for metadata."""
 
     leader_id: Int32 = -1
     leader_epoch: Int32 = -1
 
 
-class ShareNodeEndpoint(Part):
+class ShareNodeEndpoint(MessagePart):
     node_id: Int32 = 0
     host: str = ""
     port: Int32 = 0
     rack: str | None = None
 
 
-class AcquiredRecords(Part):
+class AcquiredRecords(MessagePart):
     first_offset: Int64 = 0
     last_offset: Int64 = 0
     delivery_count: Int16 = 0
 
 
-class ShareFetchedPartition(Part):
+class ShareFetchedPartition(MessagePart):
     partition_index: Int32 = 0
     error_code: Int16 = 0
     error_message: str | None = None
@@ -136,7 +136,7 @@ class ShareFetchedPartition(Part):
     acquired_records: Sequence[AcquiredRecords] = ()
 
 
-class ShareFetchedTopic(Part):
+class ShareFetchedTopic(MessagePart):
     topic_id: Uuid = NO_ID
     partitions: Sequence[ShareFetchedPartition] = ()
 
@@ -150,7 +150,7 @@ class ShareFetchResponse(Response):
     node_endpoints: Sequence[ShareNodeEndpoint] = ()
 
 
-class ShareFetchRequest(Request[ShareFetchResponse]):
+class ShareFetchRequest(KafkaRequest[ShareFetchResponse]):
     api = Api(78, "1-2", flexible="0+")
     group_id: str | None = None
     member_id: str | None = None
@@ -166,14 +166,14 @@ class ShareFetchRequest(Request[ShareFetchResponse]):
     forgotten_topics_data: Sequence[ForgottenShareTopic] = ()
 
 
-class ShareAcknowledgedPartition(Part):
+class ShareAcknowledgedPartition(MessagePart):
     partition_index: Int32 = 0
     error_code: Int16 = 0
     error_message: str | None = None
     current_leader: ShareLeader = field(default_factory=ShareLeader)
 
 
-class ShareAcknowledgedTopic(Part):
+class ShareAcknowledgedTopic(MessagePart):
     topic_id: Uuid = NO_ID
     partitions: Sequence[ShareAcknowledgedPartition] = ()
 
@@ -187,7 +187,7 @@ class ShareAcknowledgeResponse(Response):
     node_endpoints: Sequence[ShareNodeEndpoint] = ()
 
 
-class ShareAcknowledgeRequest(Request[ShareAcknowledgeResponse]):
+class ShareAcknowledgeRequest(KafkaRequest[ShareAcknowledgeResponse]):
     api = Api(79, "1-2", flexible="0+")
     group_id: str | None = None
     member_id: str | None = None
@@ -199,17 +199,17 @@ class ShareAcknowledgeRequest(Request[ShareAcknowledgeResponse]):
 # ---- offsets
 
 
-class AskedShareTopic(Part):
+class AskedShareTopic(MessagePart):
     topic_name: str = ""
     partitions: Sequence[Int32] = ()
 
 
-class AskedShareGroup(Part):
+class AskedShareGroup(MessagePart):
     group_id: str = ""
     topics: Sequence[AskedShareTopic] | None = None
 
 
-class ShareOffset(Part):
+class ShareOffset(MessagePart):
     partition_index: Int32 = 0
     start_offset: Int64 = -1
     leader_epoch: Int32 = 0
@@ -218,13 +218,13 @@ class ShareOffset(Part):
     error_message: str | None = None
 
 
-class ShareOffsetsOfTopic(Part):
+class ShareOffsetsOfTopic(MessagePart):
     topic_name: str = ""
     topic_id: Uuid = NO_ID
     partitions: Sequence[ShareOffset] = ()
 
 
-class ShareOffsetsOfGroup(Part):
+class ShareOffsetsOfGroup(MessagePart):
     group_id: str = ""
     topics: Sequence[ShareOffsetsOfTopic] = ()
     error_code: Int16 = 0
@@ -236,28 +236,28 @@ class DescribeShareGroupOffsetsResponse(Response):
     groups: Sequence[ShareOffsetsOfGroup] = ()
 
 
-class DescribeShareGroupOffsetsRequest(Request[DescribeShareGroupOffsetsResponse]):
+class DescribeShareGroupOffsetsRequest(KafkaRequest[DescribeShareGroupOffsetsResponse]):
     api = Api(90, "0-1", flexible="0+")
     groups: Sequence[AskedShareGroup] = ()
 
 
-class ShareStart(Part):
+class ShareStart(MessagePart):
     partition_index: Int32 = 0
     start_offset: Int64 = 0
 
 
-class ShareStartsOfTopic(Part):
+class ShareStartsOfTopic(MessagePart):
     topic_name: str = ""
     partitions: Sequence[ShareStart] = ()
 
 
-class AlteredSharePartition(Part):
+class AlteredSharePartition(MessagePart):
     partition_index: Int32 = 0
     error_code: Int16 = 0
     error_message: str | None = None
 
 
-class AlteredShareTopic(Part):
+class AlteredShareTopic(MessagePart):
     topic_name: str = ""
     topic_id: Uuid = NO_ID
     partitions: Sequence[AlteredSharePartition] = ()
@@ -270,17 +270,17 @@ class AlterShareGroupOffsetsResponse(Response):
     responses: Sequence[AlteredShareTopic] = ()
 
 
-class AlterShareGroupOffsetsRequest(Request[AlterShareGroupOffsetsResponse]):
+class AlterShareGroupOffsetsRequest(KafkaRequest[AlterShareGroupOffsetsResponse]):
     api = Api(91, "0", flexible="0+")
     group_id: str = ""
     topics: Sequence[ShareStartsOfTopic] = ()
 
 
-class NamedShareTopic(Part):
+class NamedShareTopic(MessagePart):
     topic_name: str = ""
 
 
-class DeletedShareTopic(Part):
+class DeletedShareTopic(MessagePart):
     topic_name: str = ""
     topic_id: Uuid = NO_ID
     error_code: Int16 = 0
@@ -294,7 +294,7 @@ class DeleteShareGroupOffsetsResponse(Response):
     responses: Sequence[DeletedShareTopic] = ()
 
 
-class DeleteShareGroupOffsetsRequest(Request[DeleteShareGroupOffsetsResponse]):
+class DeleteShareGroupOffsetsRequest(KafkaRequest[DeleteShareGroupOffsetsResponse]):
     api = Api(92, "0", flexible="0+")
     group_id: str = ""
     topics: Sequence[NamedShareTopic] = ()

@@ -10,15 +10,15 @@ from aegis_cluster.kafka.messages.base import (
     Int16,
     Int32,
     Int64,
-    Part,
-    Request,
+    KafkaRequest,
+    MessagePart,
     Response,
     Tag,
     Uuid,
 )
 
 
-class CreatableTopicConfigs(Part):
+class CreatableTopicConfigs(MessagePart):
     name: str = ""
     value: str | None = ""
     read_only: bool = False
@@ -26,7 +26,7 @@ class CreatableTopicConfigs(Part):
     is_sensitive: bool = False
 
 
-class CreatableTopicResult(Part):
+class CreatableTopicResult(MessagePart):
     name: str = ""
     topic_id: Annotated[Uuid, "7+"] = NO_ID
     error_code: Int16 = 0
@@ -42,17 +42,17 @@ class CreateTopicsResponse(Response):
     topics: Sequence[CreatableTopicResult] = ()
 
 
-class CreatableReplicaAssignment(Part):
+class CreatableReplicaAssignment(MessagePart):
     partition_index: Int32 = 0
     broker_ids: Sequence[Int32] = ()
 
 
-class CreatableTopicConfig(Part):
+class CreatableTopicConfig(MessagePart):
     name: str = ""
     value: str | None = ""
 
 
-class CreatableTopic(Part):
+class CreatableTopic(MessagePart):
     name: str = ""
     num_partitions: Int32 = 0
     replication_factor: Int16 = 0
@@ -60,14 +60,14 @@ class CreatableTopic(Part):
     configs: Sequence[CreatableTopicConfig] = ()
 
 
-class CreateTopicsRequest(Request[CreateTopicsResponse]):
+class CreateTopicsRequest(KafkaRequest[CreateTopicsResponse]):
     api = Api(19, "2-7", flexible="5+")
     topics: Sequence[CreatableTopic] = ()
     timeout_ms: Int32 = 60000
     validate_only: bool = False
 
 
-class DeletableTopicResult(Part):
+class DeletableTopicResult(MessagePart):
     name: str | None = ""
     topic_id: Annotated[Uuid, "6+"] = NO_ID
     error_code: Int16 = 0
@@ -79,19 +79,19 @@ class DeleteTopicsResponse(Response):
     responses: Sequence[DeletableTopicResult] = ()
 
 
-class DeleteTopicState(Part):
+class DeleteTopicState(MessagePart):
     name: str | None = None
     topic_id: Uuid = NO_ID
 
 
-class DeleteTopicsRequest(Request[DeleteTopicsResponse]):
+class DeleteTopicsRequest(KafkaRequest[DeleteTopicsResponse]):
     api = Api(20, "1-6", flexible="4+")
     topics: Annotated[Sequence[DeleteTopicState], "6+"] = ()
     topic_names: Annotated[Sequence[str], "1-5"] = ()
     timeout_ms: Int32 = 0
 
 
-class CreatePartitionsTopicResult(Part):
+class CreatePartitionsTopicResult(MessagePart):
     name: str = ""
     error_code: Int16 = 0
     error_message: str | None = None
@@ -102,30 +102,30 @@ class CreatePartitionsResponse(Response):
     results: Sequence[CreatePartitionsTopicResult] = ()
 
 
-class CreatePartitionsAssignment(Part):
+class CreatePartitionsAssignment(MessagePart):
     broker_ids: Sequence[Int32] = ()
 
 
-class CreatePartitionsTopic(Part):
+class CreatePartitionsTopic(MessagePart):
     name: str = ""
     count: Int32 = 0
     assignments: Sequence[CreatePartitionsAssignment] | None = ()
 
 
-class CreatePartitionsRequest(Request[CreatePartitionsResponse]):
+class CreatePartitionsRequest(KafkaRequest[CreatePartitionsResponse]):
     api = Api(37, "0-3", flexible="2+")
     topics: Sequence[CreatePartitionsTopic] = ()
     timeout_ms: Int32 = 0
     validate_only: bool = False
 
 
-class DescribeConfigsSynonym(Part):
+class DescribeConfigsSynonym(MessagePart):
     name: str = ""
     value: str | None = ""
     source: Int8 = 0
 
 
-class DescribeConfigsResourceResult(Part):
+class DescribeConfigsResourceResult(MessagePart):
     name: str = ""
     value: str | None = ""
     read_only: bool = False
@@ -136,7 +136,7 @@ class DescribeConfigsResourceResult(Part):
     documentation: Annotated[str | None, "3+"] = ""
 
 
-class DescribeConfigsResult(Part):
+class DescribeConfigsResult(MessagePart):
     error_code: Int16 = 0
     error_message: str | None = None
     resource_type: Int8 = 0
@@ -149,20 +149,20 @@ class DescribeConfigsResponse(Response):
     results: Sequence[DescribeConfigsResult] = ()
 
 
-class DescribeConfigsResource(Part):
+class DescribeConfigsResource(MessagePart):
     resource_type: Int8 = 0
     resource_name: str = ""
     configuration_keys: Sequence[str] | None = ()
 
 
-class DescribeConfigsRequest(Request[DescribeConfigsResponse]):
+class DescribeConfigsRequest(KafkaRequest[DescribeConfigsResponse]):
     api = Api(32, "1-4", flexible="4+")
     resources: Sequence[DescribeConfigsResource] = ()
     include_synonyms: bool = False
     include_documentation: Annotated[bool, "3+"] = False
 
 
-class AlterConfigsResourceResponse(Part):
+class AlterConfigsResourceResponse(MessagePart):
     error_code: Int16 = 0
     error_message: str | None = None
     resource_type: Int8 = 0
@@ -174,18 +174,18 @@ class AlterConfigsResponse(Response):
     responses: Sequence[AlterConfigsResourceResponse] = ()
 
 
-class AlterableConfig(Part):
+class AlterableConfig(MessagePart):
     name: str = ""
     value: str | None = ""
 
 
-class AlterConfigsResource(Part):
+class AlterConfigsResource(MessagePart):
     resource_type: Int8 = 0
     resource_name: str = ""
     configs: Sequence[AlterableConfig] = ()
 
 
-class AlterConfigsRequest(Request[AlterConfigsResponse]):
+class AlterConfigsRequest(KafkaRequest[AlterConfigsResponse]):
     api = Api(33, "0-2", flexible="2+")
     resources: Sequence[AlterConfigsResource] = ()
     validate_only: bool = False
@@ -196,37 +196,37 @@ class IncrementalAlterConfigsResponse(Response):
     responses: Sequence[AlterConfigsResourceResponse] = ()
 
 
-class IncrementalAlterableConfig(Part):
+class IncrementalAlterableConfig(MessagePart):
     name: str = ""
     config_operation: Int8 = 0
     value: str | None = ""
 
 
-class IncrementalAlterConfigsResource(Part):
+class IncrementalAlterConfigsResource(MessagePart):
     resource_type: Int8 = 0
     resource_name: str = ""
     configs: Sequence[IncrementalAlterableConfig] = ()
 
 
-class IncrementalAlterConfigsRequest(Request[IncrementalAlterConfigsResponse]):
+class IncrementalAlterConfigsRequest(KafkaRequest[IncrementalAlterConfigsResponse]):
     api = Api(44, "0-1", flexible="1+")
     resources: Sequence[IncrementalAlterConfigsResource] = ()
     validate_only: bool = False
 
 
-class DescribeLogDirsPartition(Part):
+class DescribeLogDirsPartition(MessagePart):
     partition_index: Int32 = 0
     partition_size: Int64 = 0
     offset_lag: Int64 = 0
     is_future_key: bool = False
 
 
-class DescribeLogDirsTopic(Part):
+class DescribeLogDirsTopic(MessagePart):
     name: str = ""
     partitions: Sequence[DescribeLogDirsPartition] = ()
 
 
-class DescribeLogDirsResult(Part):
+class DescribeLogDirsResult(MessagePart):
     error_code: Int16 = 0
     log_dir: str = ""
     topics: Sequence[DescribeLogDirsTopic] = ()
@@ -240,11 +240,11 @@ class DescribeLogDirsResponse(Response):
     results: Sequence[DescribeLogDirsResult] = ()
 
 
-class DescribableLogDirTopic(Part):
+class DescribableLogDirTopic(MessagePart):
     topic: str = ""
     partitions: Sequence[Int32] = ()
 
 
-class DescribeLogDirsRequest(Request[DescribeLogDirsResponse]):
+class DescribeLogDirsRequest(KafkaRequest[DescribeLogDirsResponse]):
     api = Api(35, "1-4", flexible="2+")
     topics: Sequence[DescribableLogDirTopic] | None = ()

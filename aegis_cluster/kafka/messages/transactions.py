@@ -3,7 +3,15 @@
 from collections.abc import Sequence
 from typing import Annotated
 
-from aegis_cluster.kafka.messages.base import Api, Int16, Int32, Int64, Part, Request, Response
+from aegis_cluster.kafka.messages.base import (
+    Api,
+    Int16,
+    Int32,
+    Int64,
+    KafkaRequest,
+    MessagePart,
+    Response,
+)
 
 
 class InitProducerIdResponse(Response):
@@ -13,7 +21,7 @@ class InitProducerIdResponse(Response):
     producer_epoch: Int16 = 0
 
 
-class InitProducerIdRequest(Request[InitProducerIdResponse]):
+class InitProducerIdRequest(KafkaRequest[InitProducerIdResponse]):
     api = Api(22, "0-5", flexible="2+")
     transactional_id: str | None = ""
     transaction_timeout_ms: Int32 = 0
@@ -21,12 +29,12 @@ class InitProducerIdRequest(Request[InitProducerIdResponse]):
     producer_epoch: Annotated[Int16, "3+"] = -1
 
 
-class AddPartitionsToTxnPartitionResult(Part):
+class AddPartitionsToTxnPartitionResult(MessagePart):
     partition_index: Int32 = 0
     partition_error_code: Int16 = 0
 
 
-class AddPartitionsToTxnTopicResult(Part):
+class AddPartitionsToTxnTopicResult(MessagePart):
     name: str = ""
     results_by_partition: Sequence[AddPartitionsToTxnPartitionResult] = ()
 
@@ -36,12 +44,12 @@ class AddPartitionsToTxnResponse(Response):
     results_by_topic: Sequence[AddPartitionsToTxnTopicResult] = ()
 
 
-class AddPartitionsToTxnTopic(Part):
+class AddPartitionsToTxnTopic(MessagePart):
     name: str = ""
     partitions: Sequence[Int32] = ()
 
 
-class AddPartitionsToTxnRequest(Request[AddPartitionsToTxnResponse]):
+class AddPartitionsToTxnRequest(KafkaRequest[AddPartitionsToTxnResponse]):
     api = Api(24, "0-3", flexible="3+")
     transactional_id: str = ""
     producer_id: Int64 = 0
@@ -54,7 +62,7 @@ class AddOffsetsToTxnResponse(Response):
     error_code: Int16 = 0
 
 
-class AddOffsetsToTxnRequest(Request[AddOffsetsToTxnResponse]):
+class AddOffsetsToTxnRequest(KafkaRequest[AddOffsetsToTxnResponse]):
     api = Api(25, "0-4", flexible="3+")
     transactional_id: str = ""
     producer_id: Int64 = 0
@@ -69,7 +77,7 @@ class EndTxnResponse(Response):
     producer_epoch: Annotated[Int16, "5+"] = -1
 
 
-class EndTxnRequest(Request[EndTxnResponse]):
+class EndTxnRequest(KafkaRequest[EndTxnResponse]):
     api = Api(26, "0-5", flexible="3+")
     transactional_id: str = ""
     producer_id: Int64 = 0
@@ -77,12 +85,12 @@ class EndTxnRequest(Request[EndTxnResponse]):
     committed: bool = False
 
 
-class TxnOffsetCommitResponsePartition(Part):
+class TxnOffsetCommitResponsePartition(MessagePart):
     partition_index: Int32 = 0
     error_code: Int16 = 0
 
 
-class TxnOffsetCommitResponseTopic(Part):
+class TxnOffsetCommitResponseTopic(MessagePart):
     name: str = ""
     partitions: Sequence[TxnOffsetCommitResponsePartition] = ()
 
@@ -92,19 +100,19 @@ class TxnOffsetCommitResponse(Response):
     topics: Sequence[TxnOffsetCommitResponseTopic] = ()
 
 
-class TxnOffsetCommitRequestPartition(Part):
+class TxnOffsetCommitRequestPartition(MessagePart):
     partition_index: Int32 = 0
     committed_offset: Int64 = 0
     committed_leader_epoch: Annotated[Int32, "2+"] = -1
     committed_metadata: str | None = ""
 
 
-class TxnOffsetCommitRequestTopic(Part):
+class TxnOffsetCommitRequestTopic(MessagePart):
     name: str = ""
     partitions: Sequence[TxnOffsetCommitRequestPartition] = ()
 
 
-class TxnOffsetCommitRequest(Request[TxnOffsetCommitResponse]):
+class TxnOffsetCommitRequest(KafkaRequest[TxnOffsetCommitResponse]):
     api = Api(28, "0-5", flexible="3+")
     transactional_id: str = ""
     group_id: str = ""
@@ -116,7 +124,7 @@ class TxnOffsetCommitRequest(Request[TxnOffsetCommitResponse]):
     topics: Sequence[TxnOffsetCommitRequestTopic] = ()
 
 
-class ProducerState(Part):
+class ProducerState(MessagePart):
     producer_id: Int64 = 0
     producer_epoch: Int32 = 0
     last_sequence: Int32 = -1
@@ -125,14 +133,14 @@ class ProducerState(Part):
     current_txn_start_offset: Int64 = -1
 
 
-class PartitionResponse(Part):
+class PartitionResponse(MessagePart):
     partition_index: Int32 = 0
     error_code: Int16 = 0
     error_message: str | None = None
     active_producers: Sequence[ProducerState] = ()
 
 
-class TopicResponse(Part):
+class TopicResponse(MessagePart):
     name: str = ""
     partitions: Sequence[PartitionResponse] = ()
 
@@ -142,22 +150,22 @@ class DescribeProducersResponse(Response):
     topics: Sequence[TopicResponse] = ()
 
 
-class TopicRequest(Part):
+class TopicRequest(MessagePart):
     name: str = ""
     partition_indexes: Sequence[Int32] = ()
 
 
-class DescribeProducersRequest(Request[DescribeProducersResponse]):
+class DescribeProducersRequest(KafkaRequest[DescribeProducersResponse]):
     api = Api(61, "0", flexible="0+")
     topics: Sequence[TopicRequest] = ()
 
 
-class TopicData(Part):
+class TopicData(MessagePart):
     topic: str = ""
     partitions: Sequence[Int32] = ()
 
 
-class TransactionState(Part):
+class TransactionState(MessagePart):
     error_code: Int16 = 0
     transactional_id: str = ""
     transaction_state: str = ""
@@ -173,12 +181,12 @@ class DescribeTransactionsResponse(Response):
     transaction_states: Sequence[TransactionState] = ()
 
 
-class DescribeTransactionsRequest(Request[DescribeTransactionsResponse]):
+class DescribeTransactionsRequest(KafkaRequest[DescribeTransactionsResponse]):
     api = Api(65, "0", flexible="0+")
     transactional_ids: Sequence[str] = ()
 
 
-class ListedTransactionState(Part):
+class ListedTransactionState(MessagePart):
     transactional_id: str = ""
     producer_id: Int64 = 0
     transaction_state: str = ""
@@ -191,7 +199,7 @@ class ListTransactionsResponse(Response):
     transaction_states: Sequence[ListedTransactionState] = ()
 
 
-class ListTransactionsRequest(Request[ListTransactionsResponse]):
+class ListTransactionsRequest(KafkaRequest[ListTransactionsResponse]):
     api = Api(66, "0-1", flexible="0+")
     state_filters: Sequence[str] = ()
     producer_id_filters: Sequence[Int64] = ()

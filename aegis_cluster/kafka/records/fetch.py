@@ -30,7 +30,12 @@ from aegis_cluster.kafka.messages.records import (
     FetchResponse,
     PartitionData,
 )
-from aegis_cluster.kafka.records.fetch_sessions import FIRST_EPOCH, NO_EPOCH, NO_SESSION, Sessions
+from aegis_cluster.kafka.records.fetch_sessions import (
+    FIRST_EPOCH,
+    NO_EPOCH,
+    NO_SESSION,
+    FetchSessionCache,
+)
 from aegis_cluster.kafka.records.reading import READ_COMMITTED
 from aegis_cluster.kafka.records.repeated_fetch import BY_ID_SINCE, COMPARED_SINCE, RepeatedFetch
 from aegis_cluster.kafka.security.access import access_of
@@ -39,8 +44,8 @@ from aegis_cluster.kafka.security.throttling import Pacing
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
     from aegis_cluster.kafka.messages.records import FetchPartition
-    from aegis_cluster.kafka.records.fetch_sessions import Session
-    from aegis_cluster.kafka.records.reading import Cursor, Reading, Topic
+    from aegis_cluster.kafka.records.fetch_sessions import KafkaFetchSession
+    from aegis_cluster.kafka.records.reading import ConsumerReads, PartitionCursor, Topic
     from aegis_cluster.kafka.security.access import Access
 
 ALL_ROWS_S: Final = 1.0
@@ -51,7 +56,7 @@ REPEATED_ERROR_S: Final = 0.02
 
 
 async def fetch(gateway: Gateway, caller: Caller, request: FetchRequest) -> FetchResponse:
-    sessions = gateway.state(Sessions)
+    sessions = gateway.state(FetchSessionCache)
     try:
         session, request = _session_for(sessions, caller, request)
     except Refusal as refusal:
@@ -65,12 +70,12 @@ async def fetch(gateway: Gateway, caller: Caller, request: FetchRequest) -> Fetc
         reading.close()
         raise
     news = _news_among(answers)
-    listed: Iterable[Cursor] = reading.cursors.values()
+    listed: Iterable[PartitionCursor] = reading.cursors.values()
     if request.session_epoch not in (FIRST_EPOCH, NO_EPOCH):
         listed = news
     elif session.repeated is not None:
-        if session.all_told_at is None or now() >= session.all_told_at + ALL_ROWS_S:
-            session.all_told_at = now()
+        if session.all_sent_at is None or now() >= session.all_sent_at + ALL_ROWS_S:
+            session.all_sent_at = now()
         else:
             listed = answers
     response = _response(listed, answers, caller.version, request)
@@ -86,8 +91,8 @@ async def fetch(gateway: Gateway, caller: Caller, request: FetchRequest) -> Fetc
 
 
 def _session_for(
-    sessions: Sessions, caller: Caller, request: FetchRequest
-) -> tuple[Session, FetchRequest]:
+    sessions: FetchSessionCache, caller: Caller, request: FetchRequest
+) -> tuple[KafkaFetchSession, FetchRequest]:
     """Return the session with the request's partitions in it, and the request, which is decoded
     here if it has come as `caller.body`. Raises `Refusal`, `HangUp`."""
     connection_session = sessions.of_connection(caller)
@@ -133,7 +138,7 @@ def _topics_of(request: FetchRequest) -> list[tuple[Topic, Sequence[FetchPartiti
     ]
 
 
-def _change(reading: Reading, request: FetchRequest) -> None:
+def _change(reading: ConsumerReads, request: FetchRequest) -> None:
     for topic, partitions in _topics_of(request):
         for asked in partitions:
             reading.put(topic, asked)
@@ -146,21 +151,21 @@ def _change(reading: Reading, request: FetchRequest) -> None:
 
 
 async def _read(
-    gateway: Gateway, access: Access, reading: Reading, request: FetchRequest
-) -> dict[Cursor, PartitionData]:
+    gateway: Gateway, access: Access, reading: ConsumerReads, request: FetchRequest
+) -> dict[PartitionCursor, PartitionData]:
     """Return the answers for the partitions that may have changed, as far as the gateway's memory
     has room for their records."""
-    room = gateway.state(MemoryPool)
+    pool = gateway.state(MemoryPool)
     now = gateway.cluster.now
     deadline = now() + min(request.max_wait_ms, limits.FETCH_WAIT_MS_MAX) / 1_000
-    if not room.for_records():
-        await room.wait_for_records(deadline - now())
-    request.max_bytes = min(request.max_bytes, room.for_records())
+    if not pool.for_records():
+        await pool.wait_for_records(deadline - now())
+    request.max_bytes = min(request.max_bytes, pool.for_records())
     await reading.read(request, deadline, access)
     if _only_repeats_errors(reading.changed):
         await asyncio.sleep(min(REPEATED_ERROR_S, deadline - now()))
     cursors = sorted(reading.changed, key=attrgetter("rank"))
-    most = room.for_records()
+    most = pool.for_records()
     if sum(len(batch) for cursor in cursors for batch in cursor.batches) <= most:
         return _answers(request, cursors)
     answers = _answers(replace(request, max_bytes=min(request.max_bytes, most)), cursors)
@@ -170,13 +175,15 @@ async def _read(
     return answers
 
 
-def _only_repeats_errors(cursors: Collection[Cursor]) -> bool:
+def _only_repeats_errors(cursors: Collection[PartitionCursor]) -> bool:
     if any(cursor.batches for cursor in cursors):
         return False
-    return any(cursor.code and cursor.told and cursor.told[0] for cursor in cursors)
+    return any(cursor.code and cursor.last_sent and cursor.last_sent[0] for cursor in cursors)
 
 
-def _answers(request: FetchRequest, cursors: Iterable[Cursor]) -> dict[Cursor, PartitionData]:
+def _answers(
+    request: FetchRequest, cursors: Iterable[PartitionCursor]
+) -> dict[PartitionCursor, PartitionData]:
     """Keep within the client's limits, except for the first batch: else it could never go on."""
     answers = {}
     sent = 0
@@ -208,24 +215,29 @@ def _answers(request: FetchRequest, cursors: Iterable[Cursor]) -> dict[Cursor, P
     return answers
 
 
-def _news_among(answers: Mapping[Cursor, PartitionData]) -> list[Cursor]:
+def _news_among(answers: Mapping[PartitionCursor, PartitionData]) -> list[PartitionCursor]:
     """Return the partitions with records, an error, or other offsets than they were told with."""
     news = []
     for cursor, row in answers.items():
-        told = (row.error_code, row.high_watermark, row.last_stable_offset, row.log_start_offset)
-        if row.records or row.error_code or told != cursor.told:
-            cursor.told = told
+        offsets_now = (
+            row.error_code,
+            row.high_watermark,
+            row.last_stable_offset,
+            row.log_start_offset,
+        )
+        if row.records or row.error_code or offsets_now != cursor.last_sent:
+            cursor.last_sent = offsets_now
             news.append(cursor)
     return news
 
 
 def _response(
-    listed: Iterable[Cursor],
-    answers: Mapping[Cursor, PartitionData],
+    listed: Iterable[PartitionCursor],
+    answers: Mapping[PartitionCursor, PartitionData],
     version: int,
     request: FetchRequest,
 ) -> FetchResponse:
-    def row_of(cursor: Cursor) -> PartitionData | codec.Encoded:
+    def row_of(cursor: PartitionCursor) -> PartitionData | codec.Encoded:
         if cursor in answers:
             return answers[cursor]
         cursor.row = codec.encode_row(_answers(request, [cursor])[cursor], FetchResponse, version)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import limits
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
-from aegis_cluster.kafka.records.reading import Reading
+from aegis_cluster.kafka.records.reading import ConsumerReads
 from aegis_cluster.kafka.records.repeated_fetch import BY_ID_SINCE
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ _INT32_MAX: Final = 2**31 - 1
 
 
 @dataclass(slots=True, eq=False)
-class Session:
+class KafkaFetchSession:
     """A fetch session.
 
     key: its id, or a negative number for that of a connection.
@@ -47,12 +47,12 @@ class Session:
     key: int
     user: str
     version: int
-    reading: Reading
+    reading: ConsumerReads
     epoch: int = 1
     name_bytes: int = 0
     """The size of its topics' names, if they are too long to exist."""
     repeated: RepeatedFetch | None = None
-    all_told_at: float | None = None
+    all_sent_at: float | None = None
     """When a response has had all partitions."""
 
     @property
@@ -61,16 +61,16 @@ class Session:
         return OWN_PARTITIONS + len(self.reading.cursors) + other // PARTITION_BYTES
 
 
-class Sessions:
+class FetchSessionCache:
     """The sessions of a gateway."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
-        self._idle: OrderedDict[int, tuple[Session, float]] = OrderedDict()
+        self._idle: OrderedDict[int, tuple[KafkaFetchSession, float]] = OrderedDict()
         """The oldest first, each with the end of its last fetch."""
         self._size = 0
 
-    def of_connection(self, caller: Caller) -> Session | None:
+    def of_connection(self, caller: Caller) -> KafkaFetchSession | None:
         """Take out what a connection has read last without a session of Kafka's."""
         session = self._take(-1 - caller.connection.number)
         if session is not None and session.version != caller.version:
@@ -79,8 +79,8 @@ class Sessions:
         return session
 
     def for_all(
-        self, caller: Caller, request: FetchRequest, connection_session: Session | None
-    ) -> Session:
+        self, caller: Caller, request: FetchRequest, connection_session: KafkaFetchSession | None
+    ) -> KafkaFetchSession:
         """Return the session for a request that names all its partitions, and end the one that it
         replaces.
 
@@ -95,10 +95,10 @@ class Sessions:
             connection_session.key = key
             connection_session.repeated = None
             return connection_session
-        reading = Reading(self._gateway, caller.connection, request.isolation_level)
-        return Session(key, caller.user, caller.version, reading)
+        reading = ConsumerReads(self._gateway, caller.connection, request.isolation_level)
+        return KafkaFetchSession(key, caller.user, caller.version, reading)
 
-    def for_changes(self, caller: Caller, request: FetchRequest) -> Session:
+    def for_changes(self, caller: Caller, request: FetchRequest) -> KafkaFetchSession:
         """Take out the session whose next request this is. Raises `Refusal`."""
         session = self._find(caller, request.session_id) if request.session_id > 0 else None
         if session is None:
@@ -111,7 +111,7 @@ class Sessions:
         session.epoch = session.epoch % _INT32_MAX + 1
         return session
 
-    def keep(self, session: Session) -> int:
+    def keep(self, session: KafkaFetchSession) -> int:
         """Put a session back after its fetch. Returns the id for the response."""
         if not session.reading.cursors or session.size > limits.KAFKA_FETCH_PARTITIONS_MAX:
             session.reading.close()
@@ -126,11 +126,11 @@ class Sessions:
                 return max(session.key, NO_SESSION)
             self._drop(oldest.key)
 
-    def _find(self, caller: Caller, key: int) -> Session | None:
+    def _find(self, caller: Caller, key: int) -> KafkaFetchSession | None:
         session, _ = self._idle.get(key, (None, 0.0))
         return session if session is not None and session.user == caller.user else None
 
-    def _take(self, key: int) -> Session | None:
+    def _take(self, key: int) -> KafkaFetchSession | None:
         session, _ = self._idle.pop(key, (None, 0.0))
         if session is not None:
             self._size -= session.size

@@ -24,7 +24,7 @@ clients have given up its request and its connection."""
 FAILURES_MAX: Final = 10_000
 
 
-class _Failure(NamedTuple):
+class _FailedBatch(NamedTuple):
     """A batch that was not stored, which later ones must not overtake.
 
     checksum: of the batch that has failed; None: several have.
@@ -41,7 +41,7 @@ class PlainBatches:
         self._now = now
         self._unanswered: dict[tuple[str, int], int] = {}
         """By partition, the number of the latest write, unless it is answered."""
-        self._failures: dict[tuple[str, int], _Failure] = {}
+        self._failures: dict[tuple[str, int], _FailedBatch] = {}
 
     def admit(self, partition: tuple[str, int], batch: Part) -> bool:
         """Return whether a batch may go to its shard, because it cannot overtake a failed one."""
@@ -69,6 +69,6 @@ class PlainBatches:
         now = self._now()
         before = self._failures.pop(partition, None)
         is_alone = before is None or before.until <= now or before.checksum == checksum
-        self._failures[partition] = _Failure(checksum if is_alone else None, now + HELD_S)
+        self._failures[partition] = _FailedBatch(checksum if is_alone else None, now + HELD_S)
         if len(self._failures) > FAILURES_MAX:
             del self._failures[next(iter(self._failures))]

@@ -127,7 +127,7 @@ class Write(msgspec.Struct):
     number: int = 0
 
 
-class Writer:
+class ProduceWriter:
     """Carries out the writes of one connection."""
 
     def __init__(self, gateway: Gateway, peer: Peer) -> None:

@@ -7,7 +7,7 @@ the shard is asked for what follows it.
 The rules it protects: no record is kept from one fetch to the next; its partition is asked for
 again at the offset that the consumer names. A quick shard does not keep a slow one out.
 
-The states of a cursor, by the collections of `Reading`:
+The states of a cursor, by the collections of `ConsumerReads`:
 
     a new offset ──> `_due` ──asked──> waiting at its shard ──records or an error──> `_spent`
                        ^───────────────────────── the fetch ends ────────────────────────┘
@@ -77,7 +77,7 @@ _EMPTY: Final = FetchResult(0, 0, 0, 0)
 
 
 @dataclass(slots=True, eq=False)
-class Cursor:
+class PartitionCursor:
     """One partition: what the consumer asks for, and what has been read.
 
     rank: if not all records fit a response, those of the lowest ranks come first.
@@ -98,7 +98,7 @@ class Cursor:
     """Whether the only batch is a marker that stands for emptied ones."""
     read_to: int = 0
     """The offset after the batches."""
-    told: tuple[int, ...] = ()
+    last_sent: tuple[int, ...] = ()
     """The code and the offsets that the consumer has got last."""
     row: Encoded | None = None
     """The partition's part of a response, while it has no records and does not change."""
@@ -117,30 +117,30 @@ def batches_in(frames: Part, result: FetchResult) -> list[memoryview]:
     return [batch for batch in batches if batch_header(batch).base_offset < end]
 
 
-class Reading:
+class ConsumerReads:
     """The cursors of one consumer. For each fetch: change its partitions, `read`, answer with those
     in `changed`, and `end`."""
 
     def __init__(self, gateway: Gateway, peer: Peer, isolation_level: int) -> None:
-        self.cursors: dict[tuple[Topic, int], Cursor] = {}
-        self.changed: dict[Cursor, None] = {}
+        self.cursors: dict[tuple[Topic, int], PartitionCursor] = {}
+        self.changed: dict[PartitionCursor, None] = {}
         """The cursors about which there may be something new to tell."""
         self.ranks = itertools.count()
         self.isolation_level = isolation_level
         self._gateway = gateway
         self._peer = peer
         self._leaders = gateway.state(Leaders)
-        self._room = gateway.state(MemoryPool)
+        self._pool = gateway.state(MemoryPool)
         self._rules = gateway.state(Rules)
         self._sessions = self._new_sessions()
-        self._due: dict[Cursor, None] = {}
+        self._due: dict[PartitionCursor, None] = {}
         """The cursors to ask for at the consumer's offset. What the shards say of them is
         outdated."""
-        self._unheard: set[Cursor] = set()
+        self._unheard: set[PartitionCursor] = set()
         """The cursors for whose answer the fetch waits, even if it has enough."""
-        self._unfinished: dict[Cursor, None] = {}
+        self._unfinished: dict[PartitionCursor, None] = {}
         """The cursors to ask for after their batches, if the fetch waits for more."""
-        self._spent: dict[Cursor, None] = {}
+        self._spent: dict[PartitionCursor, None] = {}
         """The cursors that are due once the fetch has ended."""
         self._news = asyncio.Event()
         self._access: Access | None = None
@@ -154,7 +154,7 @@ class Reading:
         """Whether waiting is of no use, after an error or a limit in bytes."""
         self._read_on_until = 0.0
 
-    def _new_sessions(self) -> FetchSessions[Cursor]:
+    def _new_sessions(self) -> FetchSessions[PartitionCursor]:
         committed = self.isolation_level == READ_COMMITTED
         isolation = Isolation.COMMITTED if committed else Isolation.UNCOMMITTED
         link_to = partial(self._leaders.link_of, peer=self._peer)
@@ -174,13 +174,13 @@ class Reading:
             for cursor in self.cursors.values():
                 self._ask_anew(cursor)
 
-    def put(self, topic: Topic, asked: FetchPartition) -> Cursor:
+    def put(self, topic: Topic, asked: FetchPartition) -> PartitionCursor:
         """Add a partition, or change it."""
         offset = asked.fetch_offset
         bytes_max = asked.partition_max_bytes
         cursor = self.cursors.get((topic, asked.partition))
         if cursor is None:
-            cursor = Cursor(topic, asked.partition, offset, bytes_max, next(self.ranks))
+            cursor = PartitionCursor(topic, asked.partition, offset, bytes_max, next(self.ranks))
             self.cursors[topic, asked.partition] = cursor
         elif cursor.offset == offset and cursor.bytes_max == bytes_max:
             return cursor
@@ -191,7 +191,7 @@ class Reading:
 
     def put_all(self, topics: Iterable[tuple[Topic, Sequence[FetchPartition]]]) -> None:
         """Read just these partitions, in this order. Raises `HangUp`."""
-        cursors: dict[tuple[Topic, int], Cursor] = {}
+        cursors: dict[tuple[Topic, int], PartitionCursor] = {}
         ranks = self.ranks
         count = 0
         for topic, partitions in topics:
@@ -269,7 +269,7 @@ class Reading:
         size = self._size
         if self._must_end or size >= min(min_bytes, self._bytes_max):
             return True
-        return size > 0 and not self._room.may_gather(size)
+        return size > 0 and not self._pool.may_gather(size)
 
     def _poll(self, wait_s: float, *, renews: bool) -> None:
         """Send the changes to the shards, and see that none waits longer than the fetch does."""
@@ -285,20 +285,20 @@ class Reading:
     async def _wait(self, seconds: float | None) -> None:
         """Wait for the end of a request to a shard, for other rules, or for this time."""
         held = self._size
-        self._room.count(held, held)
+        self._pool.count(held, held)
         self._news.clear()
         self._rules.waiting[self._news] = None
         try:
             await (self._news.wait() if seconds is None else is_set_within(self._news, seconds))
         finally:
-            self._room.count(-held, -held)
+            self._pool.count(-held, -held)
             del self._rules.waiting[self._news]
 
     # ---- asking the shards
 
-    async def _ask_for_due(self) -> list[Cursor]:
+    async def _ask_for_due(self) -> list[PartitionCursor]:
         """Want the partitions that are due. Returns those that have a route."""
-        asked: list[Cursor] = []
+        asked: list[PartitionCursor] = []
         while self._has_other_acls() or self._due:
             cursors = sorted(self._due, key=attrgetter("rank"))
             for cursor, route in zip(cursors, await self._routes_of(cursors), strict=True):
@@ -332,7 +332,7 @@ class Reading:
             self._ask_anew(cursor)
         return True
 
-    async def _routes_of(self, cursors: Sequence[Cursor]) -> list[Route | ErrorCode]:
+    async def _routes_of(self, cursors: Sequence[PartitionCursor]) -> list[Route | ErrorCode]:
         """Return where each partition is read, or else its code."""
         names: dict[Topic, str] = {c.topic: c.topic for c in cursors if isinstance(c.topic, str)}
         unknown = ErrorCode.UNKNOWN_TOPIC_ID
@@ -359,18 +359,18 @@ class Reading:
             self._want(cursor, cursor.bytes_max)
         self._unfinished = {}
 
-    def _want(self, cursor: Cursor, size: int) -> None:
+    def _want(self, cursor: PartitionCursor, size: int) -> None:
         assert cursor.route is not None
         size = max(1, min(size, self._bytes_max))
         item = FetchItem(cursor.route.log, RecordOffset(cursor.read_to), size)
         self._sessions.want(cursor.route.endpoint, item, cursor)
 
-    def _leave_route(self, cursor: Cursor) -> None:
+    def _leave_route(self, cursor: PartitionCursor) -> None:
         if cursor.route is not None:
             self._sessions.forget(cursor.route.log)
             cursor.route = None
 
-    def _settle(self, cursor: Cursor, code: ErrorCode) -> None:
+    def _settle(self, cursor: PartitionCursor, code: ErrorCode) -> None:
         """Give a partition the answer that it has without any records."""
         cursor.code = code
         cursor.result = _EMPTY
@@ -379,11 +379,11 @@ class Reading:
             self._spent[cursor] = None
             self._must_end = True
 
-    def _note_change(self, cursor: Cursor) -> None:
+    def _note_change(self, cursor: PartitionCursor) -> None:
         self.changed[cursor] = None
         cursor.row = None
 
-    def _ask_anew(self, cursor: Cursor) -> None:
+    def _ask_anew(self, cursor: PartitionCursor) -> None:
         """Forget what was read of a partition."""
         self._size -= sum(map(len, cursor.batches))
         cursor.result = None
@@ -394,7 +394,7 @@ class Reading:
     # ---- answers of the shards; see `client.read.sessions.SessionReader`
 
     def answered(
-        self, cursor: Cursor, outcome: FetchResult | AegisError, frames: Part | None
+        self, cursor: PartitionCursor, outcome: FetchResult | AegisError, frames: Part | None
     ) -> None:
         if cursor in self._due:
             return
@@ -417,14 +417,14 @@ class Reading:
             except AegisError as error:
                 self._refused(cursor, error)
 
-    def unanswered(self, cursors: Sequence[Cursor], error: AegisError) -> None:
+    def unanswered(self, cursors: Sequence[PartitionCursor], error: AegisError) -> None:
         for cursor in cursors:
             self.answered(cursor, error, b"")
 
     def polled(self) -> None:
         self._news.set()
 
-    def _refused(self, cursor: Cursor, error: AegisError) -> None:
+    def _refused(self, cursor: PartitionCursor, error: AegisError) -> None:
         assert cursor.route is not None
         self._leaders.doubt(cursor.route, error)
         if self._is_fetching and cursor.routed_in == self._fetches:
@@ -432,7 +432,9 @@ class Reading:
         else:  # the route is that of an earlier fetch, and there may be a better one
             self._ask_anew(cursor)
 
-    def _take(self, cursor: Cursor, result: FetchResult, read: Sequence[memoryview]) -> None:
+    def _take(
+        self, cursor: PartitionCursor, result: FetchResult, read: Sequence[memoryview]
+    ) -> None:
         """Keep the batches that a client may get, and read on where compaction has left none."""
         if not read:
             self._unfinished[cursor] = None
@@ -461,7 +463,7 @@ class Reading:
             self._must_end = True
 
 
-def _checked(cursor: Cursor, name: str, route: Route | AegisError) -> Route | ErrorCode:
+def _checked(cursor: PartitionCursor, name: str, route: Route | AegisError) -> Route | ErrorCode:
     """Return the route if the partition can be read there, or else its code."""
     if name == OFFSETS_TOPIC:
         return code_of_fetch(cursor.number, cursor.offset)

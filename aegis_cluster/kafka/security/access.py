@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     import asyncio
 
     from aegis_cluster.kafka.gateway import Caller, Gateway, Peer
-    from aegis_cluster.kafka.messages.base import Request
+    from aegis_cluster.kafka.messages.base import KafkaRequest
     from aegis_cluster.security.acl.authorizer import Authorizer
 
 LISTENER: Final = "kafka"
@@ -96,7 +96,7 @@ class Rules:
         with contextlib.suppress(AegisError):
             await self.copy.refresh(self._cluster.deadline_in(RENEW_S))
 
-    def of(self, peer: Peer, request: type[Request[Any]]) -> Access:
+    def of(self, peer: Peer, request: type[KafkaRequest[Any]]) -> Access:
         """Return the access of a client that has logged in, or does not have to."""
         accesses = self._accesses.setdefault(peer, {})
         if request not in accesses:
@@ -117,14 +117,16 @@ class Rules:
             event.set()
 
 
-def access_of(gateway: Gateway, caller: Caller, request: Request[Any]) -> Access:
+def access_of(gateway: Gateway, caller: Caller, request: KafkaRequest[Any]) -> Access:
     return gateway.state(Rules).of(caller.connection, type(request))
 
 
 class Access:
     """One client, in one kind of request. It always decides by the present rules."""
 
-    def __init__(self, rules: Rules, caller: model.Caller, request: type[Request[Any]]) -> None:
+    def __init__(
+        self, rules: Rules, caller: model.Caller, request: type[KafkaRequest[Any]]
+    ) -> None:
         self.rules = rules
         self._copy = rules.copy
         self._authorizer = rules.copy.authorizer
@@ -136,7 +138,7 @@ class Access:
         """Saves each write and fetch the decision, while the rules are at `_version`."""
         self._version = -1
 
-    def like(self, request: type[Request[Any]]) -> Access:
+    def like(self, request: type[KafkaRequest[Any]]) -> Access:
         """Return the access for what this request does in the place of another."""
         return Access(self.rules, self._caller, request)
 
@@ -159,8 +161,8 @@ class Access:
             self._caller, self._request, self._need(kind, name), *self._instead
         ):
             return False
-        has_room = len(self._allowed) < NAMES_KEPT and len(name) <= TOPIC_NAME_CHARS_MAX
-        if has_room and acls.mode is Mode.ENFORCE:
+        has_capacity = len(self._allowed) < NAMES_KEPT and len(name) <= TOPIC_NAME_CHARS_MAX
+        if has_capacity and acls.mode is Mode.ENFORCE:
             self._allowed.add((kind, name))
         return True
 
@@ -175,10 +177,10 @@ class Access:
             return set()
         return {name for name in dict.fromkeys(names) if not self.may(kind, name)}
 
-    def require_also(self, need: Need, told_as: Kind) -> None:
+    def require_also(self, need: Need, reported_as: Kind) -> None:
         """Raise `Refusal` without a permission that Kafka does not ask for."""
         if not self._authorizer.allows(self._caller, self._request, need):
-            raise Refusal(_CODES[told_as], str(self._authorizer.forbidden(self._caller, need)))
+            raise Refusal(_CODES[reported_as], str(self._authorizer.forbidden(self._caller, need)))
 
     def may_some(self, operation: Operation, kind: Kind) -> bool:
         """Whether the client may do this to any resource, or has an ACL on the cluster."""

@@ -22,7 +22,7 @@ from aegis_cluster.kafka.messages import (
 from aegis_cluster.security.acl.model import Kind, Operation
 
 if TYPE_CHECKING:
-    from aegis_cluster.kafka.messages.base import Request
+    from aegis_cluster.kafka.messages.base import KafkaRequest
 
 
 class Needs(NamedTuple):
@@ -50,7 +50,7 @@ _DESCRIBE = Operation.DESCRIBE
 _SHOW = Operation.DESCRIBE_CONFIGS
 _SET = Operation.ALTER_CONFIGS
 
-NEEDS: Final[Mapping[type[Request[Any]], Needs]] = {
+NEEDS: Final[Mapping[type[KafkaRequest[Any]], Needs]] = {
     cluster.ApiVersionsRequest: NOTHING,
     security.SaslHandshakeRequest: NOTHING,
     security.SaslAuthenticateRequest: NOTHING,

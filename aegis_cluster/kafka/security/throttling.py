@@ -33,7 +33,7 @@ from aegis_cluster.wire.messages.quotas import (
 )
 
 if TYPE_CHECKING:
-    from aegis_cluster.kafka.connection import Call
+    from aegis_cluster.kafka.connection import KafkaCall
     from aegis_cluster.kafka.gateway import Caller, Gateway
     from aegis_cluster.wire.messages.quotas import Entity, Quota
 
@@ -58,7 +58,7 @@ class Pacing:
     def __init__(self, gateway: Gateway) -> None:
         self.quotas: dict[Entity, Quota] = {}
         self.pacer: Pacer[Budget] = Pacer(self._book)
-        self.room = gateway.state(MemoryPool)
+        self.pool = gateway.state(MemoryPool)
         self._cluster = gateway.cluster
         self._tasks = gateway.tasks
         self._index: int | None = None
@@ -122,13 +122,13 @@ class PacedCalls:
     end: sends its response.
     """
 
-    def __init__(self, pacing: Pacing, start: Callable[[Call, End], None], end: End) -> None:
+    def __init__(self, pacing: Pacing, start: Callable[[KafkaCall, End], None], end: End) -> None:
         self._pacing = pacing
         self._start = start
         self._end = end
         self._paused_until_ms = 0
 
-    def begin(self, call: Call) -> None:
+    def begin(self, call: KafkaCall) -> None:
         pacing = self._pacing
         direction = DIRECTIONS.get(type(call.request))
         budget = None if direction is None else pacing.budget(call.caller, direction)
@@ -146,7 +146,7 @@ class PacedCalls:
         else:
             self._start(call, end)
 
-    def _answer(self, budget: Budget, call: Call, response: Any) -> None:
+    def _answer(self, budget: Budget, call: KafkaCall, response: Any) -> None:
         pacing = self._pacing
         request = call.request
         since_ms = self._pacing.now_ms
@@ -162,7 +162,7 @@ class PacedCalls:
             return
 
         def go(owed_ms: int) -> None:
-            pacing.room.count(-kept, -kept)
+            pacing.pool.count(-kept, -kept)
             pause_ms = min(owed_ms, PAUSE_MS_MAX)
             self._paused_until_ms = max(self._paused_until_ms, pacing.now_ms + pause_ms)
             if response is not None:
@@ -171,7 +171,7 @@ class PacedCalls:
                 response.throttle_time_ms = max(pause_ms, waited_ms)
             self._end(call, response)
 
-        pacing.room.count(kept, kept)
+        pacing.pool.count(kept, kept)
         pacing.pacer.wait(budget, Turn(size, go, since_ms + hold_ms, OWED_MS_MAX), since_ms)
         pacing.keep_ticking()
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.leaders import Route
     from aegis_cluster.kafka.messages.share import AcknowledgementBatch, ShareTopic
     from aegis_cluster.kafka.share.holder import Holder
-    from aegis_cluster.kafka.share.sessions import Partition, Session
+    from aegis_cluster.kafka.share.sessions import Partition, ShareSession
     from aegis_cluster.wire.messages.subscriptions import Mark
 
     Outcomes = list[tuple[str, int, int]]
@@ -42,7 +42,10 @@ def batches_of(topics: Sequence[ShareTopic]) -> dict[Partition, list[Acknowledge
 
 
 async def acknowledge(
-    session: Session, batches: Mapping[Partition, Sequence[AcknowledgementBatch]], *, renews: bool
+    session: ShareSession,
+    batches: Mapping[Partition, Sequence[AcknowledgementBatch]],
+    *,
+    renews: bool,
 ) -> dict[Partition, ErrorCode]:
     """Return the code of each partition.
 
@@ -83,7 +86,7 @@ async def acknowledge(
 
 
 async def _settle(
-    session: Session, holder: Holder, rows: Mapping[int, tuple[Route, Outcomes]]
+    session: ShareSession, holder: Holder, rows: Mapping[int, tuple[Route, Outcomes]]
 ) -> set[int]:
     """Return the partitions that name a record which the member does not hold. If that is known
     here, none of their records is settled. As in Kafka, those below the position do not count."""

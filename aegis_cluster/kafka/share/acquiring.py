@@ -25,14 +25,14 @@ from aegis_cluster.kafka.share.holder import marks_of
 from aegis_cluster.kafka.share.loading import Load
 from aegis_cluster.kafka.share.queues import is_committed
 from aegis_cluster.kafka.share.scanning import offer_of
-from aegis_cluster.kafka.share.sessions import Sessions
+from aegis_cluster.kafka.share.sessions import ShareSessionCache
 from aegis_cluster.wire.layout import batch_header
 from aegis_cluster.wire.messages.subscriptions import LOST, Offer
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.messages.share import ShareFetchRequest
     from aegis_cluster.kafka.share.holder import Holder
-    from aegis_cluster.kafka.share.sessions import Partition, Session
+    from aegis_cluster.kafka.share.sessions import Partition, ShareSession
     from aegis_cluster.wire.messages.subscriptions import Mark, Run
 
 ROUND_S: Final = 0.5
@@ -55,7 +55,7 @@ class Acquiring:
     codes, reasons: of the partitions that cannot be read.
     """
 
-    def __init__(self, session: Session, request: ShareFetchRequest) -> None:
+    def __init__(self, session: ShareSession, request: ShareFetchRequest) -> None:
         self.loads: dict[Partition, Load] = {}
         self.codes: dict[Partition, ErrorCode] = {}
         self.reasons: dict[Partition, str] = {}
@@ -95,15 +95,15 @@ class Acquiring:
 
     @property
     def _is_done(self) -> bool:
-        told = self._session.partitions
-        has_news = any(told.get(partition) != code for partition, code in self.codes.items())
+        last_codes = self._session.partitions
+        has_news = any(last_codes.get(partition) != code for partition, code in self.codes.items())
         return bool(self.loads) or has_news or not self._is_wanted
 
     async def _round_in_turn(self, deadline: float) -> bool:
         session = self._session
         now = self._gateway.cluster.now
         key = session.group, frozenset(session.partitions)
-        line = self._gateway.state(Sessions).lines.setdefault(key, asyncio.Lock())
+        line = self._gateway.state(ShareSessionCache).lines.setdefault(key, asyncio.Lock())
         try:
             async with asyncio.timeout(min(deadline - now(), 4 * ROUND_S)):
                 await line.acquire()
@@ -130,8 +130,8 @@ class Acquiring:
             holder = holders[topic]
             routes = self._routes[topic]
             named = [offers.get((topic, at)) or Offer(route.log) for at, route in routes.items()]
-            has_room = self._bytes > 0 and self._gateway.state(MemoryPool).for_records()
-            want = max(0, self._want) if has_room and self._is_wanted else 0
+            has_capacity = self._bytes > 0 and self._gateway.state(MemoryPool).for_records()
+            want = max(0, self._want) if has_capacity and self._is_wanted else 0
             if not named or not (want or any(offer.end for offer in named)):
                 continue
             before = dict(holder.queue.scans)
@@ -256,8 +256,8 @@ class Acquiring:
             load = Load(
                 partial(self._search.read, route), *self._read.get((topic, number), (0, ()))
             )
-            room = min(self._bytes, self._gateway.state(MemoryPool).for_records())
-            await load.add(by_log[route.log], room, is_first=not self.loads)
+            capacity = min(self._bytes, self._gateway.state(MemoryPool).for_records())
+            await load.add(by_log[route.log], capacity, is_first=not self.loads)
             marks += marks_of("ack", load.replaced) + marks_of("ack", load.lost, LOST)
             marks += marks_of("release", load.left if self._is_wanted else load.left + load.read)
             if load.read and self._is_wanted:

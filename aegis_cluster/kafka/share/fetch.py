@@ -25,13 +25,13 @@ from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.share.acknowledging import acknowledge, batches_of
 from aegis_cluster.kafka.share.acquiring import Acquiring
 from aegis_cluster.kafka.share.queues import check_group
-from aegis_cluster.kafka.share.sessions import CLOSES, OPENS, Sessions
+from aegis_cluster.kafka.share.sessions import CLOSES, OPENS, ShareSessionCache
 from aegis_cluster.kafka.share.settings import DELIVERIES_MAX
 from aegis_cluster.security.acl.model import Kind
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
-    from aegis_cluster.kafka.share.sessions import Partition, Session
+    from aegis_cluster.kafka.share.sessions import Partition, ShareSession
 
 T = TypeVar("T")
 
@@ -76,7 +76,7 @@ async def share_acknowledge(
     try:
         access.require(Kind.GROUP, request.group_id or "")
         names = await _names_in(gateway, request)
-        session = gateway.state(Sessions).go_on(*names, request.share_session_epoch)
+        session = gateway.state(ShareSessionCache).go_on(*names, request.share_session_epoch)
     except Refusal as refusal:
         return ShareAcknowledgeResponse(error_code=refusal.code, error_message=str(refusal))
     async with session.busy:
@@ -106,9 +106,9 @@ async def _names_in(
 
 async def _session_of_fetch(
     gateway: Gateway, caller: Caller, request: ShareFetchRequest, *, acknowledges: bool
-) -> Session:
+) -> ShareSession:
     names = await _names_in(gateway, request)
-    sessions = gateway.state(Sessions)
+    sessions = gateway.state(ShareSessionCache)
     sizes = request.max_wait_ms, request.min_bytes, request.max_bytes, request.max_records
     if request.is_renew_ack and any(sizes):
         raise Refusal(ErrorCode.INVALID_REQUEST, "A fetch that renews locks asks for nothing.")
@@ -119,7 +119,7 @@ async def _session_of_fetch(
     return sessions.open(*names, caller)
 
 
-def _change_partitions(session: Session, request: ShareFetchRequest) -> None:
+def _change_partitions(session: ShareSession, request: ShareFetchRequest) -> None:
     for topic in request.topics:
         for row in topic.partitions:
             session.partitions.setdefault((topic.topic_id, row.partition_index))
@@ -133,18 +133,18 @@ def _change_partitions(session: Session, request: ShareFetchRequest) -> None:
 
 
 def _fetched(
-    session: Session, acquiring: Acquiring, acknowledged: Mapping[Partition, ErrorCode]
+    session: ShareSession, acquiring: Acquiring, acknowledged: Mapping[Partition, ErrorCode]
 ) -> dict[Partition, ShareFetchedPartition]:
     """Return a row for each partition with records or acknowledgements, or whose code is news."""
     rows = {}
-    for key, told in (
+    for key, last_code in (
         dict.fromkeys((*acknowledged, *acquiring.loads)) | session.partitions
     ).items():
         code = acquiring.codes.get(key, ErrorCode.NONE)
         load = acquiring.loads.get(key)
         if key in session.partitions:
             session.partitions[key] = code
-        if load is None and not code and told == code and key not in acknowledged:
+        if load is None and not code and last_code == code and key not in acknowledged:
             continue
         row = rows[key] = ShareFetchedPartition(
             key[1], code, acquiring.reasons.get(key), acknowledged.get(key, ErrorCode.NONE)

@@ -37,7 +37,7 @@ prolongs locks."""
 
 
 @dataclass(eq=False)
-class Queue:
+class SharedQueue:
     """The state of a queue that the members at this gateway share.
 
     scans: by log, where the next offer begins, and whether it is needed now.
@@ -52,7 +52,7 @@ class Queue:
 class Holder:
     """A member's consumer of a queue. Its calls must not overlap. They raise `AegisError`."""
 
-    def __init__(self, gateway: Gateway, queue: Queue, member: str, client: str) -> None:
+    def __init__(self, gateway: Gateway, queue: SharedQueue, member: str, client: str) -> None:
         self.queue = queue
         self._gateway = gateway
         name = f"{OF_GATEWAY}{member:.200}/{uuid.uuid4().hex[:12]}"
@@ -157,11 +157,11 @@ def _marks(kind: str, log: LogId, counts: Iterable[tuple[int, int]]) -> list[Mar
 
 def _in_parts(marks: Sequence[Mark]) -> list[tuple[Mark, ...]]:
     parts: list[list[Mark]] = []
-    room = 0
+    capacity = 0
     for mark in marks:
-        if mark.end - mark.first > room:
+        if mark.end - mark.first > capacity:
             parts.append([])
-            room = SUBSCRIPTION_IN_FLIGHT_MAX
+            capacity = SUBSCRIPTION_IN_FLIGHT_MAX
         parts[-1].append(mark)
-        room -= mark.end - mark.first
+        capacity -= mark.end - mark.first
     return list(map(tuple, parts))

@@ -53,24 +53,24 @@ class Load:
         self._message_bytes = KIB // 4
         self._is_over = False
 
-    async def add(self, runs: Sequence[Run], room: int, *, is_first: bool) -> None:
+    async def add(self, runs: Sequence[Run], capacity: int, *, is_first: bool) -> None:
         """Add records.
 
         runs: in order.
-        room: in bytes.
+        capacity: in bytes.
         is_first: one batch is taken whatever its size.
         """
         for run in runs:
             offset = run.first
             try:
                 while offset < run.end and not self._is_over:
-                    offset = await self._step(run, offset, room, is_first)
+                    offset = await self._step(run, offset, capacity, is_first)
             except AegisError as error:
                 self.error = error
                 self._is_over = True
             _extend(self.left, run, offset, run.end)
 
-    async def _step(self, run: Run, offset: int, room: int, is_first: bool) -> int:
+    async def _step(self, run: Run, offset: int, capacity: int, is_first: bool) -> int:
         """Deal with the next messages of a run, and return the offset after them."""
         if offset < self._start:
             return _extend(self.lost, run, offset, self._start)
@@ -83,7 +83,7 @@ class Load:
         spans = [(max(low, offset), high) for low, high in messages_in(batch) if high > offset]
         spans = [span for span in spans if span[0] < run.end]
         if spans and not self._has(batch):
-            if self.size + len(batch) > room and (self.batches or not is_first):
+            if self.size + len(batch) > capacity and (self.batches or not is_first):
                 self._is_over = True
                 return offset
             self.batches.append(batch)

@@ -102,8 +102,8 @@ async def check_permission(
     if access.is_checked:
         with contextlib.suppress(SubscriptionNotFound, TopicNotFound):
             if not (await configured(gateway, topic, group, {})).token.startswith(OF_GATEWAY):
-                told_as = Kind.TOPIC if operation is Operation.READ else Kind.GROUP
-                access.require_also(Need(operation, Kind.QUEUE, group), told_as)
+                reported_as = Kind.TOPIC if operation is Operation.READ else Kind.GROUP
+                access.require_also(Need(operation, Kind.QUEUE, group), reported_as)
 
 
 async def configured(

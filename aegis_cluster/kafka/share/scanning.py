@@ -58,7 +58,7 @@ def offer_of(
     wholes = list[Span]()
     may_abort = False
     end = first
-    room = SUBSCRIPTION_REPORT_OFFSETS_MAX
+    capacity = SUBSCRIPTION_REPORT_OFFSETS_MAX
     for batch in batches:
         header = batch_header(batch)
         spans = messages_in(batch)
@@ -70,14 +70,14 @@ def offer_of(
                 spans = []
         spans = [(max(low, first), high) for low, high in spans if high > first]
         count = sum(high - low for low, high in spans)
-        if count > room and runs:
+        if count > capacity and runs:
             break
         if count > 1:
             wholes.append((spans[0][0], spans[-1][1]))
         for low, high in spans:
-            end = min(high, low + room)
+            end = min(high, low + capacity)
             add_span(runs, low, end)
-            room -= end - low
+            capacity -= end - low
             if end < high:
                 return Offer(log, first, end, tuple(runs), tuple(wholes), may_abort=may_abort)
         end = max(end, offset_after(batch))

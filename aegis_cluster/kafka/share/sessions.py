@@ -16,9 +16,9 @@ from aegis_cluster.errors import AegisError, SubscriptionNotFound, TopicNotFound
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, fetch_code_of
 from aegis_cluster.kafka.groups.membership import client_of
 from aegis_cluster.kafka.leaders import Leaders
-from aegis_cluster.kafka.records.reading import Reading
+from aegis_cluster.kafka.records.reading import ConsumerReads
 from aegis_cluster.kafka.share import queues
-from aegis_cluster.kafka.share.holder import Holder, Queue
+from aegis_cluster.kafka.share.holder import Holder, SharedQueue
 from aegis_cluster.kafka.share.settings import rules_with
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
 from aegis_cluster.limits import KAFKA_SHARE_SESSIONS_MAX
@@ -43,7 +43,7 @@ ALIVE_S: Final = 3.0
 """A member sends nothing while it works on records, so the gateway speaks for it this often."""
 
 
-class Session:
+class ShareSession:
     """A share session.
 
     epoch: that of the next request.
@@ -65,7 +65,7 @@ class Session:
         self.busy = asyncio.Lock()
         self.partitions: dict[Partition, ErrorCode | None] = {}
         self.holders: dict[bytes, Holder] = {}
-        self.reading = Reading(gateway, caller.connection, 0)
+        self.reading = ConsumerReads(gateway, caller.connection, 0)
         self.configs: dict[str, str] = {}
         self._configs_until = 0.0
 
@@ -142,8 +142,10 @@ class Session:
             if info.name not in await queues.topics_of(gateway, group):
                 raise Refusal(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "Join the group.") from None
             opened = await queues.create(gateway, info, group, self.configs)
-        known = gateway.state(Sessions).queues
-        queue = known.setdefault((info.name, group, opened.token), Queue(info.name, group, opened))
+        known = gateway.state(ShareSessionCache).queues
+        queue = known.setdefault(
+            (info.name, group, opened.token), SharedQueue(info.name, group, opened)
+        )
         holder = Holder(gateway, queue, self.member, str(client_of(self.caller)))
         return self.holders.setdefault(topic_id(info), holder)
 
@@ -165,22 +167,22 @@ class Session:
                 await holder.leave()
 
 
-class Sessions:
+class ShareSessionCache:
     """The sessions of a gateway.
 
     lines: sessions that wait for the same partitions take turns, so that a new record wakes one.
     """
 
     def __init__(self, gateway: Gateway) -> None:
-        self.queues: WeakValueDictionary[tuple[str, str, str], Queue] = WeakValueDictionary()
+        self.queues: WeakValueDictionary[tuple[str, str, str], SharedQueue] = WeakValueDictionary()
         self.lines: WeakValueDictionary[object, asyncio.Lock] = WeakValueDictionary()
         self._gateway = gateway
-        self._sessions: dict[tuple[str, str], Session] = {}
+        self._sessions: dict[tuple[str, str], ShareSession] = {}
 
     def count(self) -> int:
         return len(self._sessions)
 
-    def open(self, group: str, member: str, caller: Caller) -> Session:
+    def open(self, group: str, member: str, caller: Caller) -> ShareSession:
         """Begin a session. A member keeps what it holds in its last one. Raises `Refusal`."""
         session = self._sessions.get((group, member))
         if caller.connection.is_closed:
@@ -189,7 +191,9 @@ class Sessions:
             if len(self._sessions) >= KAFKA_SHARE_SESSIONS_MAX:
                 why = f"This node has {KAFKA_SHARE_SESSIONS_MAX} share sessions, the limit."
                 raise Refusal(ErrorCode.SHARE_SESSION_LIMIT_REACHED, why)
-            session = self._sessions[group, member] = Session(self._gateway, group, member, caller)
+            session = self._sessions[group, member] = ShareSession(
+                self._gateway, group, member, caller
+            )
         session.caller.connection.on_close.pop(session, None)
         caller.connection.on_close[session] = partial(self._lose, session)
         session.caller = caller
@@ -197,9 +201,9 @@ class Sessions:
         session.partitions = {}
         return self._advanced(session)
 
-    def go_on(self, group: str, member: str, epoch: int) -> Session:
-        """Return the session of a later request. After `CLOSES`, `Session.end` must follow. Raises
-        `Refusal`."""
+    def go_on(self, group: str, member: str, epoch: int) -> ShareSession:
+        """Return the session of a later request. After `CLOSES`, `ShareSession.end` must follow.
+        Raises `Refusal`."""
         session = self._sessions.get((group, member))
         if epoch != OPENS and session is None:
             raise Refusal(ErrorCode.SHARE_SESSION_NOT_FOUND, "Open another session.")
@@ -209,17 +213,17 @@ class Sessions:
             self._remove(session)
         return self._advanced(session)
 
-    def _advanced(self, session: Session) -> Session:
+    def _advanced(self, session: ShareSession) -> ShareSession:
         session.epoch = session.epoch % EPOCH_MAX + 1
         session.requests += 1
         return session
 
-    def _remove(self, session: Session) -> None:
+    def _remove(self, session: ShareSession) -> None:
         del self._sessions[session.group, session.member]
         session.caller.connection.on_close.pop(session, None)
         session.partitions = {}
         session.requests += 1
 
-    def _lose(self, session: Session) -> None:
+    def _lose(self, session: ShareSession) -> None:
         self._remove(session)
         self._gateway.tasks.start(session.end())

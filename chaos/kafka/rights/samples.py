@@ -23,7 +23,7 @@ from chaos.kafka.rights.login import upsertion
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from aegis_cluster.kafka.messages.base import Request
+    from aegis_cluster.kafka.messages.base import KafkaRequest
     from chaos.kafka.pair import Broker
 
 PREFIX: Final = "own."
@@ -103,7 +103,9 @@ class Stage:
             SHARERS, "member", 1, False, [q.ShareTopic(self.topic_id, rows)]
         )
 
-    def shown(self, request: Request[Any], is_there: Callable[[Any], object]) -> Request[Any]:
+    def shown(
+        self, request: KafkaRequest[Any], is_there: Callable[[Any], object]
+    ) -> KafkaRequest[Any]:
         """Return a request once it finds what was changed before: Kafka acknowledges earlier."""
         repeated(lambda: self.admin.ask(request), is_there, PATIENCE_S)
         return request
@@ -125,9 +127,9 @@ class Sample(NamedTuple):
     """kinds: of the resources that it names. make: prepares and returns it. lists: the name that
     its response leaves out in the place of a refusal."""
 
-    request: type[Request[Any]]
+    request: type[KafkaRequest[Any]]
     kinds: tuple[Kind, ...]
-    make: Callable[[Stage], Request[Any]]
+    make: Callable[[Stage], KafkaRequest[Any]]
     about: str = ""
     versions: range = range(1_000)
     lists: str = ""
@@ -166,11 +168,13 @@ def _delete(name: str) -> t.DeleteTopicsRequest:
     return t.DeleteTopicsRequest([t.DeleteTopicState(name)], [name], 30_000)
 
 
-def _after(_prepared: object, request: Request[Any]) -> Request[Any]:
+def _after(_prepared: object, request: KafkaRequest[Any]) -> KafkaRequest[Any]:
     return request
 
 
-def _fixed(kinds: tuple[Kind, ...], request: Request[Any], about: str = "", **more: Any) -> Sample:
+def _fixed(
+    kinds: tuple[Kind, ...], request: KafkaRequest[Any], about: str = "", **more: Any
+) -> Sample:
     return Sample(type(request), kinds, lambda _: request, about, **more)
 
 

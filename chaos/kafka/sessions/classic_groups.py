@@ -44,7 +44,7 @@ class Group:
         self._joins = 0
         self._version = pair.version(wire.JoinGroupRequest, 5)
         subscription = codec.encode(wire.ConsumerProtocolSubscription([pair.name]), 0)
-        self._metadata = bytes(2) + b"".join(subscription.pieces())
+        self._metadata = bytes(2) + b"".join(subscription.chunks())
 
     def _join_request(self, member: Member, broker: Broker) -> wire.JoinGroupRequest:
         protocols = [wire.JoinGroupRequestProtocol("range", self._metadata)]

@@ -54,7 +54,7 @@ def saved_amid(work, seconds=2, **settings):
     with simulated(nodes=1) as world:
         task = world.program().start(program())
         world.run(asyncio.sleep(seconds))
-        ask(world, lambda engine: create_backup(engine.cluster, archive, patience_s=9))
+        ask(world, lambda engine: create_backup(engine.cluster, archive, timeout_s=9))
         assert not task.done() or task.result() is None
     return SavedCluster(Backup(archive))
 

@@ -40,7 +40,7 @@ def kill_at_every_step():
     archive = MemoryArchive()
     with simulated(nodes=1) as world:
         run.ask(world, lambda engine: engine.create_topic("orders"))
-        run.ask(world, lambda engine: create_backup(engine.cluster, archive, patience_s=10))
+        run.ask(world, lambda engine: create_backup(engine.cluster, archive, timeout_s=10))
     saved, rng, whole = SavedCluster(Backup(archive)), random.Random(0), new_disk()
     for step in reversed(range(run.restore(saved, whole, 1))):
         disk = new_disk()
@@ -99,8 +99,10 @@ def moved_files_are_forgotten(patch):
 
 
 def aborted_records_come_into_a_restored_topic(patch):
-    right = topic.Kept.has
-    patch.setattr(topic.Kept, "has", lambda kept, batch: right(kept._replace(aborted={}), batch))
+    right = topic.CommittedPart.has
+    patch.setattr(
+        topic.CommittedPart, "has", lambda kept, batch: right(kept._replace(aborted={}), batch)
+    )
 
 
 @pytest.mark.sampled

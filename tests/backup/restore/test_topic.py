@@ -39,7 +39,7 @@ def in_cluster(work):
 
 async def restorer(engine, progress=lambda *_: None):
     archive = MemoryArchive()
-    await create_backup(engine.cluster, archive, patience_s=10)
+    await create_backup(engine.cluster, archive, timeout_s=10)
     saved = SavedCluster(Backup(archive))
     return lambda: topic.TopicRestore(saved, "orders", "again", progress).run(engine.cluster, 10)
 

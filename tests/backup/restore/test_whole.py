@@ -142,7 +142,7 @@ class Life:
         await self.engine.create_topic("jobs", retention="unlimited")
         await self.engine.create_topic("prices", cleanup="compact", tombstone_retention="1s")
         steps = [getattr(self, name) for name in dir(self) if name.startswith("do_")] * 2
-        back_up = partial(create_backup, self.cluster, archive, patience_s=10)
+        back_up = partial(create_backup, self.cluster, archive, timeout_s=10)
         for step in self.rng.sample(steps + [back_up] * 3, len(steps) + 3):
             await step()
         await set_mode(self.cluster, Mode.AUDIT, self.engine.deadline(5), without_keys=True)
@@ -173,11 +173,11 @@ def states_of(world):
     for node in world.nodes:
         for _, replica in node.partitions():
             if replica.name.topic not in ("__cluster", "__transactions", "__audit", "prices"):
-                pieces = [unpack_body(data)[1:] for data in replica.state.slices()]
-                pieces = [piece for piece in pieces if piece[0] not in ("settled", "later")]
+                parts = [unpack_body(data)[1:] for data in replica.state.slices()]
+                parts = [part for part in parts if part[0] not in ("settled", "later")]
                 if replica.name.topic == "__subscriptions":  # the age of the backup ends no delay
-                    pieces = re.sub(r"\b\d{13}\b", "a time", repr(pieces))
-                assert states.setdefault(replica.name, pieces) == pieces
+                    parts = re.sub(r"\b\d{13}\b", "a time", repr(parts))
+                assert states.setdefault(replica.name, parts) == parts
     return states
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from aegis_cluster.broker.maintenance import leadership
 from aegis_cluster.kafka.errors import ErrorCode
-from aegis_cluster.kafka.records.reading import Reading
+from aegis_cluster.kafka.records.reading import ConsumerReads
 from aegis_cluster.kafka.records.write_rules import TopicRules
 from aegis_cluster.kafka.security.access import Access
 from aegis_cluster.testing import simulated
@@ -71,8 +71,8 @@ def test_each_answer_equals_that_of_the_model(seed, nodes):
 @pytest.mark.parametrize(
     ("owner", "name", "stale"),
     [
-        (Reading, "isolate", lambda *_: None),
-        (Reading, "_note_change", lambda self, cursor: self.changed.setdefault(cursor)),
+        (ConsumerReads, "isolate", lambda *_: None),
+        (ConsumerReads, "_note_change", lambda self, cursor: self.changed.setdefault(cursor)),
         (Access, "view", None),
         (TopicRules, "_drop_changed", lambda self: setattr(self, "_index", self._metadata.index)),
     ],

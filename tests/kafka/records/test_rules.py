@@ -45,11 +45,11 @@ def test_a_write_without_a_task_is_answered_as_one_that_has_waited(wire, monkeyp
         at_once.append(shortcut(writer, write))
         return at_once[-1]
 
-    at_once, shortcut = [], writes.Writer._send_at_once
-    monkeypatch.setattr(writes.Writer, "_send_at_once", noted)
+    at_once, shortcut = [], writes.ProduceWriter._send_at_once
+    monkeypatch.setattr(writes.ProduceWriter, "_send_at_once", noted)
     quick = answers("quick")
     assert at_once.count(True) >= 4  # the first ones wait, and so do those after a refusal
-    monkeypatch.setattr(writes.Writer, "_send_at_once", lambda *_: False)
+    monkeypatch.setattr(writes.ProduceWriter, "_send_at_once", lambda *_: False)
     assert answers("waiting") == quick
 
 
@@ -116,7 +116,7 @@ def test_the_newest_record_is_found_in_a_few_steps(wire, monkeypatch, times, new
 
 
 def test_what_was_stored_without_checks_is_read_by_our_client(broker, wire, monkeypatch):
-    if not hasattr(writes.Writer.write, "__code__"):
+    if not hasattr(writes.ProduceWriter.write, "__code__"):
         does_not_apply("compiled code cannot be edited")
     monkeypatch.setattr(writes, "check", lambda given, *_: Checked(given, batch_header(given), 0))
     wire.ask(create("t"))

@@ -29,8 +29,8 @@ def some_batch(chance, base):
 def test_random_batches(monkeypatch):
     chance, bases = random.Random(0), range(0, 4 * WIDTH, WIDTH)
     for _ in range(300):
-        first, room = chance.randrange(WIDTH), chance.choice([2, 5, 99])
-        monkeypatch.setattr(scanning, "SUBSCRIPTION_REPORT_OFFSETS_MAX", room)
+        first, capacity = chance.randrange(WIDTH), chance.choice([2, 5, 99])
+        monkeypatch.setattr(scanning, "SUBSCRIPTION_REPORT_OFFSETS_MAX", capacity)
         batches, aborted = (
             [some_batch(chance, base) for base in bases],
             chance.choice([None, [(1, 4, 8)]]),
@@ -50,8 +50,8 @@ def test_random_batches(monkeypatch):
         offer = scanning.offer_of(7, first, [data for data, _, _ in batches], aborted)
         offered = [offset for run in offer.runs for offset in range(*run)]
         assert offered == [offset for offset in every if offset < offer.end]
-        if len(every) > room:
-            assert max(0, room - WIDTH) < len(offered) <= room
+        if len(every) > capacity:
+            assert max(0, capacity - WIDTH) < len(offered) <= capacity
             continue
         assert offer.end == bases.stop
         assert list(offer.batches) == [(each[0], each[-1] + 1) for each in kept if each[1:]]

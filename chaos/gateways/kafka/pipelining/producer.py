@@ -36,7 +36,7 @@ from chaos.gateways.kafka.requests.conversation import (
 )
 
 if TYPE_CHECKING:
-    from aegis_cluster.kafka.messages.base import Request
+    from aegis_cluster.kafka.messages.base import KafkaRequest
     from aegis_cluster.testing.verdicts.history import Write
     from chaos.gateways.kafka.requests.conversation import R
     from chaos.gateways.workload import GatewayWorkload
@@ -86,7 +86,7 @@ async def dial(host: str, answer_s: float = REQUEST_S) -> Line:
     return Line(*opened, FIRST_PROTOCOL, answer_s)
 
 
-async def ask_any(workload: GatewayWorkload, request: Request[R]) -> R:
+async def ask_any(workload: GatewayWorkload, request: KafkaRequest[R]) -> R:
     """Ask one gateway after the other, until one answers."""
     while True:
         with suppress(*BROKEN), closing(await dial(workload.some_host(), 2 * CONNECT_S)) as line:

@@ -20,7 +20,7 @@ import msgspec
 from aegis_cluster.kafka import codec
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import cluster, groups, records, transactions
-from aegis_cluster.kafka.messages.base import Part, Request, Response
+from aegis_cluster.kafka.messages.base import KafkaRequest, MessagePart, Response
 from aegis_cluster.testing.simulator.gateways import KAFKA_PORT
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.layout import batch_header
@@ -54,7 +54,7 @@ FAULTS: Final = frozenset(
     }
 )
 """The codes that a fault may bring about in the place of any other."""
-Versions = Mapping[type[Request[Any]], int]
+Versions = Mapping[type[KafkaRequest[Any]], int]
 FIRST_PROTOCOL: Final[Versions] = {
     records.ProduceRequest: 9,
     transactions.EndTxnRequest: 3,
@@ -77,7 +77,7 @@ def codes_in(part: Any) -> Iterator[int]:
         if name.endswith("error_code"):
             yield value
         for inner in value if isinstance(value, list | tuple) else (value,):
-            if isinstance(inner, Part):
+            if isinstance(inner, MessagePart):
                 yield from codes_in(inner)
 
 
@@ -106,9 +106,9 @@ class Line:
         self._reader, self._writer, self._versions = reader, writer, versions
         self._answer_s = answer_s
         self._numbers = itertools.count()
-        self._unanswered: deque[tuple[int, Request[Any], int]] = deque()
+        self._unanswered: deque[tuple[int, KafkaRequest[Any], int]] = deque()
 
-    def send(self, request: Request[Any], version: int | None = None) -> None:
+    def send(self, request: KafkaRequest[Any], version: int | None = None) -> None:
         """version: None for the usual one."""
         api, number = request.api, next(self._numbers)
         version = (
@@ -118,7 +118,7 @@ class Line:
         )
         head = struct.pack(">hhih", api.key, version, number, 0)
         tags = codec.NO_TAGS if api.is_flexible(version) else b""
-        body = b"".join((head, tags, *codec.encode(request, version).pieces()))
+        body = b"".join((head, tags, *codec.encode(request, version).chunks()))
         self._writer.write(struct.pack(">i", len(body)) + body)
         if getattr(request, "acks", None) != 0:
             self._unanswered.append((number, request, version))
@@ -142,13 +142,13 @@ class Line:
         return codec.decode(request.response(), version, body, 4, tags=tags)
 
     async def ask(
-        self, what: str, request: Request[R], *codes: ErrorCode, version: int | None = None
+        self, what: str, request: KafkaRequest[R], *codes: ErrorCode, version: int | None = None
     ) -> R:
         self.send(request, version)
         response: R = await self.receive(what, *codes)
         return response
 
-    async def insist(self, what: str, request: Request[R], *codes: ErrorCode) -> R:
+    async def insist(self, what: str, request: KafkaRequest[R], *codes: ErrorCode) -> R:
         """Ask for a while, if the request may be repeated and needs leaders that are new."""
         for _ in range(round(PATIENCE_S / AGAIN_S)):
             with suppress(Interrupted):

@@ -61,7 +61,7 @@ class ClassicMembers(Conversation):
 
     def _data(self, member: Member) -> bytes:
         subscription = groups.ConsumerProtocolSubscription([self.name], member.mark)
-        return b"".join((bytes(2), *codec.encode(subscription, 0).pieces()))
+        return b"".join((bytes(2), *codec.encode(subscription, 0).chunks()))
 
     def _join(self, member: Member, protocol: str = "range") -> groups.JoinGroupRequest:
         protocols = [groups.JoinGroupRequestProtocol(protocol, self._data(member))]
@@ -130,11 +130,11 @@ class ClassicMembers(Conversation):
         await self._begin_to_join(second)
         expect("a join waits for the others", await second.line.is_silent(SILENCE_S), True)
 
-        async def is_told() -> bool:
+        async def is_reported() -> bool:
             first.line.send(self._heartbeat(first))
             return REBALANCE in codes_in(await first.line.receive_any())
 
-        await self.eventually("a member hears of a rebalance", is_told)
+        await self.eventually("a member hears of a rebalance", is_reported)
         await ask("a last commit", self.commit(7, first.name, first.epoch))
         await ask("an assignment during a rebalance", self._sync(first), REBALANCE)
         await self._begin_to_join(first)

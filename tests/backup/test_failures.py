@@ -95,7 +95,7 @@ def test_retries_end_with_the_real_reason_or_with_their_check(store, monkeypatch
     store.script += [(503, "SlowDown")] * 2
     with pytest.raises(KeyError):
         store.open().write("a", b"", Mock(side_effect=[None, KeyError]))
-    monkeypatch.setattr(object_store, "PATIENCE_S", 0)
+    monkeypatch.setattr(object_store, "RETRY_TIMEOUT_S", 0)
     with pytest.raises(StorageFailed, match=r"SlowDown \(503\). Run the command again"):
         store.open().read("a")
 
@@ -126,7 +126,7 @@ def test_backups_go_on_where_nothing_may_be_deleted():
     async def work(shelf):
         shelf.archive.delete = Mock(side_effect=StorageFailed("Access Denied"))
         shelf.archive.files["running/create-12345678"] = b"", 0
-        await create_backup(shelf.engine.cluster, shelf.archive, patience_s=9)
+        await create_backup(shelf.engine.cluster, shelf.archive, timeout_s=9)
         assert list(verify_backups(shelf.archive).values()) == [None]
 
     with_shelf(work)
@@ -167,7 +167,7 @@ def test_a_restore_that_is_killed_again_and_again_reads_each_chunk_once(monkeypa
     async def work(shelf):
         for _ in range(80):
             await shelf.engine.publish("orders", rng.randbytes(4_000))
-        await create_backup(shelf.engine.cluster, shelf.archive, patience_s=9)
+        await create_backup(shelf.engine.cluster, shelf.archive, timeout_s=9)
         archives.append(shelf.archive)
 
     with_shelf(work)
