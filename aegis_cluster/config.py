@@ -159,7 +159,7 @@ class SecuritySettings:
     insecure: bool = setting(BOOLEAN, default=False)
     """Whether to connect to other machines without keys."""
     credential: str | None = setting(HIDDEN, default=None)
-    """What `aegis keys issue` has printed, in the place of `key` and `servers`."""
+    """The credential that `aegis keys issue` has printed, in the place of `key` and `servers`."""
     credential_file: Path | None = setting(PATH, default=None)
     secret: str | None = setting(HIDDEN, default=None)
     """The cluster's secret, which makes the client an administrator."""
@@ -286,7 +286,7 @@ class HostPort(NamedTuple):
 
 
 class KafkaListener(NamedTuple):
-    """Another address for Kafka clients. A client that comes through it is told the addresses
+    """Another address for Kafka clients. A client that comes through it gets the addresses
     that the listeners of this name have on all nodes."""
 
     name: str

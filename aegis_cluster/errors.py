@@ -69,7 +69,7 @@ class NotEnoughReplicas(Refused):
 
 
 class NotLeader(Refused):
-    """This replica does not lead the partition. `details["leader"]` may name the leader."""
+    """The replica does not lead the partition. `details["leader"]` may name the leader."""
 
     retriable = True
 
@@ -91,7 +91,7 @@ class NoOpenTransaction(Refused):
 
 
 class UnknownProducer(Refused):
-    """The leader has forgotten this producer, so it cannot tell a retry from a new batch."""
+    """The leader has forgotten this producer, so it cannot distinguish a retry from a new batch."""
 
 
 class MemberFenced(Refused):
@@ -115,7 +115,7 @@ class SubscriptionInUse(Refused):
 
 
 class LockLost(Refused):
-    """This consumer can no longer settle the message: its lock has ended, or it was settled."""
+    """The consumer can no longer settle the message: its lock has ended, or it was settled."""
 
 
 class WrongExpectedVersion(Refused):
@@ -186,7 +186,7 @@ class Throttled(Refused):
 
 
 class BufferFull(Throttled, BufferError):
-    """The producer's buffer has no room for the message, which was not accepted."""
+    """The producer's buffer has no space for the message, which was not accepted."""
 
 
 class DiskFull(Refused):
@@ -360,7 +360,7 @@ class Misuse(AegisError, TypeError):
 
 
 class InvariantBroken(BaseException):
-    """This program has a bug. Nothing catches this error, so that the process ends: a process can
+    """The program has a bug. Nothing catches this error, so that the process ends: a process can
     be restarted, but a wrong log cannot be repaired."""
 
     def __init__(self, message: str, **details: Any) -> None:

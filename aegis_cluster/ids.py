@@ -41,7 +41,7 @@ nodes. Then they follow the size of the cluster; see `cluster.internal_logs`."""
 
 TERM_LEAP: Final = 1 << 20
 """A recovery from a lost majority raises a log's term by this much. Elections never get half as
-far, so the term alone tells a replica whether its log is from before a recovery."""
+far, so the term alone shows a replica whether its log is from before a recovery."""
 
 NO_INDEX: Final = LogIndex(0)
 """The index before the first frame."""

@@ -270,7 +270,7 @@ class NodeConfig:
     kafka_listeners: tuple[KafkaListener, ...] = setting(LISTENERS, default=())
     """More addresses for these clients, beside `kafka`."""
     rack: str | None = setting(NODE_NAME, default=None)
-    """What may fail together with it, such as a rack or a zone. Replicas spread over racks."""
+    """The node's failure domain, such as a rack or a zone. Replicas spread over racks."""
     join: tuple[NodeAddress, ...] = setting(JOIN, default=())
     """Base addresses of any nodes of the cluster; one that runs is enough."""
     id: int | None = setting(integer(1, limits.NODE_ID_MAX), default=None)
@@ -302,7 +302,8 @@ class NodeConfig:
     )
     """How long a connection may be silent; None: 1.2 s, or twice the election timeout."""
     memory_bytes: int | None = setting(size(128 * limits.MIB, 1 << 50), default=None, key="memory")
-    """What all its processes may use together; None: what its control group allows."""
+    """The memory that all processes of the node may use together; None: its control group's
+    limit."""
     leader_return_ms: int | None = setting(
         duration(1_000, 3_600_000), default=None, key="leader_return"
     )
@@ -336,7 +337,7 @@ class NodeConfig:
 
     @property
     def address(self) -> NodeAddress:
-        """This node's base address."""
+        """The node's base address."""
         return NodeAddress(self.host, self.base_port)
 
     @property
@@ -351,14 +352,14 @@ class NodeConfig:
 
     @property
     def listeners_reached_at(self) -> dict[str, HostPort]:
-        """The same for each of `kafka_listeners`, by its name."""
+        """The address at which clients reach each of `kafka_listeners`, by its name."""
         return {
             name: advertised or self._default_advertised(address)
             for name, address, advertised in self.kafka_listeners
         }
 
     def _default_advertised(self, address: HostPort) -> HostPort:
-        """What clients are told of a listener that advertises nothing else."""
+        """The address that clients get for a listener that advertises nothing else."""
         if (address.host, self.host) == ("0.0.0.0", "::1"):  # it listens at no address of IPv6
             return from_here(address)
         return address._replace(host=self.host) if is_wildcard(address.host) else address
@@ -395,7 +396,7 @@ class NodeConfig:
 
     @property
     def numbered_peers(self) -> tuple[NodeAddress, ...]:
-        """`peers`, if its positions are the ids of the nodes as far as this node can tell."""
+        """`peers`, if its positions are the ids of the nodes as far as this node knows."""
         return self.peers if self._position == self.node_id else ()
 
     @property
@@ -487,7 +488,8 @@ def _node_variables(environ: Mapping[str, str]) -> dict[str, Written]:
 
 
 def node_config_of(text: str, file: Path) -> NodeConfig:
-    """The same as `load_node_config`, for a file that is still to be written with this text."""
+    """Load settings as `load_node_config` does, for a file that is still to be written with this
+    text."""
     import tomllib
 
     pairs = flatten(tomllib.loads(text), "")

@@ -1,4 +1,4 @@
-"""What a `Background` accepts, and how it runs an application's own functions."""
+"""The kinds of work that a `Background` accepts, and how it runs an application's own functions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What has changed lately in a table, so that those who follow it need not look at all of it.
+"""The recent changes of a table, so that its followers need not scan the whole table.
 
 The idea: no more changes are kept than the table has entries. Whoever is further behind looks at
 the whole table, which then costs no more than the changes would.

@@ -1,6 +1,6 @@
 """The next step of one member towards its target (KIP-848), for our groups and for Kafka's.
 
-    holds too much ──► told to give it up (revoking) ──► has given it up ──► reaches the epoch
+    holds too much ──► asked to give it up (revoking) ──► has given it up ──► reaches the epoch
                                                                         ──► gets what is free
 
 A member gives up partitions before it gets new ones, and only gets partitions that nobody holds. So

@@ -23,7 +23,7 @@ def made(beginning: str, ending: str = "", *, bytes_max: int) -> str:
         return whole
     digest = blake2b(beginning.encode(), digest_size=_DIGEST_BYTES).hexdigest()
     kept = bytes_max - len(f"-{digest}{ending}".encode())
-    invariant(kept > 0, "a name's ending leaves room for its beginning", ending=ending)
+    invariant(kept > 0, "a name's ending leaves space for its beginning", ending=ending)
     return f"{beginning.encode()[:kept].decode(errors='ignore')}-{digest}{ending}"
 
 

@@ -64,7 +64,7 @@ class Options:
     __slots__ = ()
 
     def __post_init__(self) -> None:
-        """Raises `ConfigError` for the first option that is not allowed."""
+        """Check the options. Raises `ConfigError` for the first option that is not allowed."""
         for item in fields(self):  # type: ignore[arg-type]  # subclasses are dataclasses
             plain = plain_value(self, item.name)
             if item.metadata["kind"].is_kept and plain is not None:

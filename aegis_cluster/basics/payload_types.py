@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     PayloadT = TypeVar("PayloadT", default=Any, covariant=True)
     ModelT = TypeVar("ModelT", default=Any)
     TypeOf: TypeAlias = TypeForm[ModelT]
-    """What `type=` takes: a class, or an expression such as `Order | None`."""
+    """The value of `type=`: a class, or an expression such as `Order | None`."""
 else:
     from typing import TypeVar
 

@@ -38,12 +38,12 @@ by compaction either: a later record with the same key could make an id stand fo
 
 
 class Role(NamedTuple):
-    """What a topic is for.
+    """The purpose of a topic.
 
     is_listed: people see it as a topic of theirs, and the dashboard offers to publish to it.
     is_readable: clients may read it. Otherwise it holds commands of the shards.
     is_writable: clients may write to it.
-    needs_exact_acl: it tells of all users' resources, so no wildcard or prefix grants access.
+    needs_exact_acl: it reveals all users' resources, so no wildcard or prefix grants access.
     replicas: whether their number follows the user, the size of the cluster, or users' topics.
     is_transactional: it can take part in a transaction.
     is_table: its snapshots hold all that its frames have said.
@@ -77,7 +77,8 @@ NAMED: Final = {
     CDC_TOPIC: Role("connectors"),
 }
 STORED: Final = {role.name: role for role in (USER, PROCESSOR, SCHEDULES)}
-"""These roles begin the token of a topic's creation, as `ROLE:`. All releases store that token."""
+"""The roles that begin the token of a topic's creation, as `ROLE:`. All releases store that
+token."""
 
 INTERNAL_TOPICS: Final = tuple(
     name for name, role in NAMED.items() if not role.is_readable and name != METADATA_TOPIC
@@ -101,7 +102,8 @@ def role_of(name: str, token: str, settings: Any) -> Role:
 
 
 def guessed_role(name: str, settings: Any) -> Role:
-    """Tell a processor's topic by its name and settings, since clients before 0.4 store no role."""
+    """Recognize a processor's topic by its name and settings, since clients before 0.4 store no
+    role."""
     if re.fullmatch(r".+\.(progress|questions)", name):
         return PROCESSOR if settings.retention_ms == 3_600_000 else USER
     has_state = re.fullmatch(r".+\.(repartition|changelog(-\d+)?)", name)

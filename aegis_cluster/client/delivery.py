@@ -1,4 +1,4 @@
-"""What a program has done with the items of its last read: messages, events or changes.
+"""Tracks how far a program has handled the items of its last read: messages, events or changes.
 
 A loop over the list of a poll may not have reached all items. An exception may have ended the
 program's loop. A signal or a cancellation may have interrupted the program, which then need not
@@ -56,7 +56,7 @@ class Delivery(Generic[T]):
         self._interruptions = 0
         self._has_failed = False
         self._cancellations = 0
-        """Those that the reading task had before, and that are no concern of these items."""
+        """The reading task's earlier cancellations, which do not concern these items."""
         self._last_error: object = None
         self._unreached: Sequence[int] | None = None
         """The indices that the ended loops over a list have left; None: no loop has ended."""

@@ -1,4 +1,5 @@
-"""What all gateways do at their start: take over the listening socket, and reach the cluster."""
+"""The steps with which every gateway starts: take over the listening socket, and reach the
+cluster."""
 
 from __future__ import annotations
 
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class GatewayStart:
-    """What a gateway's process has got from its parent."""
+    """The values that a gateway's process has got from its parent."""
 
     listener: socket.socket
     """Clients may wait in it already."""
@@ -42,7 +43,7 @@ class GatewayStart:
         return self.arguments.advertised
 
     def tls_context(self, *, asks_clients: bool = True) -> RenewedContext | None:
-        """What a server needs for TLS; None: connections are not encrypted.
+        """The TLS context of a server; None: connections are not encrypted.
 
         asks_clients: for their certificates, if the node has authorities for them.
 

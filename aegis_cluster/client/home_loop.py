@@ -25,7 +25,7 @@ class HomeLoop:
     """The running event loop, to which an engine and its parts belong.
 
     close: closes the engine; called at the end of the event loop, unless `leave` was called before.
-    is_sending: tells whether messages wait for their outcome.
+    is_sending: returns whether messages wait for their outcome.
     """
 
     def __init__(

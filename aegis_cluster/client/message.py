@@ -63,8 +63,8 @@ now_ms: Final = codec.now_ms
 def _warns_without_payload(message: type[M]) -> type[M]:
     """Warn about `Message("hello")`, which has a key and no payload.
 
-    The signature tells `Message("hello")` from `Message(key="hello")` without `*args`, which would
-    slow down every message.
+    The signature distinguishes `Message("hello")` from `Message(key="hello")` without `*args`,
+    which would slow down every message.
     """
     # The slots' own setters pass the frozen `__setattr__`, in half the time of `object`'s.
     set_key, set_payload, set_headers, set_timestamp = (
@@ -321,7 +321,7 @@ class Redelivery(Protocol):
 
 
 class Acknowledging(Protocol):
-    """What `ack` and `nack` call."""
+    """The object that a message's `ack` and `nack` call."""
 
     def handled(self, message: ReceivedMessage, /) -> None:
         """Mark the message as handled."""

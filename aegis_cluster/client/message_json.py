@@ -116,7 +116,8 @@ def _time_text(time_ms: int) -> str:
 
 
 def _decoded_fields(message: ReceivedMessage, stored: ReceivedMessage) -> dict[str, Any]:
-    """Their `checksums` tell later whether they were edited, or rather the bytes."""
+    """Return the decoded fields. Their `checksums` show later whether these fields were edited, or
+    rather the bytes."""
     fields: dict[str, Any] = {}
     if message.key != stored.key:
         fields["decoded_key"] = message.key
@@ -139,7 +140,8 @@ def json_in(data: bytes) -> Any:
 
 
 def checksum(value: Any) -> str:
-    """The same after a tool has sorted names, or written 19.90 as 19.9."""
+    """Return a checksum that stays the same after a tool has sorted names, or written 19.90 as
+    19.9."""
     return f"{zlib.crc32(exact_json.write(_canonical(value))):08x}"
 
 

@@ -12,7 +12,7 @@ from aegis_cluster.limits import REPORT_NAMES_MAX, TOPIC_NAME_CHARS_MAX
 class Outputs:
     """Gets the topics that this task, and those that it starts, publish to until `close`.
 
-    tell: called once for each topic, in any thread.
+    on_topic: called once for each topic, in any thread.
     """
 
     def __init__(self, on_topic: Callable[[str], None]) -> None:
@@ -37,7 +37,7 @@ _CURRENT: Final[ContextVar[Outputs | None]] = ContextVar("outputs", default=None
 
 
 def note_output(topic: object) -> None:
-    """Tell the current `Outputs` of a topic that the program publishes to.
+    """Notify the current `Outputs` of a topic that the program publishes to.
 
     topic: as a program has given it.
     """

@@ -122,8 +122,8 @@ class Portal:
         self._working.discard(self)
 
     def suspend_before_fork(self) -> None:
-        """Let the engine reopen at its next use, if this process will fork without telling Python.
-        Background work keeps it open."""
+        """Let the engine reopen at its next use, if this process will fork without notifying
+        Python. Background work keeps it open."""
         loop = self.loop
 
         def suspend() -> bool:
@@ -136,8 +136,8 @@ class Portal:
         uwsgi_master.suspend_before_fork(suspend)
 
     def drop_test(self) -> Callable[[], bool]:
-        """A function that tells whether the program has dropped the engine. If only background work
-        keeps the engine open, the function ends that."""
+        """A function that returns whether the program has dropped the engine. If only background
+        work keeps the engine open, the function ends that."""
         itself = weakref.ref(self)
         loop = self.loop
 

@@ -1,4 +1,4 @@
-"""Tells the cluster what the consumers of one engine are doing; see `monitoring`.
+"""Reports to the cluster what the consumers of one engine are doing; see `monitoring`.
 
 The idea: a consumer only says how to look at it. One task of the engine looks every second, and
 sends what has changed. So nothing is added to the handling of a record.

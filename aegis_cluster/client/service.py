@@ -88,7 +88,7 @@ class BlockTask(BackgroundPart, Work):
 
     @property
     def label(self) -> str:
-        """What logs and errors call it."""
+        """The name in logs and errors."""
         return self._failure.name
 
     @abstractmethod
@@ -119,7 +119,7 @@ class BlockTask(BackgroundPart, Work):
         return _BlockService(self, self._own_engine)
 
     def _failures(self) -> list[Failure]:
-        """Its own failure, and those of tasks that only a restart brings back."""
+        """The service's own failure, and those of tasks that only a restart brings back."""
         return [self._failure]
 
 

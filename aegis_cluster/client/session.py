@@ -77,7 +77,7 @@ class Work(ABC):
     @property
     @abstractmethod
     def label(self) -> str:
-        """What messages call it."""
+        """The name in messages."""
 
     @abstractmethod
     async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
@@ -92,7 +92,7 @@ class Work(ABC):
 
 
 class Observer:
-    """What the engines of this process share with a `testing.Sandbox`."""
+    """The state that the engines of this process share with a `testing.Sandbox`."""
 
     def __init__(self, cluster_id: str) -> None:
         self.cluster_id = cluster_id
@@ -245,7 +245,7 @@ class Session:
 
     @property
     def reporter(self) -> Reporter:
-        """Tells the cluster what the consumers of this engine are doing."""
+        """Reports to the cluster what the consumers of this engine are doing."""
         if self._reporter is None:
             from aegis_cluster.client.reporter import Reporter
 

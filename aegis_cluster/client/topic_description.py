@@ -1,4 +1,4 @@
-"""What `describe_topic` returns."""
+"""The result of `describe_topic`."""
 
 from dataclasses import dataclass
 

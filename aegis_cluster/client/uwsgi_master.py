@@ -1,6 +1,6 @@
 """Keeps the threads of blocking engines out of uWSGI's master process.
 
-uWSGI imports the application and then forks without telling Python. If another thread waits for
+uWSGI imports the application and then forks without notifying Python. If another thread waits for
 the GIL at that moment, the worker hangs. So engines are closed when the import returns to uWSGI,
 and reopen at their next use, as they do after any fork.
 """

@@ -1,6 +1,6 @@
 """Describes objects of PostgreSQL as parts, and puts parts back that a replacement has lost.
 
-A *part* is one fact of the catalog, such as a column, a grant or a policy, with the statements that
+A *part* is one item of the catalog, such as a column, a grant or a policy, with the statements that
 make and undo it. Whatever else depends on an object is a part without a statement.
 
 The rule it protects: `restore` compares the catalog with what was wanted, so nothing is lost
@@ -46,7 +46,7 @@ class DefinitionPart(NamedTuple):
 
     digest: of its definition, whatever the schema.
     is_implicit: it follows from who has created the object.
-    made_by: the transaction that has last changed it, if the catalog tells.
+    made_by: the transaction that has last changed it, if the catalog records that.
     """
 
     digest: str

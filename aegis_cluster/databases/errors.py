@@ -12,12 +12,12 @@ Own = TypeVar("Own", bound=AegisError)
 
 
 class Trouble(Enum):
-    """What a writer does about an error."""
+    """The kind of an error, which decides what a writer does."""
 
     OUTAGE = auto()
-    """It waits: the database restarts, fails over, or is locked."""
+    """The writer waits: the database restarts, fails over, or is locked."""
     CONFIGURATION = auto()
-    """It stops, since no other row would fare better."""
+    """The writer stops, since no other row would fare better."""
     ROW = auto()
     """The database rejects one row, which may be skipped."""
 
@@ -29,8 +29,8 @@ _POSTGRES_SETUP: Final = (
     "0A", "0B", "0F", "0L", "0P", "20", "24", "25", "26", "28", "2B", "2D", "34", "3B", "3D", "3F",
     "42", "54", "55", "58", "72", "F0", "HV", "XX",
 )  # fmt: skip
-"""Those for a statement, a session or the server. All others are for a row, since a trigger may
-reject one with a code of its own."""
+"""The classes of SQLSTATEs for a statement, a session or the server. All others are for a row,
+since a trigger may reject one with a code of its own."""
 _POSTGRES_ROWS: Final = ("42804", "54000")
 """The exceptions among those: a value of the wrong type, or one that is too large."""
 _MYSQL_ROWS: Final = {1264, 1265, 1292, 1366, 1367, 1644, 1690, 3140, 3819, 4025}

@@ -34,6 +34,6 @@ def _url_of(dsn: str) -> str:
         parts = library().extensions.parse_dsn(dsn)
         server = ":".join(parts[part] for part in ("host", "port") if part in parts)
         place = f"{server}/{parts.get('dbname', '')}"
-        if "@" not in place:  # or it has a piece of a password that was not escaped
+        if "@" not in place:  # or it has a part of a password that was not escaped
             return _POSTGRES + place
     return _POSTGRES + "?"

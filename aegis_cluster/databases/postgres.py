@@ -58,7 +58,7 @@ def literal(text: str) -> str:
 
 def beginning(settings: Mapping[str, str]) -> str:
     """Return the query that changes settings for the open transaction. Its columns `pid` and
-    `read_only` tell where that runs."""
+    `read_only` show where that runs."""
     local = (f", set_config('{name}', {literal(value)}, true)" for name, value in settings.items())
     return (
         "SELECT pg_backend_pid() AS pid, current_setting('transaction_read_only')::bool AS"
@@ -68,7 +68,8 @@ def beginning(settings: Mapping[str, str]) -> str:
 
 @cache
 def watched(base: type) -> type:
-    """Return a class of cursors that take all types of values, and tell a watch when they wait."""
+    """Return a class of cursors that take all types of values, and notify a watch when they
+    wait."""
 
     class Cursor(base):  # type: ignore[misc]
         watch: Watch

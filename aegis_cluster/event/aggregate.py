@@ -29,14 +29,14 @@ class AggregateRoot:
     """Increase it when `snapshot` or `apply` change, so that older snapshots are ignored. Changed
     attributes or upcasters are detected without it."""
     snapshot_on_edit: ClassVar[Literal["warn", "rebuild"]] = "warn"
-    """What a load does with a snapshot from before a method of the class was edited, under the same
-    revision: use it with a warning, or ignore it."""
+    """The way in which a load treats a snapshot from before a method of the class was edited, under
+    the same revision: use it with a warning, or ignore it."""
     subject: str | None = None
     """The person whose key encrypts the snapshots."""
     _recorded: list[Event]
 
     def __init_subclass__(cls, **options: Any) -> None:
-        """Raises `Misuse` for async methods, because nothing awaits them."""
+        """Check a subclass. Raises `Misuse` for async methods, because nothing awaits them."""
         super().__init_subclass__(**options)
         check_plain(cls, "apply", "snapshot", "restore")
 

@@ -28,7 +28,7 @@ SHARED_BYTES: Final = 32 * KIB
 
 @dataclass(slots=True)
 class Write:
-    """What an append asks of one stream.
+    """The part of an append that goes to one stream.
 
     size: about that of its records in a batch.
     """

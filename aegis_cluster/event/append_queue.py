@@ -263,7 +263,8 @@ class AppendQueue:
                 call.is_alone = not obstacles or any(name in obstacles for name in names)
 
     def _ended(self, group: AppendGroup, task: asyncio.Task[None]) -> None:
-        """This runs after the callers have resumed, so their next appends go together."""
+        """Finish a group. This runs after the callers have resumed, so their next appends go
+        together."""
         self._in_flight[group.calls[0].needs_transaction].pop(group, None)
         failure = None if task.cancelled() else task.exception()
         for call in group.calls:

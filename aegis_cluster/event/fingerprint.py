@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from aegis_cluster.event.log import Upcaster
 
 ADOPTIONS_STREAM: Final = "$fingerprints"
-"""Its settings have an event for each legacy digest. No application may use this name."""
+"""The stream whose settings have an event for each legacy digest. No application may use this
+name."""
 _ADOPTION_TYPE: Final = "Adopted"
 _CODES: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
 
@@ -33,7 +34,7 @@ log = logging.getLogger(__name__)
 
 
 class SnapshotInputs:
-    """What an aggregate's state depends on, beside its events and its revision."""
+    """The inputs on which an aggregate's state depends, beside its events and its revision."""
 
     def __init__(
         self,

@@ -173,7 +173,7 @@ class EventLink:
         return answer
 
     def _note_refusal(self, error: AegisError, append: Append) -> None:
-        """An application that is told of a conflict has learned of the other event."""
+        """An application that gets a conflict has learned of the other event."""
         if isinstance(stamp := error.details.pop("stamp", None), int):
             self._note(stamp)
         if isinstance(numbers := error.details.pop(OBSTACLES, None), list):
@@ -320,7 +320,8 @@ class EventLink:
     async def read_prefix(
         self, partition: int, chosen: Filter, start: Point, frames: Sequence[int], bytes_max: int
     ) -> tuple[PrefixRead | None, list[RecordColumns]]:
-        """The next batches with some streams; see `ReadPrefix`. None: only the log can tell."""
+        """The next batches with some streams; see `ReadPrefix`. None: only the log has the
+        answer."""
 
         async def ask(leader: ShardAddress, log: LogId, until: float) -> tuple[PrefixRead, bytes]:
             request = ReadPrefix(

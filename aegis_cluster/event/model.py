@@ -90,8 +90,8 @@ class Event:
         causation_id: str | None = None,
         subject: str | None = None,
     ) -> None:
-        """Raises `Misuse` for an empty type, for metadata that is not a mapping, and for an invalid
-        id.
+        """Create an event. Raises `Misuse` for an empty type, for metadata that is not a mapping,
+        and for an invalid id.
 
         correlation_id, causation_id: stored in the metadata; see `caused_by`.
         subject: the person that the data is about. The data is encrypted with that person's key

@@ -267,7 +267,8 @@ class PostgresTarget(OwnTarget):
         self._delete_rows(name, NOTES)
 
     def drop_if_empty(self) -> None:
-        """One that an administrator has created for this user stays."""
+        """Drop the table of positions if it is empty. A table that an administrator has created for
+        this user stays."""
         is_owner = "SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = %s::regclass"
         has_rows = f"SELECT 1 FROM {self._table} LIMIT 1"
         if (

@@ -317,7 +317,7 @@ class ProjectionRunner(BackgroundPart, Work):
 
     @property
     def label(self) -> str:
-        """What logs and errors call it."""
+        """The name in logs and errors."""
         return f"ProjectionRunner {self._projection.name}"
 
     async def __aenter__(self) -> Self:
@@ -479,7 +479,7 @@ class ProjectionRunner(BackgroundPart, Work):
 
     async def accept_loss(self) -> None:
         """Keep the tables although the store has lost events, and continue with the oldest event
-        that was appended after theirs. Raises `OffsetOutOfRange` if that cannot be told."""
+        that was appended after theirs. Raises `OffsetOutOfRange` if that is unknown."""
         await self._require_revision()
         begin = self._checkpoint
         status = await self._status(begin)
@@ -825,7 +825,8 @@ class ProjectionRunner(BackgroundPart, Work):
         return have == begin.offsets
 
     def _note_decoding(self, events: list[Event]) -> None:
-        """Raises `Misuse` if this store cannot decode these events as the tables need them."""
+        """Record how events are decoded. Raises `Misuse` if this store cannot decode these events
+        as the tables need them."""
         if self._own is None:
             return
         name = self._projection.name

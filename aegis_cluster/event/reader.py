@@ -45,7 +45,7 @@ MERGE_BYTES: Final = 4 * MIB
 @dataclass(slots=True)
 class EventChunk:
     """The next events, and by partition the batches that were read for them. No append to one
-    partition is in two pieces; in the global order, no append at all."""
+    partition is in two chunks; in the global order, no append at all."""
 
     events: list[Event] = field(default_factory=list)
     spans: dict[int, list[Span]] = field(default_factory=dict)

@@ -42,7 +42,8 @@ def _packed(state: Any, name: str) -> bytes:
 
 
 def addition_for(state: Any) -> versions.Addition:
-    """What a release has to know to read a state that is stored as bytes."""
+    """Return the addition to the formats that a release needs to read a state that is stored as
+    bytes."""
     from aegis_cluster.wire.values import has_new_types
 
     return versions.STORED_TYPES if has_new_types(state) else versions.PACKED_STATES

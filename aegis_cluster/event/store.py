@@ -101,7 +101,7 @@ class _Snapshot(NamedTuple):
 
 
 class _History(NamedTuple):
-    """What an aggregate is computed from.
+    """The snapshot and the events from which an aggregate is computed.
 
     missing: the versions that both lack.
     """
@@ -574,7 +574,8 @@ class EventStore(EventLog):
         await self._append_own(stream, ExpectedVersion.EXISTS, event, {}, records, deadline)
 
     def _inputs_of(self, kind: type[AggregateRoot]) -> SnapshotInputs:
-        """Raises `Misuse` if no empty aggregate can be made."""
+        """Return the inputs of an aggregate's snapshots. Raises `Misuse` if no empty aggregate can
+        be made."""
         return SnapshotInputs(sorted(AggregateRoot.snapshot(_empty(kind))), self.upcasters, kind)
 
     async def _append_adoption(self, event: Event) -> None:

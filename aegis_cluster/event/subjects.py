@@ -53,7 +53,8 @@ class SubjectKeys:
     """
 
     def __init__(self, path: str | Path) -> None:
-        """Raises `Misuse` if the package `cryptography` is not installed."""
+        """Use the keys at this path. Raises `Misuse` if the package `cryptography` is not
+        installed."""
         try:
             from cryptography.hazmat.primitives.ciphers.aead import AESGCM
         except ImportError:

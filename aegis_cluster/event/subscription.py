@@ -102,11 +102,11 @@ class EventSubscription(Work):
         self._bounds: Bounds | None = None
         self._chunks: AsyncGenerator[EventChunk] | None = None
         self._coming: asyncio.Future[EventChunk | None] | None = None
-        """The next piece, which is being read. It stays here if the caller stops waiting."""
+        """The next chunk, which is being read. It stays here if the caller stops waiting."""
         self._tasks = Tasks()
         self._ready: Iterator[Event] = iter(())
         self._ahead: deque[EventChunk] = deque()
-        """Pieces that were read already and come after `_ready`."""
+        """Chunks that were read already and come after `_ready`."""
         self.delivery: Delivery[Event] = Delivery()
         """The events of the last read. It is for this package."""
         self._again: deque[Event] = deque()
@@ -125,7 +125,7 @@ class EventSubscription(Work):
 
     @property
     def checkpoint(self) -> Checkpoint:
-        """The same with fingerprints, by which a restore or a recovery of the store is noticed.
+        """The position with fingerprints, by which a restore or a recovery of the store is noticed.
         It stays before events that a loop has not reached, or whose work was interrupted."""
         points = dict(self._read_so_far().points)
         for partition, offset in self._unfinished().items():
@@ -247,7 +247,7 @@ class EventSubscription(Work):
         return self._take(max_events)
 
     async def _poll_whole(self, about: int, timeout: float) -> list[Event]:
-        """The same as `poll`, but never only a part of an append."""
+        """Return events as `poll` does, but never only a part of an append."""
         events = await self._poll(about, _until(timeout))
         events += self._take(length_hint(self._ready))
         self._all_handed_out()
@@ -265,7 +265,7 @@ class EventSubscription(Work):
             self._go_on()
 
     async def _more(self, until: float | None) -> bool:
-        """Make the next piece ready; False at the end, or if none comes before the time `until`."""
+        """Make the next chunk ready; False at the end, or if none comes before the time `until`."""
         self._all_handed_out()
         self._earlier.clear()
         if not self._ahead and not await self._read_on(until):
@@ -274,14 +274,14 @@ class EventSubscription(Work):
         return True
 
     def _go_on(self) -> None:
-        """Make the next piece of `_ahead` ready."""
+        """Make the next chunk of `_ahead` ready."""
         self._all_handed_out()
         chunk = self._ahead.popleft()
         self._ready = iter(chunk.events)
         self._spans = chunk.spans
 
     async def _read_on(self, until: float | None) -> bool:
-        """Add a piece to `_ahead`; False at the end, or if none comes before the time `until`."""
+        """Add a chunk to `_ahead`; False at the end, or if none comes before the time `until`."""
         if self._closed:
             return False
         if self._chunks is None:
@@ -353,7 +353,7 @@ class EventSubscription(Work):
 
     @property
     def label(self) -> str:
-        """What messages call it."""
+        """The name in messages."""
         return f"A subscription to {self._store.topic}"
 
     async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
@@ -500,7 +500,8 @@ def _ends_of(spans: Mapping[int, Sequence[Span]]) -> dict[int, Point]:
 
 
 async def is_at_end(store: EventLog, chosen: Filter, checkpoint: Checkpoint) -> bool:
-    """Whether none of these events follows. Offsets cannot tell, since markers have some too."""
+    """Whether none of these events follows. Offsets do not show that, since markers have some
+    too."""
     offsets = await store.engine.offsets(store.topic)
     if any(bounds.last_stable_offset < bounds.high_watermark for bounds in offsets.values()):
         return False

@@ -62,8 +62,8 @@ NOT_ITS_OWN: Final = (
 
 
 class OwnTarget(Addressed):
-    """What SQLite and PostgreSQL have beyond `Target`. *Notes* about a projection are further rows
-    in the table of positions, which releases up to 0.4 pass over."""
+    """The methods that SQLite and PostgreSQL have beyond those of `Target`. *Notes* about a
+    projection are further rows in the table of positions, which releases up to 0.4 pass over."""
 
     has_created_table = False
     """Whether `open` has created the table of positions."""

@@ -1,4 +1,4 @@
-"""Tells which build of the package runs: pure Python, or with compiled parts."""
+"""Finds out which build of the package runs: pure Python, or with compiled parts."""
 
 from __future__ import annotations
 

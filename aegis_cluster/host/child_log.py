@@ -26,7 +26,7 @@ class PipeHandler(logging.Handler):
             os.set_blocking(descriptor, False)
         self._descriptor = descriptor
         self._rest = b""
-        """What the pipe has not taken of the last line."""
+        """The part of the last line that the pipe has not taken."""
         self._dropped = 0
 
     def emit(self, record: logging.LogRecord) -> None:

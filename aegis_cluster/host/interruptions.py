@@ -25,7 +25,7 @@ _NEVER_WRAPPED: Final = ("asyncio.", "uvloop.", "aegis_cluster.host.process_end"
 
 
 class Listener(Protocol):
-    """What learns of interruptions. Only weak references keep it."""
+    """An object that is notified of interruptions. Only weak references keep it."""
 
     known_handlers: list[Any]
     """The handlers after its last `watch_signals`."""

@@ -46,7 +46,7 @@ class LastWork(Protocol):
 
 
 class _Ends:
-    """What this process does at its end."""
+    """The steps that this process takes at its end."""
 
     def __init__(self) -> None:
         self.at_exit: dict[Callable[[], object], None] = {}

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 # ---- asyncio
 
 running_loop: Final[Callable[[], asyncio.AbstractEventLoop | None]] = asyncio._get_running_loop
-"""Returns this thread's running loop, or None."""
+"""A function that returns this thread's running loop, or None."""
 set_running_loop: Final = asyncio._set_running_loop
 enter_task: Final = asyncio._enter_task
 """Makes a task the current one of a loop."""
@@ -105,7 +105,7 @@ def modules_in_task(frame: FrameType | None) -> list[str] | None:
 
 
 def is_closing_generators(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether a loop has begun `shutdown_asyncgens`. Other kinds of loops do not tell."""
+    """Whether a loop has begun `shutdown_asyncgens`. Other kinds of loops do not show that."""
     return getattr(loop, "_asyncgens_shutdown_called", False)
 
 
@@ -142,7 +142,7 @@ def watch_unawaited(dropped: Callable[[Any, FrameType | None], None]) -> None:
 # ---- threads
 
 thread_frames: Final = sys._current_frames
-"""Returns the innermost frame of each thread, by its `ident`."""
+"""A function that returns the innermost frame of each thread, by its `ident`."""
 
 
 def before_joining_threads(call: Callable[[], object]) -> None:

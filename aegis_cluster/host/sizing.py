@@ -22,7 +22,7 @@ SHARD_BUFFERS_BYTES: Final = 1_024 * MIB
 GATEWAY_BUFFERS_BYTES: Final = 256 * MIB
 SHARE_MIN: Final = 1 / 32
 WORKING_BYTES: Final = 48 * MIB
-"""What a shard needs for the requests at hand, however small its buffers are."""
+"""The memory that a shard needs for the requests at hand, however small its buffers are."""
 AUTO_SHARD_BYTES: Final = 512 * MIB
 """With less memory for each, further shards cost more than they bring."""
 

@@ -107,7 +107,7 @@ def _of_nodes(module: object, name: str) -> Any:
 # ---- files
 
 _NO_FULL_SYNC: Final = (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY)
-"""What file systems of macOS answer that cannot flush their drive, such as those of a network."""
+"""The errors of file systems on macOS that cannot flush their drive, such as those of a network."""
 _SYNC_FILE_RANGE_WRITE: Final = 2
 """The flag that starts a write, without the flags that wait. They would take the report of an error
 away from `sync_data`."""
@@ -457,7 +457,7 @@ _real_pid: Final = os.getpid
 
 class _Forks:
     steps: Final[list[Callable[[], object]]] = []
-    """What a forked process has to do first."""
+    """The first steps of a forked process."""
     process = _real_pid()
     """The process that has last done that."""
     announced = _real_pid()
@@ -471,7 +471,7 @@ def after_fork(in_child: Callable[[], object]) -> None:
 
 def notice_fork() -> None:
     """Call the functions of `after_fork`, if that is due. Python does so at a fork, but a server
-    that forks in C may not tell it, like uWSGI. So each engine calls this before it opens."""
+    that forks in C may not notify it, like uWSGI. So each engine calls this before it opens."""
     if _Forks.process != _real_pid():
         _Forks.process = _real_pid()
         with ExitStack() as steps:  # one that fails leaves out no other
@@ -633,7 +633,8 @@ def be_nice(steps: int) -> None:
 READABLE: Final[int] = getattr(select, "POLLIN", 1)
 WRITABLE: Final[int] = getattr(select, "POLLOUT", 4)
 CONNECTING: Final = (0, errno.EINPROGRESS, errno.EWOULDBLOCK)
-"""What `connect_ex` returns for a connection that is being opened. The last one is Windows's."""
+"""The codes that `connect_ex` returns for a connection that is being opened. The last one is
+Windows's."""
 _JOINED_BYTES_MAX: Final = 256 * 1024
 _TCP_INFO: Final = struct.Struct("=52xI72xQ")
 """`tcpi_last_data_recv` and, since Linux 4.1, `tcpi_bytes_received` (linux/tcp.h)."""
@@ -716,8 +717,8 @@ def probe_connection(handle: socket.socket, stall_ms: int) -> None:
 
 
 def limit_unsent(handle: socket.socket, size: int) -> None:
-    """Let about so many bytes wait in a TCP connection. Where the system can tell them apart, those
-    in flight do not count: a distant reader needs many."""
+    """Let about so many bytes wait in a TCP connection. Where the system can distinguish them,
+    those in flight do not count: a distant reader needs many."""
     with suppress(OSError):  # the other end has left
         if hasattr(socket, "TCP_NOTSENT_LOWAT"):
             handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size)
@@ -733,7 +734,7 @@ def send_parts(handle: socket.socket, parts: Sequence[Buffer]) -> int:
 
 
 def write_parts(descriptor: int, parts: Sequence[Buffer]) -> int:
-    """The same as `send_parts`, for a socket that belongs to another object."""
+    """Send parts as `send_parts` does, on a socket that belongs to another object."""
     written: int = _of_nodes(os, "writev")(descriptor, parts)
     return written
 
@@ -754,7 +755,7 @@ class TcpCounts(NamedTuple):
     received: int
     """The number of received bytes."""
     silent_ms: int | None
-    """Milliseconds since the last of them; None: the system does not tell."""
+    """Milliseconds since the last of them; None: the system does not report it."""
 
 
 def counts_tcp_bytes() -> bool:
@@ -768,7 +769,8 @@ def _has_tcp_info() -> bool:
 
 
 def tcp_counts(handle: socket.socket) -> TcpCounts | None:
-    """What the kernel knows about a connection; None if it counts no bytes. Raises `OSError`."""
+    """Return the kernel's counters of a connection; None if the kernel counts no bytes. Raises
+    `OSError`."""
     of_macos = getattr(socket, "TCP_CONNECTION_INFO", None)
     if of_macos is not None:
         info = handle.getsockopt(socket.IPPROTO_TCP, of_macos, _TCP_CONNECTION_INFO.size)

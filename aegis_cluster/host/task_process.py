@@ -18,7 +18,7 @@ class TaskLoad(IntEnum):
 
     NONE = 0
     SOME = 1
-    """It consumes a queue, perhaps beside other work."""
+    """The process consumes a queue, perhaps beside other work."""
     ONLY = 2
     """A command has started it for tasks, and may kill or replace it at any time."""
 

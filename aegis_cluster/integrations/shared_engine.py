@@ -46,7 +46,7 @@ class SharedEngine:
 
     @property
     def here(self) -> SharedEngine:
-        """This engine, or in a forked process the one that takes its place there."""
+        """Return this engine, or in a forked process the one that takes its place there."""
         if self.is_ours:
             return self
         if self._successor is None or not self._successor.is_ours:

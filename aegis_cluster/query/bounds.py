@@ -1,6 +1,6 @@
-"""What the conditions of a query leave of a topic's partitions, offsets and times.
+"""The partitions, offsets and times of a topic to which the conditions of a query limit a scan.
 
-Arrow does not show the parts of an expression. But it tells whether one can be true where another
+Arrow does not show the parts of an expression. But it shows whether one can be true where another
 holds, to pass over the files of a data set, and bisection finds the bounds with that.
 """
 

@@ -133,7 +133,7 @@ class _Partition:
         self._rows: dict[str, dict[bytes, bytes]] = {part: {} for part in parts}
         self._changed: dict[str, dict[bytes, bytes | None]] = {}
         self._truncated: set[str] = set()
-        """These two have the changes since the last consistent point."""
+        """`_changed` and `_truncated` have the changes since the last consistent point."""
         self._deleted: bytes | None = None
         """A row whose key changes is deleted, and inserted again without its long values."""
         self._end = 0

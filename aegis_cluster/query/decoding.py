@@ -32,7 +32,7 @@ _LONE: Final = b'{"value":%b,"":null}'
 `*`."""
 _OPERATION: Final = b'},"op":"'
 _OPERATION_BYTES: Final = len(b'c","ts_ms":1700000000000')
-"""What follows these in a feed's envelope is the same for most changes of a table."""
+"""The text after these bytes in a feed's envelope is the same for most changes of a table."""
 
 
 class Decoding:

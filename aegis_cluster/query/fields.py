@@ -40,7 +40,7 @@ COLUMNS_MAX: Final = 1_000
 _READ_FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _READ: Final = msgspec.json.Decoder(float_hook=Number).decode
 _READ_ODD: Final = partial(json.loads, parse_float=Number, parse_constant=Number)
-"""This parser takes NaN, as Python's producers write it."""
+"""A parser that takes NaN, as Python's producers write it."""
 
 
 class Fields:
@@ -62,7 +62,7 @@ class Fields:
         self.lack_something = False
         """Whether some payload has more than these fields show: it is no object, for example."""
         self.version = 0
-        """This number rises whenever a column that the reader may use appears, or gets another
+        """A number that rises whenever a column that the reader may use appears, or gets another
         type."""
         self.forgotten = 0
         """The last version at which the values of such a column had to be seen again."""
@@ -95,7 +95,8 @@ class Fields:
             self._renew()
 
     def declare(self, found: Sequence[Declared]) -> None:
-        """What was seen of a field no longer counts if it gets another declaration."""
+        """Declare the types of fields. The values seen of a field no longer count if the field gets
+        another declaration."""
         declared = reduce(merged, (each for each in found if type(each) is dict), self._declared)
         of_maps = (inside(each) for each in found if type(each) in (list, tuple))
         of_all = reduce(merged, of_maps, self._of_all)

@@ -119,8 +119,8 @@ def _may_be_of(tables: Collection[str], rows: Rows) -> Any:
 
 
 def _may_have(header: BatchHeader, bounds: Bounds) -> bool:
-    """Whether a batch may have a record within the times. It tells its latest one, and the earliest
-    only if all have the time of their append."""
+    """Whether a batch may have a record within the times. A batch states its latest one, and the
+    earliest only if all have the time of their append."""
     if bounds.first_ms is not None and header.max_timestamp < bounds.first_ms:
         return False
     has_one_time = header.count == 1 or header.attributes & APPEND_TIME_BIT

@@ -1,4 +1,4 @@
-"""What a reader has to know about an answer, as sentences."""
+"""The warnings that come with the result of a query, as sentences."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _LISTED_MAX: Final = 10
 
 
 class Losses:
-    """What has become null in one pass over a topic."""
+    """The values that have become null in one pass over a topic."""
 
     def __init__(self) -> None:
         self._counts: Counter[str] = Counter()

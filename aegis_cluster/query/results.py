@@ -96,7 +96,7 @@ def _cell(value: Any) -> str:
 
 
 def write_csv(result: Any, file: BinaryIO) -> int:
-    """Returns the number of rows, as the others do."""
+    """Write a result as CSV, and return the number of rows."""
     text = io.TextIOWrapper(file, "utf-8", newline="")
     try:
         writer = csv.writer(text)

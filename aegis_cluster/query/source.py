@@ -70,7 +70,7 @@ class OfTopics(Protocol):
 
 
 class Topics(OfTopics, Protocol):
-    """What a query reads from."""
+    """The source of the topics that a query reads."""
 
     interrupt: Callable[[], None]
     """The query sets it to a function that ends its work, from another thread."""

@@ -1,7 +1,7 @@
 """Runs a query in DuckDB, which reads topics as Arrow's data sets.
 
-DuckDB tells a data set which columns it needs and which conditions the rows have to meet. So only
-these fields are decoded, and only these offsets fetched.
+DuckDB passes to a data set which columns it needs and which conditions the rows have to meet. So
+only these fields are decoded, and only these offsets fetched.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a query names, by DuckDB's own parser."""
+"""Finds the tables and columns that a query names, by DuckDB's own parser."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _EXPLAIN: Final = re.compile(
 )
 _SHOW_TABLES: Final = re.compile(r"\bshow\s+(all\s+)?tables\b", re.IGNORECASE)
 _OF_SESSION: Final = re.compile(r"(session_)?user|current_\w+|localtime(stamp)?", re.IGNORECASE)
-"""These names are functions, unless a table has such a column."""
+"""Names that are functions, unless a table has such a column."""
 _BY_SIZE: Final = re.compile(r"COMPARE_((LESS|GREATER)THAN\w*|(NOT_)?BETWEEN)")
 _ORDERING: Final = re.compile(
     r"(arg_?|list_)?(min|max)(_by|_null)?|greatest|least|median|quantile(_disc)?|list_sort"

@@ -1,4 +1,5 @@
-"""What queries and views share of DuckDB: its settings, its syntax trees and its errors."""
+"""The parts of DuckDB that queries and views share: its settings, its syntax trees and its
+errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a reader wants of a table, with the types that the user has declared."""
+"""The columns that a reader wants of a table, with the types that the user has declared."""
 
 from __future__ import annotations
 

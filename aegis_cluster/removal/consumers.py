@@ -45,7 +45,7 @@ class ConsumerIndex:
 
     @classmethod
     async def of(cls, engine: StreamingEngine) -> ConsumerIndex:
-        """Raises `Unavailable` if some may be missing."""
+        """List the consumers of a cluster. Raises `Unavailable` if some may be missing."""
         await engine.list_topics()
         deadline = engine.deadline(None)
         pauses = Pauses(RESTART)

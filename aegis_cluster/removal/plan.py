@@ -33,7 +33,7 @@ class Artifact(NamedTuple):
 
 @dataclass
 class Removal:
-    """What has to be deleted for one feature, in order.
+    """The artifacts that have to be deleted for one feature, in order.
 
     subject: the feature, as in "the feed shop".
     obstacles: why it is refused, each with its remedy.

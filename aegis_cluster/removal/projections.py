@@ -72,7 +72,8 @@ async def plan_projection(
 def _plan_target(
     removal: Removal, projection: Projection, address: Address, drops: bool
 ) -> tuple[str, Checkpoint] | None:
-    """Returns the store and the position of the projection, if the database has it."""
+    """Plan the removal from the target. Return the store and the position of the projection, if the
+    database has it."""
     name = projection.name
     database = name_of(address)
     with reading(address) as reader:

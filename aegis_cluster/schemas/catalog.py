@@ -43,7 +43,7 @@ class Column(Struct, frozen=True, omit_defaults=True):
 
     @property
     def base(self) -> str:
-        """Its type without sizes; for an array, that of the items."""
+        """The column's type without sizes; for an array, the type of the items."""
         name = _DETAILS.sub("", self.type).lower()
         return "interval" if name.startswith("interval") else name.rpartition(".")[2]
 
@@ -101,7 +101,7 @@ class Catalog(Struct, frozen=True, dict=True):
     def named(self, name: str) -> list[CatalogTable]:
         """Return the tables that a name may mean, with or without its schema. Of several, those
         that the feed has count."""
-        normalized = bytes.lower if self.connector == SQLITE else bytes  # it folds only A to Z
+        normalized = bytes.lower if self.connector == SQLITE else bytes  # SQLite lowers only A to Z
         found = [
             table
             for table in self.tables

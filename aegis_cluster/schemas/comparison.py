@@ -27,7 +27,7 @@ class SchemaComparison(Generic[T]):
 
     compare: yields the problems of a reader with what a writer has written, at a path in the
         schemas. For parts of the two it calls `inner`.
-    key: tells the parts of one schema apart; by default they are different objects, which have to
+    key: distinguishes the parts of one schema; by default they are different objects, which have to
         stay alive.
     """
 

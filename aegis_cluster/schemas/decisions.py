@@ -1,4 +1,4 @@
-"""What each request to the registry changes, and its answer.
+"""Decides the changes and the answer for each request to the schema registry.
 
 These functions are pure: they get the state and return the records to store. Two nodes never decide
 on the same state (`store`), so an id is given once, and a schema gets one id.
@@ -58,7 +58,7 @@ class Posted:
     """A schema in a request.
 
     id, version: those that it had in another registry.
-    may_share_id: all nodes can tell the ids of contexts apart.
+    may_share_id: all nodes can distinguish the ids of contexts.
     """
 
     schema: Schema

@@ -21,7 +21,7 @@ Declared: TypeAlias = Any
 "decimal(10,2)" and `ANY`. A tuple has the type of the values of a map."""
 
 ANY: Final = "any"
-"""Declarations disagree, so only the values tell."""
+"""Declarations disagree, so only the values show the type."""
 BRANCH: Final = "@type"
 """The field that names the branch of a union."""
 DEPTH_MAX: Final = 8
@@ -110,7 +110,7 @@ def of_envelope(envelope: Any) -> Declared:
 
 
 def of_column(connector: str, column: Column) -> Declared:
-    """The type of a column in a feed's catalog; None if only its values tell."""
+    """The type of a column in a feed's catalog; None if only its values show the type."""
     name: str | None
     if (known := of_type(connector, column.type)) is not None:
         name = "decimal({},{})".format(*known.digits) if known.digits else known.type

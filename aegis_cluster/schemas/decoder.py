@@ -44,7 +44,7 @@ class Codec(Protocol):
         """
 
     def json(self, data: bytes, *, is_bare: bool = False) -> bytes:
-        """The same as text."""
+        """The JSON value, as text."""
 
     def write(self, text: bytes, like: bytes | None) -> bytes:
         """Encode JSON.
@@ -114,7 +114,7 @@ class Decoder:
         return codec
 
     def decode(self, data: bytes, subject: str, read: Callable[[Codec, bytes], T]) -> T:
-        """What `read` makes of bytes that name a schema. Raises `Undecodable`."""
+        """Return the result of `read` for bytes that name a schema. Raises `Undecodable`."""
         codec = self.codec(id_in(data), subject)
         try:
             return read(codec, data[PREFIX_BYTES:])
@@ -138,7 +138,7 @@ class Decoder:
         return None
 
     def text_of(self, data: bytes, subject: str = "") -> str | None:
-        """The same in one line, and a string without its quotes."""
+        """The value's text in one line, and a string without its quotes."""
         if (text := self.json_of(data, subject)) is None:
             return None
         line = msgspec.json.format(text, indent=-1)

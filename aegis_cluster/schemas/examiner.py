@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 CACHED_CHARS_MAX: Final = 32 * 1024 * 1024
 _ENTRY_CHARS: Final = 1_000
-"""What an answer takes besides its texts."""
+"""The size of an answer besides its texts."""
 
 
 class _Unanswered(Exception):

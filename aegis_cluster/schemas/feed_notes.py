@@ -1,4 +1,4 @@
-"""What a connector notes about its feed besides the catalog, for readers that want whole tables."""
+"""A connector's notes about its feed besides the catalog, for readers that want whole tables."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Note(msgspec.Struct, frozen=True):
 
 
 class FeedNotes(msgspec.Struct):
-    """What a feed's records do not say.
+    """The state of a feed that its records do not show.
 
     consistent: for each partition, the last consistent point that no change marks.
     has_lost: whether it lacks its first records.
@@ -61,7 +61,7 @@ class FeedNotes(msgspec.Struct):
 
 
 async def feed_notes(cluster: ClusterClient, feed: str, deadline: float) -> FeedNotes:
-    """Raises `TopicNotFound`, `RequestTimeout`."""
+    """Read the notes about a feed. Raises `TopicNotFound`, `RequestTimeout`."""
     info = await cluster.topic(feed, deadline)
     consistent = []
     for number, placed in enumerate(info.partitions):

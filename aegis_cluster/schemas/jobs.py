@@ -1,4 +1,4 @@
-"""What decisions have to know about the texts of schemas, as plain data. `formats` answers."""
+"""The questions of `decisions` about the texts of schemas, as plain data. `formats` answers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class SchemaSource(NamedTuple):
 
 
 class SchemaJob(NamedTuple):
-    """One piece of work. The texts of its answer are, by `about`:
+    """One unit of work. The texts of its answer are, by `about`:
 
     text, normal, serialized: that form of the schema.
     faults: why it is no good as a new one.
@@ -53,7 +53,7 @@ class Answer(NamedTuple):
         return self.texts
 
 
-Ask: TypeAlias = "Callable[[Sequence[Job]], list[Answer]]"
+Ask: TypeAlias = "Callable[[Sequence[SchemaJob]], list[Answer]]"
 
 
 def source_of(schema: Schema, registry: Registry) -> SchemaSource:

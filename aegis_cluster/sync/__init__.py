@@ -1,4 +1,4 @@
-"""The same classes for code that blocks: scripts, notebooks, threads.
+"""The package's classes for code that blocks: scripts, notebooks, threads.
 
 An engine of `aegis_cluster` runs on an event loop in a thread of its own. Every call here runs the
 call of the same name there and waits for its result. `aegis_cluster` documents what a call does,

@@ -66,7 +66,7 @@ class ReceivedMessage(message.ReceivedMessage[PayloadT]):
     def __init__(self, portal: Portal, inner: message.ReceivedMessage) -> None:
         super().__init__(*inner._made_of(inner.source))
         self.portal = portal
-        """It is for this package."""
+        """Only this package uses the portal."""
         self._inner = inner
 
     def ack(self) -> None:  # type: ignore[override]  # the same promise, kept before it returns

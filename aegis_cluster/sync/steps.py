@@ -25,7 +25,7 @@ _RUNS: Final[WeakSet[MessageRun]] = WeakSet()
 
 
 class Steps(LoopIterator):
-    """It can be used again after an error.
+    """The iterator of a blocking subscriber, which can be used again after an error.
 
     step: see `Subscriber._step_with_run`.
     """

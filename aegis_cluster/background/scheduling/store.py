@@ -36,7 +36,7 @@ log = logging.getLogger("aegis_cluster.scheduling.store")
 class StoredSchedule(NamedTuple):
     """A schedule as it was read.
 
-    leader_ms: the time by the clock of the node, if it tells it.
+    leader_ms: the time by the clock of the node, if the node reports it.
     """
 
     state: ScheduleState | None

@@ -66,7 +66,7 @@ class Timing(Struct, frozen=True):
 
 
 class Policy(Struct, frozen=True):
-    """What happens to ticks that are more than `grace_ms` late."""
+    """The policy for ticks that are more than `grace_ms` late."""
 
     missed: str
     grace_ms: int

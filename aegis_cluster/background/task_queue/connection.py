@@ -50,7 +50,8 @@ class TaskConnection(NamedTuple):
         return await asyncio.wrap_future(self._submit(work))
 
     def call_blocking(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """The same for code that blocks. Raises `Misuse` on the engine's event loop."""
+        """Run a coroutine on the engine's event loop, and block until it ends. Raises `Misuse` on
+        the engine's event loop."""
         if self._loop() is python_internals.running_loop():
             raise Misuse(
                 "A blocking call of a task was made on the engine's event loop, which would wait"

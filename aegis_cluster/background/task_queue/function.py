@@ -30,7 +30,7 @@ FUNCTION_HEADER: Final = "function"
 
 
 class FunctionQueue(Protocol):
-    """What a function needs of its `TaskQueue`."""
+    """The part of a `TaskQueue` that a decorated function uses."""
 
     topic: str
 
@@ -40,7 +40,7 @@ class FunctionQueue(Protocol):
 
 
 class TaskFunction(Generic[P, Returned, Result]):
-    """What `TaskQueue.task` makes of a function. Calling it runs the function here and now.
+    """A function that `TaskQueue.task` has decorated. Calling it runs the function here and now.
 
     `Returned` is what such a call returns, and `Result` what that gives once it is awaited.
     """

@@ -37,7 +37,7 @@ _JOB: Final[ContextVar[tuple[StreamingEngine, Any] | None]] = ContextVar("task",
 
 
 class TaskDecorator(Protocol):
-    """What `TaskQueue.task` returns when it gets only options."""
+    """The decorator that `TaskQueue.task` returns when it gets only options."""
 
     @overload
     def __call__(

@@ -32,7 +32,7 @@ class _Fields:
         self._model = Model(self._struct)
 
     def encode(self, values: Mapping[str, Any]) -> dict[str, Any]:
-        """Raises `UnsupportedPayload`."""
+        """Encode the arguments of a call. Raises `UnsupportedPayload`."""
         struct = self._struct(**values)
         try:
             self._model.check(struct)
@@ -42,7 +42,7 @@ class _Fields:
         return encoded
 
     def decode(self, encoded: object) -> dict[str, Any]:
-        """Raises `CorruptRecord`."""
+        """Decode the arguments of a call. Raises `CorruptRecord`."""
         return msgspec.structs.asdict(self._model.convert(encoded))
 
 
@@ -81,11 +81,11 @@ class TaskSignature:
         return bound
 
     def encode_result(self, result: object) -> object:
-        """Raises `UnsupportedPayload`."""
+        """Encode the function's result. Raises `UnsupportedPayload`."""
         return self._result.encode({"result": result})["result"]
 
     def decode_result(self, stored: object) -> Any:
-        """Raises `CorruptRecord`."""
+        """Decode a stored result. Raises `CorruptRecord`."""
         return self._result.decode({"result": stored})["result"]
 
     @cached_property

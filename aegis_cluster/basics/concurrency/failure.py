@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Failure:
-    """Holds the first error of one piece of work.
+    """Holds the first error of one unit of work.
 
     reason: a sentence about it, or "".
     unseen: has this object while no call has raised its error; see `Session.failures`.

@@ -1,6 +1,6 @@
 """The owner of background tasks, and one timer for many deadlines. No other module makes a task.
 
-The rule it protects: no task is lost. The event loop refers to tasks only weakly, and tells of a
+The rule it protects: no task is lost. The event loop refers to tasks only weakly, and reports a
 failure only when the task is collected. An owner keeps each task, reports its failure at once, and
 ends it when the owner closes.
 """
@@ -55,7 +55,8 @@ class Tasks:
         return self._keep(task, task)
 
     def once(self, key: Hashable, work: Callable[[], Coroutine[Any, Any, T]]) -> asyncio.Task[T]:
-        """The same as `start`, unless the task with this key still runs. Returns that task."""
+        """Start a task as `start` does, unless the task with this key still runs. Returns that
+        task."""
         task = self._running.get(key)
         if task is None or task.done():
             task = self._keep(key, asyncio.create_task(work()))

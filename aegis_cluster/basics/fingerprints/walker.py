@@ -90,7 +90,7 @@ class Reach(IntEnum):
     """How much of what a function uses its fingerprint covers."""
 
     OWN_CODE = 1
-    """Its instructions, and the immutable values of its defaults and of a `partial`."""
+    """The function's instructions, and the immutable values of its defaults and of a `partial`."""
     APPLICATION = 2
     """Also its closure, and the values, functions and classes of the application that it names."""
     LIBRARIES = 3
@@ -127,7 +127,8 @@ def _library_digest(function: FunctionType) -> str:
 
 @dataclass
 class _Usage:
-    """What the functions do with the values that they reach. Objects are given by their `id`."""
+    """The ways in which functions use the values that they reach. Objects are given by their
+    `id`."""
 
     attributes: set[str] = field(default_factory=set)
     assigned: set[tuple[int, str]] = field(default_factory=set)

@@ -37,7 +37,7 @@ log = logging.getLogger("aegis_cluster.worker")
 
 
 class Reporter:
-    """The `Watcher` of all workers in this process."""
+    """The `JobWatcher` of all workers in this process."""
 
     def __init__(self, board: Scoreboard) -> None:
         self.status = board.status

@@ -49,7 +49,7 @@ async def follow(
 ) -> Moves:
     """Wait until the moves are done, also through times without a controller.
 
-    tell: gets each look before that, or why it has failed.
+    on_progress: gets each result of polling before that, or the error.
 
     Raises `RequestTimeout`.
     """

@@ -39,7 +39,7 @@ class Shortfall(NamedTuple):
 
 
 def shortfalls(snapshot: StatusSnapshot, info: NodeInfo) -> Iterator[Shortfall]:
-    """Yield what a node lacks, by a survey of all topics."""
+    """Yield what a node lacks, by a status snapshot of all topics."""
     shards = [shard for shard in snapshot.nodes[info] if shard]
     if len(shards) < len(snapshot.nodes[info]):
         state = (

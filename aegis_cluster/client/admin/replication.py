@@ -25,7 +25,7 @@ async def replicate_all(
 ) -> None:
     """Return when every log has at least so many voters, and each was seen in sync.
 
-    tell: gets the bytes that all replicas have, and those that they will have.
+    on_progress: gets the bytes that all replicas have, and those that they will have.
 
     Raises `RequestTimeout` after `timeout_s` without progress, and `Forbidden`.
     """

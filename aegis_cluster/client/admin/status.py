@@ -182,7 +182,7 @@ async def take_status_snapshot(
 ) -> StatusSnapshot:
     """Ask all shards about the metadata's log and these topics; None: for their whole status.
 
-    is_down: tells the shards that are not worth waiting for.
+    is_down: names the shards that are not worth waiting for.
     """
     known = cluster.metadata.topics
     infos = {name: known[name] for name in topics or () if name in known}
@@ -241,11 +241,11 @@ async def ask_shard(
         return None
 
 
-# ---- a survey as JSON
+# ---- a status snapshot as JSON
 
 
 def status_json(cluster: ClusterClient, snapshot: StatusSnapshot) -> dict[str, Any]:
-    """A survey in the shape of `aegis cluster status --json`, without the cluster view."""
+    """A status snapshot in the shape of `aegis cluster status --json`, without the cluster view."""
     metadata = partition_json(snapshot, 0, snapshot.metadata)
     wanted = (
         list(map(snapshot.name_of, snapshot.identity.get("keepers") or ())) or metadata["replicas"]
@@ -312,7 +312,7 @@ def disk_of(shards: Sequence[Status | None]) -> dict[str, Any] | None:
 
 
 def machine_field(shards: Sequence[Status | None], name: str) -> Any:
-    """One of the facts about a node's machine; None if no shard says it."""
+    """One field of the report on a node's machine; None if no shard has it."""
     machines = (shard.identity.get("machine") or {} for shard in shards if shard)
     return next((machine[name] for machine in machines if name in machine), None)
 

@@ -125,7 +125,7 @@ class StatusSnapshot:
             key=lambda status: -status.identity.get("metadata_index", 0),
         )
         self.identity: Mapping[str, Any] = self._newest[0].identity if answers else {}
-        """What the shard with the newest metadata says about itself and the cluster."""
+        """The report of the shard with the newest metadata on itself and the cluster."""
         self._damages = {(n, t["group"], t.get("about")) for n, s in answers for t in s.damaged}
         self._reports: dict[LogId, dict[NodeId, ReplicaReport]] = {}
         for node, shard in answers:
@@ -143,7 +143,7 @@ class StatusSnapshot:
 
     @property
     def unstarted(self) -> list[str]:
-        """The names of the founders that have never started, by the newest metadata."""
+        """The names of the initial members that have never started, by the newest metadata."""
         index = self.identity.get("metadata_index")
         named: dict[NodeId, str] = {}
         for shard in self._newest:
@@ -170,7 +170,7 @@ class StatusSnapshot:
 
     @property
     def unknown(self) -> str | None:
-        """Why a survey of all topics may lack partitions."""
+        """Why a snapshot of all topics may lack partitions."""
         reported = [shard.hidden for shard in self._newest]
         if self.identity.get("rules") != "enforce" or None not in reported or [] in reported:
             return None

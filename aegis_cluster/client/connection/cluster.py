@@ -161,7 +161,7 @@ class ClusterClient:
         return self.deadline_in(arguments.seconds(timeout))
 
     def deadline_in(self, seconds: float) -> float:
-        """The same as `deadline`, for seconds that were checked before."""
+        """Return a deadline as `deadline` does, for seconds that were checked before."""
         if asyncio.get_running_loop() is not self._loop:
             raise Misuse(
                 "This engine belongs to another event loop. Open one for each loop, or use"
@@ -307,7 +307,7 @@ class ClusterClient:
 
     async def catch_up(self, topics: Sequence[str] | None, deadline: float) -> None:
         """Bring the descriptions of these topics up to date; None: of all. That costs only as much
-        as has changed, and tells no leaders of the others. Raises `Unavailable`."""
+        as has changed, and names no leaders of the others. Raises `Unavailable`."""
         request = partial(self.metadata.request, topics, stale_ok=self._stale_ok, leaders=False)
         await self._learn(request, deadline)
 
@@ -395,8 +395,8 @@ class ClusterClient:
             await self.refresh(topics, deadline, newest.index)
 
     async def look_again(self, topic: str, deadline: float) -> None:
-        """Learn of new partitions, before a call that has to cover a whole topic. If no node tells
-        soon, the known ones count, since their leaders may still answer."""
+        """Learn of new partitions, before a call that has to cover a whole topic. If no node
+        reports soon, the known ones count, since their leaders may still answer."""
         if topic in self.metadata.topics:
             with contextlib.suppress(Unavailable):
                 wait_s = min(NODE_REPLY_S, (deadline - self.now()) / 2)

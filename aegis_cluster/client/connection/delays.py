@@ -30,7 +30,7 @@ class Delays:
         self.until = 0.0
         """The end of the last notice, in the time of the event loop."""
         self.polls_until = 0.0
-        """The same for notices that long polls get no records, which delay no request."""
+        """The end of the last notice that long polls get no records, which delay no request."""
         self._either_s = 0.0
         """The time that notices of either kind have covered."""
 

@@ -279,7 +279,7 @@ class Link:
         deadline: float,
         done: Done,
     ) -> int:
-        """The same as `send`, but `done` is called at the deadline at the latest."""
+        """Send a request as `send` does, and call `done` at the deadline at the latest."""
         number = self.send(api, fields, parts, deadline=deadline, done=done)
         self._deadlines[number] = deadline
         self._alarm.ring_by(deadline)

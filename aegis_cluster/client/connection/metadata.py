@@ -43,7 +43,7 @@ def no_topic(name: str) -> TopicNotFound:
 def hidden_topic(name: str, user: str) -> Forbidden:
     """The error for a topic that ACLs hide from this client.
 
-    user: "" if no node has told it.
+    user: "" if no node has reported it.
     """
     from aegis_cluster.security.acl.advice import forbidden
 
@@ -149,7 +149,7 @@ class Metadata:
     unreadable: set[str] = field(default_factory=set)
     """The known topics that ACLs do not let this client read."""
     user: str = ""
-    """This client's user; "": no ACL can apply to it."""
+    """The client's user; "": no ACL can apply to it."""
     _unswept: int = 0
     _departing: dict[str, dict[int, tuple[int, ...]]] = field(default_factory=dict)
     """By topic and partition, the nodes that it is moving away from."""

@@ -108,7 +108,7 @@ class Accumulator:
     def _add_row(
         self, info: TopicInfo, partition: int | None, row: Row, deadline: float
     ) -> OpenBatch | None:
-        """Returns the batch whose last record it is now; None if the buffer is full."""
+        """Add a record, and return the batch that it ends; None if the buffer is full."""
         check_message(info, row_bytes(row), has_key=row[1] is not None)
         check_row(0, row[0], row[3])
         added = self.put(info, partition, [row], 0, deadline, False)

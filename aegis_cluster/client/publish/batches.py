@@ -116,8 +116,8 @@ class OpenBatch:
         self._notify(result)
 
     def _notify(self, result: Outcome | AegisError) -> None:
-        """Tell the callers the outcome. With `acks="none"` they get one when the batch is sent, and
-        a later error only counts as a loss."""
+        """Notify the callers of the outcome. With `acks="none"` they get one when the batch is
+        sent, and a later error only counts as a loss."""
         buffer = self._buffer
         outcome = self.outcome
         count = self.count

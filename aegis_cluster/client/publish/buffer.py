@@ -21,7 +21,7 @@ class Buffer:
         self.loop = loop
         self.limit = limit
         self.used = 0
-        """The size of the records, and of the room that is reserved for posted ones."""
+        """The size of the records, and of the space that is reserved for posted ones."""
         self.under_way: set[BatchOutcome] = set()
         """The batches whose outcome is not known."""
         self.failure: BaseException | None = None
@@ -33,7 +33,7 @@ class Buffer:
         return self.used + size <= self.limit or not self.used
 
     def reserve(self, least: int, most: int) -> int:
-        """Reserve room. Returns the number of bytes; 0 if `least` do not fit."""
+        """Reserve space. Returns the number of bytes; 0 if `least` do not fit."""
         reserved = max(least, min(most, self.limit - self.used)) if self.has_space(least) else 0
         self.used += reserved
         return reserved
@@ -47,7 +47,7 @@ class Buffer:
                 waiter.set_result(None)
 
     def space_freed(self) -> asyncio.Future[None]:
-        """A future that ends when room is given back."""
+        """A future that ends when space is given back."""
         waiter: asyncio.Future[None] = self.loop.create_future()
         self._waiters.append(waiter)
         return waiter

@@ -35,7 +35,7 @@ class Columns:
         headers: list[tuple[str, bytes | None]],
         times: Sequence[int] | None = None,
     ) -> None:
-        """Raises `Misuse` for a timestamp that a record cannot have."""
+        """Store the columns. Raises `Misuse` for a timestamp that a record cannot have."""
         self.timestamp_ms = timestamp_ms
         self.keys = keys
         self.values = values

@@ -298,7 +298,7 @@ class PartitionQueue:
             )
 
     def _last(self, absent: str = "") -> str:
-        """A sentence about the trouble, if there is one."""
+        """A sentence about the problem, if there is one."""
         last = "" if self.problem is None else f" An earlier attempt: {self.problem}"
         return last if absent in last else last + absent
 

@@ -1,4 +1,4 @@
-"""What `producer.send` returns: a message whose receipt can be awaited."""
+"""The result of `producer.send`: a message whose receipt can be awaited."""
 
 from __future__ import annotations
 

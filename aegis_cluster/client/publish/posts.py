@@ -38,7 +38,7 @@ class PostQueue(codec.RowQueue):
     """Posted messages of one topic that are in no batch yet. The row of a message from `send` has
     its `QueuedPending` as a fifth item.
 
-    room: the bytes that are reserved for it in the buffer.
+    space: the bytes that are reserved for it in the buffer.
     deadline: the time by which the messages must be stored.
     """
 
@@ -87,7 +87,7 @@ class Posts:
         self.has_pendings = False
         """Whether `send` has ever used a queue."""
         self._aside: dict[str, list[PostQueue]] = {}
-        """By topic, queues whose partitions are not known yet, without unused room."""
+        """By topic, queues whose partitions are not known yet, without unused space."""
         self._sender = sender
         self._buffer = sender.buffer
         self._put = put
@@ -118,7 +118,7 @@ class Posts:
     def queue_for(
         self, topic: str, size: int, *, has_key: bool, deadline: float, pause: float
     ) -> PostQueue:
-        """The queue of a topic, with room for a message of this size.
+        """The queue of a topic, with space for a message of this size.
 
         pause: the seconds until its messages are taken.
 
@@ -215,7 +215,7 @@ class Posts:
                     row[4].assign(batch, index)
 
     def _free(self, queue: PostQueue) -> None:
-        """Give back the reserved room."""
+        """Give back the reserved space."""
         reserved = queue.reserved
         queue.reserved = 0
         queue.left = 0
@@ -240,7 +240,7 @@ class Posts:
     # ---- topics that are not known yet
 
     def _set_aside(self, queue: PostQueue) -> None:
-        """Keep the messages of a queue until their topic is found. The unused room is given back,
+        """Keep the messages of a queue until their topic is found. The unused space is given back,
         because a program may fill only a small part of a queue in each turn of the event loop."""
         waiting = self._aside.setdefault(queue.topic, [])
         if queue in waiting:

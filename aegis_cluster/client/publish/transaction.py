@@ -367,7 +367,7 @@ class Transaction(LoopPosting, LegacyMethods):
 
     @property
     def session(self) -> Session:
-        """That of its engine. It is for this package."""
+        """The session of the transaction's engine. Only this package uses it."""
         return self._owner.session
 
     async def _send_encoded(

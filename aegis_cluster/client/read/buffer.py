@@ -64,8 +64,8 @@ class MessageRun:
 
 
 class ReadBuffer:
-    """The messages between the fetcher and the program. It tells the membership what it
-    delivers."""
+    """The messages between the fetcher and the program. The buffer reports to the membership what
+    it delivers."""
 
     def __init__(
         self,
@@ -136,7 +136,7 @@ class ReadBuffer:
         return positions
 
     def position(self, partition: TopicPartition) -> int | None:
-        """The same for one partition; None if it is not read."""
+        """The next offset to deliver from one partition; None if the partition is not read."""
         if self.fetcher is None or not self.fetcher.reads(partition):
             return None
         position = self.fetcher.position(partition)
@@ -305,8 +305,8 @@ class ReadBuffer:
         self.end_run()
 
     def end_run(self) -> None:
-        """End the run, and tell the membership which messages it had. The program has handled all
-        of them except the last one."""
+        """End the run, and report to the membership which messages it had. The program has handled
+        all of them except the last one."""
         if self._run is None:
             return
         (run, block, start) = self._run

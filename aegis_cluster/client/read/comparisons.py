@@ -132,7 +132,7 @@ def _shown_bytes(text: str | bytes) -> Any:
 
 
 def _is_in_order(value: Any, sign: str, text: str) -> bool:
-    """Headers and the fields of CSV are all text, so there the condition tells the type."""
+    """Headers and the fields of CSV are all text, so there the condition decides the type."""
     wanted: Any = text
     try:
         if isinstance(value, str) and _NUMBER.fullmatch(text):
@@ -147,7 +147,7 @@ def _is_in_order(value: Any, sign: str, text: str) -> bool:
 
 
 def _of_one_type(value: Any, wanted: Any) -> tuple[Any, Any]:
-    """Raises `ValueError`."""
+    """Convert a value and the wanted one to a common type. Raises `ValueError`."""
     if isinstance(wanted, float) and isinstance(value, int | float):
         return value, wanted  # a program's float has no more digits than that
     if isinstance(wanted, str) and not isinstance(value, str):

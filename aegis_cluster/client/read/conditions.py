@@ -1,4 +1,4 @@
-"""What a search asks of a message."""
+"""The conditions by which a search selects messages."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _LIKE_JSON: Final = re.compile(r'["\[\]{},:\\]')
 
 @dataclass(frozen=True, slots=True)
 class Conditions:
-    """What a message has to have; see `StreamingEngine.find`. Raises `Misuse`."""
+    """The conditions that a message has to meet; see `StreamingEngine.find`. Raises `Misuse`."""
 
     key: str | bytes | None = None
     headers: Mapping[str, str | bytes | Comparisons | None] = field(default_factory=dict)

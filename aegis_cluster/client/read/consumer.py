@@ -1,4 +1,4 @@
-"""What is behind a `Subscriber`: starts and ends the reading, and delivers the messages.
+"""The implementation of a `Subscriber`: starts and ends the reading, and delivers the messages.
 
 In a group, its `Membership` chooses the partitions, and tracks which messages were delivered and
 which are handled. `ReadBuffer` has the fetched messages, `TopicWatch` finds the topics, and
@@ -165,7 +165,7 @@ class TopicConsumer:
         end_block(error, self.failure)
 
     def _report(self, error: BaseException | None) -> None:
-        """Tell the monitoring how a member of a group ends."""
+        """Report to the monitoring how a member of a group ends."""
         if self.outputs is not None:
             self.outputs.close()
         if self.config.group_id is not None and isinstance(error, Exception):
@@ -728,7 +728,7 @@ class Steps(AsyncLoopIterator):
 
 
 def begin_transaction(session: Session) -> None:
-    """Tell subscribers that a transaction begins, which earlier interruptions do not concern."""
+    """Notify subscribers that a transaction begins, which earlier interruptions do not concern."""
     for user in session.users:
         if isinstance(user, TopicConsumer):
             user.transactional.transaction_begins()

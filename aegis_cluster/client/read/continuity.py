@@ -1,4 +1,4 @@
-"""Tells whether a log continues at a checkpoint. Everything that keeps one asks here.
+"""Checks whether a log continues at a checkpoint. All code that stores checkpoints asks here.
 
 The rule it protects: the answer comes from the log alone, because a copied directory or a disk's
 snapshot has the ids, terms and offsets of its original.
@@ -47,7 +47,7 @@ class CheckpointStatus(NamedTuple):
 
     reason: a sentence, unless the topic continues.
     next: where to read on. After a loss, that is the oldest record that was appended after those
-        that were read; None if it cannot be told.
+        that were read; None if that is unknown.
     """
 
     continuity: Continuity

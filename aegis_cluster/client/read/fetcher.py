@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import Part
     from aegis_cluster.wire.records import RecordColumns
 
-DENIALS_UNTOLD: Final = 12
+DENIALS_UNREPORTED: Final = 12
 WAIT_MS: Final = 1_000
 ANSWER_S: Final = 3.0
 """A long poll has failed if no byte of its reply arrives for this time after its wait."""
@@ -151,7 +151,7 @@ class Fetcher:
         self._committed = fingerprint.COMMITTED if isolation is Isolation.COMMITTED else 0
         self._cursors: dict[TopicPartition, _FetchCursor] = {}
         self._topics: dict[str, dict[int, _FetchCursor]] = {}
-        """The same by topic and number."""
+        """The cursors by topic and partition number."""
         self._idle: dict[TopicPartition, _FetchCursor] = {}
         """The partitions to ask for: they are neither held, nor paused, nor wanted in a session."""
         self._paused: list[tuple[float, int, _FetchCursor]] = []
@@ -189,7 +189,7 @@ class Fetcher:
             self._begin(_FetchCursor(partition, info, offset, offset, skip_before_ms))
 
     def add_at(self, info: TopicInfo, checkpoint: Checkpoint) -> None:
-        """The same from a checkpoint that was checked; see `guard`."""
+        """Start to read partitions from a checkpoint that was checked; see `guard`."""
         self.add(info, checkpoint.offsets)
         for number, point in checkpoint.points.items():
             self.guard(TopicPartition(info.name, number), point.fingerprint)
@@ -343,8 +343,8 @@ class Fetcher:
     async def next_stored(
         self, deadline: float | None
     ) -> tuple[TopicPartition, list[FetchedBatch]] | None:
-        """The same as `next_batches`, for a reader that decodes by itself. The first batch may
-        begin before its position."""
+        """Return batches as `next_batches` does, for a reader that decodes by itself. The first
+        batch may begin before its position."""
         if (chunk := await self._next_chunk(deadline)) is None:
             return None
         frames = chunk.frames
@@ -582,7 +582,7 @@ class Fetcher:
             self._pause(cursor)
         elif _is_denied(error) and cursor.partition.topic not in self._required:
             self._pause(cursor)  # until the pattern's watch, or the coordinator, takes it away
-            if cursor.failures > DENIALS_UNTOLD:
+            if cursor.failures > DENIALS_UNREPORTED:
                 self._warning.warn("denied", f"{cursor.partition.topic} is not read. {error}")
         elif isinstance(error, OffsetOutOfRange) or not error.retriable:
             error.details |= (

@@ -1,4 +1,4 @@
-"""Tells a test whether the loop around a subscriber has nothing left to do."""
+"""Lets a test check whether the loop around a subscriber has nothing left to do."""
 
 from __future__ import annotations
 

@@ -121,7 +121,7 @@ class MemberCommits:
         await self.commit(deadline)
 
     async def move(self, partition: TopicPartition, offset: int, deadline: float) -> None:
-        """Commit another start for a partition, in `on_assigned`. Unlike a `seek`, this outlasts
+        """Commit another start for a partition, in `on_assigned`. Unlike a `seek`, this survives
         an aborted transaction. Raises the errors of `commit`."""
         async with self.alone(deadline):
             await self.send({partition: offset}, deadline)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class MemberTransactions:
-    """What the transactions of a member with EXACTLY_ONCE have in hand."""
+    """The positions that the transactions of a member with EXACTLY_ONCE have yet to commit."""
 
     def __init__(
         self, cluster: ClusterClient, group: str, positions: MemberPositions, commits: MemberCommits

@@ -59,7 +59,7 @@ log = logging.getLogger(__name__)
 
 
 class MemberReader(Protocol):
-    """What a membership uses of its subscriber; see `ReadBuffer`."""
+    """The part of a subscriber that its membership uses; see `ReadBuffer`."""
 
     def begin(self, positions: Mapping[TopicPartition, int]) -> None:
         """Start to read these partitions, each from its position on."""

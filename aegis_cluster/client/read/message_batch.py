@@ -146,7 +146,8 @@ class Block:
 
     @property
     def position(self) -> int | None:
-        """The same, or None if it is empty, even while another thread takes messages."""
+        """The offset of the next message, or None if the block is empty, even while another thread
+        takes messages."""
         at = self.at
         return self.columns.offsets[at] if at < len(self.columns) else None
 

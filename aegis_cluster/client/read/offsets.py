@@ -62,9 +62,9 @@ async def list_offsets(
 async def settled_offsets(
     cluster: ClusterClient, topic: str, deadline: float, *, time_ms: int | None = None
 ) -> dict[int, FoundOffsets]:
-    """The same for a read that ends at the last stable offsets. Acknowledged messages may lie
-    behind an open transaction, so it waits for those that are open now, but only for a moment: one
-    of them may be the caller's own."""
+    """Return the offsets for a read that ends at the last stable offsets. Acknowledged messages may
+    lie behind an open transaction, so it waits for those that are open now, but only for a moment:
+    one of them may be the caller's own."""
     first = offsets = await list_offsets(cluster, topic, deadline, time_ms=time_ms)
     until = cluster.now() + min(SETTLE_S, (deadline - cluster.now()) / 4)
     pauses = Pauses(RETRY, until)
@@ -79,8 +79,8 @@ async def settled_offsets(
 async def offsets_of_topics(
     cluster: ClusterClient, topics: Collection[str], deadline: float, *, time_ms: int | None = None
 ) -> dict[str, dict[int, FoundOffsets]]:
-    """The same as `list_offsets` for those of these topics that exist, with one request to each
-    leader."""
+    """Return the offsets, as `list_offsets` does, for those of these topics that exist, with one
+    request to each leader."""
     await cluster.look_up(topics, deadline)
     return await _of_known_topics(cluster, topics, deadline, time_ms)
 

@@ -76,7 +76,7 @@ class Handled:
             self._back.discard(offset)
 
     def each_out(self, offsets: Sequence[int]) -> None:
-        """The same for several messages, in their order."""
+        """Note that several messages were delivered, in their order."""
         if offsets[0] >= self._next:
             self._next = offsets[-1] + 1
             self._open.update(dict.fromkeys(offsets, False))
@@ -117,7 +117,7 @@ class Handled:
         return offset < self._next
 
     def unfinished(self, offsets: Sequence[int]) -> list[int]:
-        """Those of these delivered offsets that are neither handled nor given back. The first
+        """Return those of the delivered offsets that are neither handled nor given back. The first
         offset of a batch stands for all of them."""
         if offsets[0] in self._batches and self._open.get(offsets[0]) is False:
             self._batches.discard(offsets[0])

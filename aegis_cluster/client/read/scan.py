@@ -46,9 +46,9 @@ async def scan(
     take: Callable[[Fetcher, float], Awaitable[tuple[TopicPartition, list[T]] | None]],
     isolation: Isolation = Isolation.COMMITTED,
 ) -> AsyncGenerator[ScanChunk[T]]:
-    """The pieces of these ranges, in order within each partition.
+    """Yield the chunks of these ranges, in order within each partition.
 
-    deadline: that of the next piece.
+    deadline: the deadline of the next chunk.
     take: `Fetcher.next_batches` or `Fetcher.next_stored`.
 
     Raises `RequestTimeout`, `TopicNotFound`, `CorruptRecord`.

@@ -280,7 +280,8 @@ class Searcher:
         return found
 
     def remarks(self) -> list[str]:
-        """For a search that has found nothing, what tells a mistyped field from an absent value."""
+        """For a search that has found nothing, what distinguishes a mistyped field from an absent
+        value."""
         return [
             f"The field {path!r:.80} has values such as {self._examples[path]!r:.80}."
             if path in self._examples

@@ -44,7 +44,7 @@ class SessionReader(Protocol[T_contra]):
     ) -> None:
         """Take a shard's answer.
 
-        frames: None if this only tells the partition's offsets, and it is still wanted.
+        frames: None if this only reports the partition's offsets, and it is still wanted.
         """
 
     def unanswered(self, cursors: Sequence[T_contra], error: AegisError) -> None:
@@ -134,7 +134,8 @@ class FetchSession(Generic[T]):
         self._wanted: dict[LogId, tuple[FetchItem, T]] = {}
         self._forgotten: dict[LogId, None] = {}
         self._sent: dict[LogId, int] = {}
-        """What the shard is known to have, with the epoch of the request that named it."""
+        """The logs that the shard is known to have, each with the epoch of the request that named
+        it."""
         self._polls: dict[int, tuple[asyncio.Task[None], int]] = {}
         """The requests in flight by their epochs, with the most bytes that each may return."""
         self._epoch = 0

@@ -52,7 +52,7 @@ KEEPING: Final = OptionKind(
 class Strategy(StrEnum):
     """Says which consumer gets a message.
 
-    ROUND_ROBIN: consumers with room get messages in turn.
+    ROUND_ROBIN: consumers with capacity get messages in turn.
     PINNED: all messages of a key go to one consumer as long as the consumers stay the same;
         messages without a key go to any consumer.
     """

@@ -57,7 +57,8 @@ class ThreadCall:
         self._is_interrupted = False
 
     def run(self) -> tuple[object, BaseException | None]:
-        """Returns the result and the exception. A future could not hold a `StopIteration`."""
+        """Call the handler, and return the result and the exception. A future could not hold a
+        `StopIteration`."""
         try:
             try:
                 with self._lock:

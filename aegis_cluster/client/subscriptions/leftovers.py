@@ -2,7 +2,7 @@
 
 Nothing is recorded while jobs go well. After a time limit, the process is inspected: calls in
 thread pools, and threads and programs that are younger than the job, may be its work. Only
-`asyncio.to_thread` tells whose call it runs, so a job may also wait for the work of others.
+`asyncio.to_thread` shows whose call it runs, so a job may also wait for the work of others.
 """
 
 from __future__ import annotations

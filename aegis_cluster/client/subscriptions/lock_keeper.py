@@ -86,6 +86,6 @@ async def keep_locks(
         calls = SubscriptionCalls(background.cluster, *consumer.calls.key)
         # It changes no stored state, so its number does not matter.
         request = SettleMessages(*consumer.key, NUMBER_MAX, marks([(EXTEND, locks)]))
-        with suppress(AegisError):  # the consumer tells the program of outages
+        with suppress(AegisError):  # the consumer notifies the program of outages
             await calls.ask(request, now + every_s)
             known_in = epoch

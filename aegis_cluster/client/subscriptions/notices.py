@@ -1,7 +1,7 @@
-"""What a consumer tells its program besides messages: losses, limits and outages.
+"""The notices that a consumer gives its program besides messages: losses, limits and outages.
 
 The rules it protects: a message that is not settled never leaves unnoticed, and no limit holds work
-back in silence. An error is raised once for each time that its cause is met, so it does not outlast
+back in silence. An error is raised once for each time that its cause is met, so it does not outlive
 that cause.
 """
 
@@ -27,7 +27,7 @@ LOST_AGAIN_MS: Final = 500
 """With `lost="raise"`, the error comes again after this time. Other messages pass meanwhile."""
 
 LIMIT_OPTIONS: Final = ("limit", "limit_per_key", "rate_limit", "rate_limit_per_key")
-"""The limits that a user has asked for, which are no trouble."""
+"""The limits that a user has asked for, which are no problem."""
 LIMITS: Final = {
     **{
         name: (f"Messages wait for its {name}.", "`aegis queue update` changes that option.")
@@ -102,7 +102,7 @@ class Notices:
         self._wake()
 
     def lost(self, partition: int, what: str, **details: Any) -> None:
-        """Tell of messages that retention has removed before they were settled."""
+        """Report messages that retention has removed before they were settled."""
         text = (
             f"Retention has removed {what} of {self._topic}/{partition} before the subscription"
             f" {self._name} had settled them."
@@ -114,13 +114,13 @@ class Notices:
         self._raise_soon(OffsetOutOfRange(f"{text} lost='skip' skips them.", **details))
 
     def lost_parked(self, count: int) -> None:
-        """Tell of parked messages that retention has removed. They are settled, so this is no error
+        """Report parked messages that retention has removed. They are settled, so this is no error
         before they are replayed."""
         text = f"Retention has removed {count:,} of the parked messages of the {self._label}."
         self._warning.warn("lost parked", text)
 
     def failed(self, error: AegisError) -> None:
-        """Tell of a failure after which the consumer tries again."""
+        """Report a failure after which the consumer tries again."""
         cause = error.__cause__
         if isinstance(cause, Throttled) and "consumers" in cause.details:
             self._raise_soon(cause)
@@ -130,7 +130,7 @@ class Notices:
             self._raise_soon(error)
 
     def undecodable(self, partition: int, offset: int, error: AegisError) -> None:
-        """Tell of a message that the program does not get."""
+        """Report a message that the program does not get."""
         self._warning.warn(
             "undecodable",
             f"The message at offset {offset} of {self._topic}/{partition} cannot be decoded:"
@@ -138,7 +138,7 @@ class Notices:
         )
 
     def abandoned(self, partition: int, offset: int, dead_letter: str) -> None:
-        """Tell of a dead letter whose last attempt has ended without a result."""
+        """Report a dead letter whose last attempt has ended without a result."""
         job = f"{self._topic}/{partition}/{offset}"
         log.error("The job %s is a dead letter in %s. %s", job, dead_letter, NO_RESULT)
 
@@ -146,14 +146,14 @@ class Notices:
         self._warning.warn("waits", f"Messages of the {self._label} wait: {why}")
 
     def limited(self, limits: Iterable[str]) -> None:
-        """Tell of the limits that the coordinator has reached."""
+        """Report the limits that the coordinator has reached."""
         for name in limits:
             words = " ".join(limit_in_words(name))
             self._warning.warn(name, f"The {self._label} is held back: {words}")
 
     def full(self, most: int) -> None:
-        """Tell that the program waits for messages while it holds as many as it may. That may be
-        its intention, so it is told only once."""
+        """Report that the program waits for messages while it holds as many as it may. That may be
+        its intention, so it is reported only once."""
         if not self._was_full:
             self._was_full = True
             log.warning(

@@ -145,7 +145,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         self.subscription = subscription
         """The subscription that has delivered it."""
         self.task: TaskRun | None = record.task if isinstance(record, LeasedMessage) else None
-        """What is known of it if it is a task. It is for this package."""
+        """The state of the task, if the message is one. Only this package uses it."""
         self.tries: int = record.tries if isinstance(record, LeasedMessage) else 0
         """The number of this attempt since a replay, or 0. It is for this package."""
 
@@ -225,7 +225,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
 
 
 class _MessageInThread(LeasedMessage):
-    """What a plain handler gets: its calls block, except on the event loop."""
+    """The message that a plain handler gets: its calls block, except on the event loop."""
 
     __slots__ = ("_loop",)
 

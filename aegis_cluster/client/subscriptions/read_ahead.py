@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 COORDINATOR_TIMEOUT_S: Final = 60.0
 """Reading ahead starts over if the coordinator does not answer for this time."""
 REPORT_RETRY_S: Final = 0.05
-"""Pause before a report is sent again. Coordinators up to release 0.2 do not wait for room."""
+"""Pause before a report is sent again. Coordinators up to release 0.2 do not wait for capacity."""
 FETCH_S: Final = 1.0
 IDLE_FETCHES: Final = Backoff(FETCH_S, 20.0, jitter=0)
 """The wait of a fetch grows while no message comes."""
@@ -212,7 +212,7 @@ class AheadReader:
         self._fetcher.seek(partition, behind)
 
     async def _look_back(self) -> None:
-        """Tell of lost messages that are put off or parked, which nobody would read for long."""
+        """Report lost messages that are put off or parked, which nobody would read for long."""
         now = self._loop.time()
         self._owes_look = now < self._look_back_at
         if self._owes_look:

@@ -319,7 +319,7 @@ class Runner:
 
     @property
     def problem(self) -> str:
-        """What keeps the worker from being healthy; "" if nothing does."""
+        """The reason why the worker is not healthy; "" if it is."""
         if self._stuck:
             return self._stuck_in_words()
         return "The worker is stopping." if self._stopping.is_set() else ""
@@ -476,7 +476,8 @@ class Runner:
         return True
 
     async def _in_thread(self, job: Job, threads: Threads) -> BaseException | None:
-        """Returns the handler's exception, because a coroutine cannot raise `StopIteration`."""
+        """Run a handler in a thread. Return the handler's exception, because a coroutine cannot
+        raise `StopIteration`."""
         handler = partial(self._call_plain, job.message.task is not None)
         job.call = ThreadCall(handler, self._for_thread(job.message))
         result, error = await threads.submit(job.call.run)

@@ -7,7 +7,7 @@ for all consumers, if the coordinator assigns them to it (`AheadReader`). All sh
 The rules it protects: a message that the program never received does not count as a delivery. Each
 poll has the number of messages that the program waits for. When the program gets other messages,
 the coordinator is informed before. And only the end of the subscription or of its topic ends a
-consumer: after any other failure its tasks go on, and `Notices` tells the program.
+consumer: after any other failure its tasks go on, and `Notices` informs the program.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ IDLE_CONSUMERS_MAX: Final = 500
 """With more consumers in an engine, all keep their waits short. A shard limits the waiting requests
 of a client, and long ones would leave no turn to the others."""
 SILENCE_S: Final = 10.0
-"""The program is told if polls fail for this time."""
+"""The program is notified if polls fail for this time."""
 BEAT_S: Final = 1.0
 """Heartbeat interval of a consumer that cannot take more messages."""
 PUT_OFF_MS: Final = 2_000
@@ -141,7 +141,8 @@ class SubscriptionSession:
         find_cancelled: Callable[[LogId, Sequence[Record]], Awaitable[set[int]]] | None = None,
     ) -> None:
         self._find_cancelled = find_cancelled
-        """Returns the offsets to leave out, while another queue keeps the states of the tasks."""
+        """A function that returns the offsets to leave out, while another queue keeps the states of
+        the tasks."""
         self._time_at = time_at
         self.calls = calls
         self.opened = opened
@@ -359,7 +360,7 @@ class SubscriptionSession:
             self.settle_soon(SettleDecision("release", LOST_AGAIN_MS), locks)
 
     def report_lost(self, locks: Sequence[MessageLock]) -> None:
-        """Tell the program of neighbouring messages that retention has removed."""
+        """Notify the program of neighbouring messages that retention has removed."""
         log = locks[0].log
         first = locks[0].offset
         last = locks[-1].offset

@@ -67,7 +67,7 @@ log = logging.getLogger(__name__)
 
 
 class SettleDecision(NamedTuple):
-    """What to do with messages.
+    """A way to settle messages.
 
     kind: `"ack"`, `"nack"`, `"park"`, `"extend"`, or `"release"` for messages that the program has
         not got.

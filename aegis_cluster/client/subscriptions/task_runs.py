@@ -1,4 +1,4 @@
-"""What a consumer knows of the tasks among its messages."""
+"""A consumer's state for those of its messages that are tasks."""
 
 from __future__ import annotations
 

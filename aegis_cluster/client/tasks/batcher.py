@@ -17,9 +17,9 @@ Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 BATCH_BYTES: Final = MIB // 2
-"""What is larger goes alone."""
+"""A larger call is sent alone."""
 LATE_S: Final = 0.1
-"""A call outlasts its deadline by this, because the error of its own request says more."""
+"""A call may exceed its deadline by this time, because the error of its own request says more."""
 
 
 class _BatchedCall(NamedTuple, Generic[Item, Result]):

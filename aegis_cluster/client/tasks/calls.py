@@ -201,7 +201,7 @@ async def task_calls(session: Session, topic: str, deadline: float) -> TaskCalls
 
 
 async def calls_for_writing(session: Session, topic: str, deadline: float) -> TaskCalls:
-    """The same for calls that write. Raises `UnsupportedVersion`, too."""
+    """Return the shared calls of a topic, for writing. Raises `UnsupportedVersion`, too."""
     calls = await task_calls(session, topic, deadline)
     try:
         await calls.use(deadline)
@@ -212,7 +212,7 @@ async def calls_for_writing(session: Session, topic: str, deadline: float) -> Ta
 
 
 async def calls_for_reading(session: Session, topic: str, deadline: float) -> TaskCalls | None:
-    """The same for calls that only read; None if the topic can have no tasks."""
+    """Return the shared calls of a topic, only for reading; None if the topic can have no tasks."""
     cluster = session.cluster
     if not versions.may_write(versions.TASKS, cluster.metadata.release):
         await cluster.refresh([], deadline)

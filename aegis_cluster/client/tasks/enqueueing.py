@@ -148,7 +148,7 @@ def _with(row: Row, header: tuple[str, bytes]) -> Row:
 async def _publish(
     producer: RowSender, topic: str, rows: list[Row], deadline: float
 ) -> list[Receipt]:
-    """Raises `PartlyPublished`."""
+    """Publish the tasks. Raises `PartlyPublished`."""
     sent: list[Pending | AegisError] = []
     for row in rows:
         try:

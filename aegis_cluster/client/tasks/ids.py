@@ -1,7 +1,7 @@
 """The IDs of tasks: `TOPIC:LOG.OFFSET.STAMP` for a position, and otherwise `TOPIC:NAME`.
 
 An ID that is a position costs nothing to keep while its task waits. Its stamp, the end of the
-message's timestamp, tells it from a task that got the same position after a restore.
+message's timestamp, distinguishes it from a task that got the same position after a restore.
 """
 
 from __future__ import annotations

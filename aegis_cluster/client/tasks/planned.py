@@ -88,7 +88,7 @@ class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         at: datetime | None = None,
         **options: Any,
     ) -> Self:
-        """Raises the errors of `engine.enqueue` that need no cluster."""
+        """Plan a task. Raises the errors of `engine.enqueue` that need no cluster."""
         name = uuid.uuid4().hex[:24] if id is None else id
         naming = Naming.of(name, unique, delay, at)
         assert naming is not None
@@ -167,7 +167,7 @@ class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
 class ExpectedTask(Task):
     """The handle of a task whose transaction may not have committed yet.
 
-    is_aborted: tells whether the task will never be stored; it may raise why waiting is useless.
+    is_aborted: returns whether the task will never be stored; it may raise why waiting is useless.
     """
 
     __slots__ = ("_is_aborted",)

@@ -17,7 +17,7 @@ _DECODE: Final = msgspec.msgpack.Decoder(Encoded).decode
 
 
 def encode_value(value: object, what: str = "result", most: int = TASK_VALUE_BYTES_MAX) -> bytes:
-    """Raises `UnsupportedPayload`, `MessageTooLarge`."""
+    """Encode a result or a progress. Raises `UnsupportedPayload`, `MessageTooLarge`."""
     if value is None:
         return b""
     data = _ENCODE(encode_payload(value))
@@ -40,5 +40,5 @@ def encoded_in(data: bytes | None) -> Encoded:
 
 
 def decode_value(data: bytes | None) -> Any:
-    """Raises `CorruptRecord`."""
+    """Decode a result or a progress. Raises `CorruptRecord`."""
     return decode_payload(*encoded_in(data))

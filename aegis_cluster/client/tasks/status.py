@@ -104,7 +104,7 @@ class TaskStatus:
 
 
 class TaskLookup(NamedTuple):
-    """What is known of a task.
+    """The result of looking up a task.
 
     view: that of its position, once it has one.
     record: its message; None if that is gone.
@@ -208,7 +208,7 @@ async def with_expiry(
 
 
 def status_of(task_id: str, sighting: TaskLookup, time_ms: int) -> TaskStatus:
-    """Return the status of a task, from what the cluster has told of it.
+    """Return the status of a task, from what the cluster has reported on it.
 
     time_ms: the present time of day.
 

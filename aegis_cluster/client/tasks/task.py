@@ -192,7 +192,7 @@ class Task:
             if calls is None or key is None:
                 try:
                     calls, sighting = await self._sight(session.deadline(None))
-                except (RequestTimeout, OutcomeUnknown):  # the wait outlasts an outage
+                except (RequestTimeout, OutcomeUnknown):  # the wait continues through an outage
                     continue
                 if calls is None or sighting.view.state in FINAL_STATES:
                     return sighting.view

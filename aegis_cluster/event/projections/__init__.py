@@ -1,1 +1,1 @@
-"""What a projection's runner needs beside its target: rebuilds, and its records in the target."""
+"""Support for a projection's runner: rebuilds, and its records in the target."""

@@ -75,7 +75,7 @@ class Decoding(msgspec.Struct, frozen=True):
 
     @property
     def options(self) -> str:
-        """What a store needs beside its topic, for people."""
+        """The options that a store needs beside its topic, as text for people."""
         return ", ".join(map(_option, sorted(self.upcasters)))
 
     def lack(self, current: Decoding, coming: frozenset[str]) -> str:

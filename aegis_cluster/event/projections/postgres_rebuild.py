@@ -106,7 +106,8 @@ class Rebuild:
         self._dropped: set[str] = set()
         """The objects that `drop` removes."""
         self._claimed: set[str] | None = None
-        """Those, and the tables that it empties; None if that could not be tried."""
+        """The objects that `drop` removes, and the tables that it empties; None if that could not
+        be tried."""
 
     def switch(self, *, is_rehearsal: bool) -> Layout:
         """Give the live schema the staged tables or their rows. Returns the new layout."""

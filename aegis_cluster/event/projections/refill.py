@@ -66,7 +66,8 @@ _OBSTACLES: Final = f"""{_PAIRS}, tree AS (
 SELECT 'ALTER TABLE ONLY ' || live::regclass || ' ' || off,
     'ALTER TABLE ONLY ' || live::regclass || ' ' || back FROM state
 """
-"""What would repeat effects, hide rows, or forbid deleting from a published table without a key."""
+"""Finds the objects that would repeat effects, hide rows, or forbid deleting from a published table
+without a key."""
 _REFERRING: Final = f"""{_PAIRS}
 SELECT conrelid::regclass::text,
     pg_stat_get_xact_tuples_deleted(conrelid) + pg_stat_get_xact_tuples_updated(conrelid)

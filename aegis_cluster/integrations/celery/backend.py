@@ -48,7 +48,8 @@ LAST_LOOK_S: Final = 2.0
 INTERVAL_S: Final = 1.0
 """Between the calls of `on_interval`, by which Celery notices a failed parent."""
 INTERVAL_SHARE: Final = 0.1
-"""Those calls get at most this share of the time, since each reads all members of a chord."""
+"""The calls of `on_interval` get at most this share of the time, since each reads all members of a
+chord."""
 
 log = logging.getLogger(__name__)
 
@@ -282,7 +283,8 @@ class Backend(KeyValueStoreBackend):
         self._with_chord(chord, lambda stored: stored.finish(outcome), retry=True)
 
     def _call_back(self, callback: Any, outcome: Outcome) -> None:
-        """Raises `ChordError`, with the texts that applications know from Celery's own backends."""
+        """Send the callback of a chord. Raises `ChordError`, with the texts that applications know
+        from Celery's own backends."""
         try:
             values = self._values(outcome)
         except exceptions.ChordError:
@@ -320,7 +322,7 @@ def _arrivals(
     timeout: float | None,
     on_interval: Callable[[], object] | None,
 ) -> Iterator[T]:
-    """Yield what a watch tells, until the timeout. Raises the error of the watch."""
+    """Yield the updates of a watch, until the timeout. Raises the error of the watch."""
     now = time.monotonic
     until = math.inf if timeout is None else now() + timeout
     interval_at = now() + INTERVAL_S

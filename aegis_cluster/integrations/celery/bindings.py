@@ -51,7 +51,7 @@ def matches(pattern: Sequence[str], words: Sequence[str]) -> bool:
 
 
 class Bindings:
-    """This process's copy of the table."""
+    """The table of bindings, as this process has read it."""
 
     def __init__(self, engine: StreamingEngine, topic: str) -> None:
         self._engine = engine

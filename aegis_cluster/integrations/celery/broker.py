@@ -36,9 +36,9 @@ class Broker:
         self.bindings = Bindings(engine, f"{prefix}._bindings")
         self.mailboxes = Mailboxes(engine, prefix)
         self.ack_timeout: Seconds | None = None
-        """That of the queues which this process creates."""
+        """The timeout of the queues that this process creates."""
         self.kinds: dict[str, str] = {}
-        """Those of the exchanges that this process has declared."""
+        """The kinds of the exchanges that this process has declared."""
         self._undecided: set[str] = set()
         """Queues that become mailboxes if they are bound to a fanout exchange."""
         self._highest: dict[str, int] = {}
@@ -119,7 +119,7 @@ class Broker:
     async def publish(
         self, exchange: str, key: str, envelope: Envelope, timeout: float | None = None
     ) -> None:
-        """Returns when the message is on disk."""
+        """Publish a message, and return when it is on disk."""
         if exchange.endswith(".pidbox") and not exchange.startswith("reply."):
             await Revocations(self._engine, self._prefix).record(envelope)
         await self._mailbox(envelope.properties.get("reply_to") or "")
@@ -234,7 +234,8 @@ class Broker:
         return reader
 
     async def _mailbox(self, name: str) -> Mailbox | None:
-        """One that is used without a binding gets the replies that are sent to its name."""
+        """Return the mailbox of this name, if any. A mailbox that is used without a binding gets
+        the replies that are sent to its name."""
         mailbox = self.mailboxes.get(name)
         if mailbox is not None and not any(other.exchange for other in mailbox.bindings):
             await self.mailboxes.bind(Binding("", "direct", name, name))

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Outcome(NamedTuple):
-    """What the members of a chord have returned.
+    """The results of the members of a chord.
 
     values: by their slots; None for one that has expired.
     header: what `keep_header` has stored.
@@ -32,7 +32,7 @@ class Outcome(NamedTuple):
 
 
 class Chord:
-    """What is stored of one chord, until it is finished or `ttl_s` has passed."""
+    """The stored state of one chord, until it is finished or `ttl_s` has passed."""
 
     def __init__(self, values: LargeValues, id: str, ttl_s: int | None) -> None:
         self._values = values

@@ -44,7 +44,7 @@ _has_sent = False
 
 
 class FirstTask:
-    """What a connection knows of its cluster while its process has no engine."""
+    """A connection's knowledge of its cluster while its process has no engine."""
 
     def __init__(self, address: Address, nodes: list[str]) -> None:
         self._address = address

@@ -63,7 +63,7 @@ class LargeValues:
         is_final: bool = True,
         is_sealed: bool = False,
     ) -> None:
-        """Raises `MessageTooLarge`."""
+        """Store a value, in chunks if necessary. Raises `MessageTooLarge`."""
         if len(data) > TASK_VALUE_BYTES_MAX and await self.can_split():
             data = await self.split(id, data, ttl)
         await self.plain.store(id, data, ttl=ttl, is_final=is_final, is_sealed=is_sealed)

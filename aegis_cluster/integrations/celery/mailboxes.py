@@ -74,7 +74,7 @@ class Mailbox:
         return None
 
     def find_out(self) -> None:
-        """It knows at all times whether messages wait."""
+        """Do nothing: a mailbox knows at all times whether messages wait."""
 
     def put(self, message: ReceivedMessage) -> None:
         self._messages.append(message)

@@ -21,7 +21,7 @@ class MessageSource(Protocol):
 
     @property
     def next_rank(self) -> int | None:
-        """That of its next message; None if it has fetched none."""
+        """The rank of the next message; None if no message is fetched."""
 
     @property
     def unfetched_rank(self) -> int | None:
@@ -43,7 +43,7 @@ class ConsumedQueue(NamedTuple):
 
 
 def checked_strategy(given: object) -> str:
-    """Raises `ConfigError`."""
+    """Check the name of a strategy. Raises `ConfigError`."""
     strategy = given or "round_robin"
     if strategy not in STRATEGIES:
         raise refusal("queue_order_strategy", given, ", ".join(map(repr, STRATEGIES)))

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from aegis_cluster.integrations.celery.queues import TopicQueue
 
 SPARE_S: Final = 0.5
-"""Messages for which a channel has had no room for this time go to other consumers."""
+"""Messages for which a channel has had no capacity for this time go to other consumers."""
 BUSY: Final = 16
 GATHER_S: Final = 0.01
 """A consumer that holds `BUSY` messages has work for this time, so it asks for more and
@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 class QueueConsumer:
     """Belongs to the event loop, but any thread may call `take`, `settle` and `notify_capacity`.
 
-    room: returns how many more messages the channel takes.
+    capacity: returns how many more messages the channel takes.
     wake: called when there are messages, or a `failure`.
     """
 
@@ -129,7 +129,7 @@ class QueueConsumer:
         self.notify_capacity()
 
     def notify_capacity(self) -> None:
-        """Say that the channel may have room."""
+        """Say that the channel may have capacity."""
         if not self._is_notified:
             self._is_notified = True
             with suppress(RuntimeError):  # the engine is closed, and has given everything back
@@ -216,7 +216,7 @@ class QueueConsumer:
             self._wake()
 
     async def _share_spare_ones(self) -> None:
-        """Each queue of a channel asks for all of its room, so several may deliver too many."""
+        """Each queue of a channel asks for all of its capacity, so several may deliver too many."""
         while True:
             await asyncio.sleep(SPARE_S)
             if self._capacity() <= 0 and self._loop.time() > self._ready_at + SPARE_S:

@@ -36,7 +36,8 @@ class Results:
         self._values = LargeValues(engine.session, self.topic)
 
     async def values(self) -> LargeValues:
-        """Their topic has no messages. It is created at its first use."""
+        """Return the stored values. Their topic has no messages, and is created at its first
+        use."""
         await provide_topic(self._engine, self.topic, partitions=1)
         return self._values
 
@@ -61,7 +62,7 @@ class Results:
     async def watch(
         self, keys: Collection[str], on_value: Callable[[str, bytes], None], *, each_change: bool
     ) -> None:
-        """Tell the final value of each key, or until cancelled each new one."""
+        """Report the final value of each key, or until cancelled each new one."""
         values = await retry_transient(self.values)
 
         async def watch_one(key: str) -> None:

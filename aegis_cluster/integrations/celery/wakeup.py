@@ -7,7 +7,8 @@ from contextlib import suppress
 
 
 class WakeupSocketpair:
-    """A pair of sockets, since an event loop can wait only for those."""
+    """A pair of sockets: `wake` makes one of them readable. Sockets are used since an event loop
+    can wait only for those."""
 
     def __init__(self) -> None:
         self._read_socket, self._write_socket = socket.socketpair()
@@ -24,7 +25,7 @@ class WakeupSocketpair:
                 self._write_socket.send(b"!")
 
     def wait(self, timeout: float | None) -> None:
-        """Raises `TimeoutError`. Look for messages after it has returned."""
+        """Wait for `wake`; look for messages afterwards. Raises `TimeoutError`."""
         self._read_socket.settimeout(timeout)
         try:
             self._read_socket.recv(64)

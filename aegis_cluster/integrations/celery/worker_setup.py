@@ -1,4 +1,4 @@
-"""What Celery's workers have to know about this broker, and the engine about them."""
+"""Adapts Celery's workers to this broker, and the engine to those workers."""
 
 from __future__ import annotations
 

@@ -125,7 +125,7 @@ class TaskBackend(BaseTaskBackend):
         return database
 
     def worker_options(self, queue: str) -> dict[str, Any]:
-        """Raises `ConfigError`."""
+        """Return the options for the worker of a queue. Raises `ConfigError`."""
         check_names(self.options, [*OWN_OPTIONS, *WORKER_OPTIONS])
         given = {name: value for name, value in self.options.items() if name in WORKER_OPTIONS}
         queue_options = arguments.instance(

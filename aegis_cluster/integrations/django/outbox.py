@@ -78,7 +78,7 @@ class _AtCommit:
 
 
 class _Shared:
-    """What all threads of a process know of one database."""
+    """The state of one database, which all threads of a process share."""
 
     def __init__(self) -> None:
         self.table_in: str | None = None
@@ -133,7 +133,7 @@ class Outbox:
 
         if db.connections[self._database].in_atomic_block:
             transaction.on_commit(_AtCommit(task, send), using=self._database)
-        else:  # Django does not tell of a manual commit
+        else:  # Django does not signal a manual commit
             then()
 
     def find(self, task_id: str) -> PlannedTask | None:

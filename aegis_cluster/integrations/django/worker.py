@@ -1,4 +1,4 @@
-"""What each process of `manage.py aegis_worker` loads. Importing it sets up Django.
+"""The module that each process of `manage.py aegis_worker` loads. Importing it sets up Django.
 
 With `DJANGO_SETTINGS_MODULE`, `aegis worker aegis_cluster.integrations.django.worker:jobs` does the
 same as the command.

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from aegis_cluster.schemas.declared import Declared
     from aegis_cluster.schemas.jobs import SchemaSource
 
-Read: TypeAlias = "Callable[[Cursor], Any]"
+Read: TypeAlias = "Callable[[ByteCursor], Any]"
 
 DEPTH_MAX: Final = 100
 VALUES_PER_BYTE: Final = 8

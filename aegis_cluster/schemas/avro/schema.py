@@ -162,7 +162,7 @@ class _Parser:
     def __init__(self) -> None:
         self._names: dict[str, Type] = {}
         self.faults: list[str] = []
-        """What is wrong, but does not keep data from being read."""
+        """The mistakes that do not keep data from being read."""
 
     def type_of(self, schema: Any, namespace: str) -> Type:
         """The type that a JSON value declares. Raises `InvalidSchema`."""
@@ -394,7 +394,7 @@ def _branches(union: Type, writer: Type) -> list[Type]:
 
 
 def _may_take(branch: Type, writer: Type) -> bool:
-    """Some readers do not tell records, enums and fixed types apart when they choose a branch."""
+    """Some readers do not distinguish records, enums and fixed types when they choose a branch."""
     if branch.name and writer.name:
         return writer.local_name in (
             name.rpartition(".")[2] for name in (branch.name, *branch.aliases)

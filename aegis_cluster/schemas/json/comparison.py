@@ -37,7 +37,7 @@ def problems_reading(reader: Node, writer: Node) -> list[str]:
 
 
 class _Proof:
-    """One comparison. Nodes are told apart by their identity, so each is made only once."""
+    """One comparison. Nodes are distinguished by their identity, so each is made only once."""
 
     def __init__(self) -> None:
         self._compared: SchemaComparison[Any] = SchemaComparison(
@@ -57,7 +57,7 @@ class _Proof:
         return self._compared.inner(reader, self._parts(writer), path) if reader else []
 
     def _parts(self, nodes: Iterable[Node]) -> Parts:
-        """These nodes, and all that hold because they do."""
+        """Return these nodes, and all that hold because they do."""
         parts = _reached(nodes, lambda part: part.get("allOf", ()))
         closed = (
             part for part in parts if "unevaluatedProperties" in part or "unevaluatedItems" in part
@@ -432,7 +432,8 @@ def _closing(node: Node, is_writer: bool) -> Node:
 
 
 def _branches(node: Node) -> tuple[Node, Node, Node]:
-    """What holds if a node's condition does, what holds if it does not, and its negation."""
+    """Return the node that holds if a node's condition does, the node that holds otherwise, and the
+    condition's negation."""
     negation = Node({"not": node["if"]})
     holds = Node(allOf=[node["if"], node.get("then", ANY)])
     return holds, Node(allOf=[negation, node.get("else", ANY)]), negation

@@ -53,7 +53,7 @@ _SIZES: Final = frozenset(
     end + size for end in ("min", "max") for size in ("Length", "Items", "Properties", "Contains")
 )
 _MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError, Unresolvable)
-"""What `referencing` raises for documents that are no valid schemas."""
+"""The errors that `referencing` raises for documents that are no valid schemas."""
 
 NUMBERS: Final = frozenset({"integer", "whole number", "number"})
 """The kinds of numbers: 1, 1.0 and 1.5. In draft 4, 1.0 is no integer."""

@@ -1,4 +1,4 @@
-"""What can be said quickly, and for all readers, about the regular expressions of JSON Schemas."""
+"""Quick checks of the regular expressions of JSON Schemas, whose results hold for all readers."""
 
 from __future__ import annotations
 

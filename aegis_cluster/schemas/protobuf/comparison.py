@@ -101,7 +101,8 @@ def _compare(
 
 
 def _changes(reader: Message, writer: Message, expected: Any, written: Any) -> Iterator[str]:
-    """What keeps a field that stays from being read, apart from the messages in it."""
+    """Yield the changes that keep a remaining field from being read, apart from the messages in
+    it."""
     mine = _kind(expected)
     theirs = _kind(written)
     if mine != theirs and mine not in READ_AS.get(theirs, ()):

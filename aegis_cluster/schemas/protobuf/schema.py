@@ -114,7 +114,8 @@ class ProtobufSchema:
         return file, faults
 
     def _needed(self, names: Iterable[str]) -> dict[str, Any]:
-        """These files and those that they import, which come first. Raises `InvalidSchema`."""
+        """Return these files and those that they import, which come first. Raises
+        `InvalidSchema`."""
         files: dict[str, Any] = {}
         seen: set[str] = set()
 
