@@ -156,7 +156,7 @@ class Control:
                 await pauses.wait()
 
     async def _run(self) -> None:
-        """Returns when the feed has another topic."""
+        """Publish the status and receive commands, until the feed has another topic."""
         try:
             topic = await make_topic(self._engine, self._feed)
         except Forbidden as error:
@@ -169,7 +169,7 @@ class Control:
             self._status = {}
             self._left_at = self._looked_at
         reading = SubscribeConfig(start=Offset.EARLIEST)
-        told_at = 0.0
+        published_at = 0.0
         sent_role = ""
         tables: Any = None
         async with self._engine.subscribe(topic, reading) as subscriber:
@@ -178,9 +178,9 @@ class Control:
                     self._handle(message, is_new=self._is_new(message))
                 role = self._connector.state.role
                 pause_s = STATUS_S if role == "running" else WAITING_S
-                if role != sent_role or system.monotonic() >= told_at + pause_s:
+                if role != sent_role or system.monotonic() >= published_at + pause_s:
                     await self._publish_status(unless_recent=True)
-                    told_at = system.monotonic()
+                    published_at = system.monotonic()
                     sent_role = role
                 if role == "running" and self._connector.tables is not tables:
                     tables = self._connector.tables

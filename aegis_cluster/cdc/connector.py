@@ -375,7 +375,7 @@ class _Ahead:
         self._batches: deque[SourceBatch] = deque()
         self._rows = 0
         self._news = asyncio.Event()
-        self._room = asyncio.Event()
+        self._space_freed = asyncio.Event()
         self._tasks = Tasks()
         self._reading = self._tasks.start_awaited(self._read())
 
@@ -387,8 +387,8 @@ class _Ahead:
                 self._rows += len(batch.changes)
                 self._news.set()
                 while self._rows >= self._rows_max or len(self._batches) >= BATCHES_MAX:
-                    self._room.clear()
-                    await self._room.wait()
+                    self._space_freed.clear()
+                    await self._space_freed.wait()
         finally:
             self._news.set()
 
@@ -404,7 +404,7 @@ class _Ahead:
         if batch.is_plain:
             batch = self._joined(batch)
         self._rows -= len(batch.changes)
-        self._room.set()
+        self._space_freed.set()
         return batch
 
     def _joined(self, first: SourceBatch) -> SourceBatch:

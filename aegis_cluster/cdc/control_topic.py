@@ -174,7 +174,7 @@ async def newest_of_all(engine: StreamingEngine, kind: str) -> dict[str, Any]:
 
 
 class Traces(NamedTuple):
-    """What the control topics have about a feed.
+    """The records that the control topics have about a feed.
 
     keys: those of its messages, by topic.
     is_last: no other feed uses the shared topic. A feed's own topic belongs to its ACLs, and stays.

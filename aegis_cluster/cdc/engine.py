@@ -404,10 +404,10 @@ class CDCEngine(BlockTask):
         if connector is None:
             return Health.of(f"{name} is not running." if self._captures else "")
         state = connector.state
-        trouble = "" if state.role in ("running", "waiting") else f"{name} is {state.role}."
-        if trouble and state.error:
-            trouble += f" {state.error}"
-        return Health.of(self._failure.reason or trouble, connector.helpers.reason)
+        problem = "" if state.role in ("running", "waiting") else f"{name} is {state.role}."
+        if problem and state.error:
+            problem += f" {state.error}"
+        return Health.of(self._failure.reason or problem, connector.helpers.reason)
 
     async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         assert self._connector is not None
@@ -432,7 +432,7 @@ class CDCEngine(BlockTask):
             self._connector.warn(subject, warning)
 
     async def _make_feed(self) -> bool:
-        """Returns whether it is new."""
+        """Create the feed if necessary, and return whether it is new."""
         config = replace(
             self._topic,
             retention=self._topic.retention or UNLIMITED,

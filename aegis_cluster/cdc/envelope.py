@@ -123,7 +123,7 @@ def unreadable(
     key: Mapping[str, Any] | None = None,
 ) -> RowChange:
     """Return what a source reports in the place of a row or an event that it cannot read. The
-    connector stops there with the reason, unless it is told to skip it (`bad_changes`).
+    connector stops there with the reason, unless it is configured to skip it (`bad_changes`).
 
     source: with an empty table if that is unknown.
     position: the same each time it is read, unless there is a key.

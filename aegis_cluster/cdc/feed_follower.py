@@ -38,12 +38,12 @@ class FeedFollower(BlockTask):
     def __init__(self, engine: StreamingEngine, feed: str) -> None:
         self.on_progress: Callable[[], None] = lambda: None
         """Called when a poll's changes are done, even if there were none."""
-        self.on_trouble: Callable[[AegisError], None] = lambda _: None
+        self.on_problem: Callable[[AegisError], None] = lambda _: None
         """Called with a temporary error, before the next attempt."""
         self._engine = engine
         self._feed = feed
         super().__init__(engine, Failure(f"{type(self).__name__} of feed {feed}", log))
-        self._trouble = ""
+        self._problem = ""
 
     def __repr__(self) -> str:
         return f"<{self.label}>"
@@ -74,13 +74,13 @@ class FeedFollower(BlockTask):
     async def healthy(self, *, timeout: Timeout = None) -> Health:
         """Whether it follows the feed, or stands by for another process."""
         ended = "" if self._tasks else f"{self._failure.name} is not running."
-        return Health.of(self._failure.reason or ended or self._trouble)
+        return Health.of(self._failure.reason or ended or self._problem)
 
     def _as_report(self) -> Report:
-        return Report("waiting" if self._trouble else "running", self._trouble)
+        return Report("waiting" if self._problem else "running", self._problem)
 
     def _progressed(self) -> None:
-        self._trouble = ""
+        self._problem = ""
         self.on_progress()
 
     async def _run(self) -> None:
@@ -101,9 +101,9 @@ class FeedFollower(BlockTask):
                 if not is_transient(error) and not isinstance(error, self._passing):
                     raise
                 log.info("%s of feed %s begins again: %s", type(self).__name__, self._feed, error)
-                self._trouble = f"{self._failure.name} waits: {error}"
+                self._problem = f"{self._failure.name} waits: {error}"
                 self._engine.session.reporter.error(self._subject, error)
-                self.on_trouble(error)
+                self.on_problem(error)
             await pauses.wait()
 
     def _advising(self) -> AbstractAsyncContextManager[None]:

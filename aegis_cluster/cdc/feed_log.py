@@ -44,7 +44,7 @@ class FeedLog:
 
     @property
     def catalogs(self) -> list[CatalogNote | None]:
-        """What each partition says about its catalog."""
+        """Each partition's note about its catalog."""
         return [self._catalogs.get(placed.log_id) for placed in self.info.partitions]
 
     async def read(self, deadline: float) -> list[FeedPosition]:

@@ -1,4 +1,4 @@
-"""Tells which rows of a snapshot the routers of an outbox have published before.
+"""Finds out which rows of a snapshot the routers of an outbox have published before.
 
 The idea: the feed is their memory, so every router gets the same answer. The control topic has the
 checkpoint at which the first one began. If the feed does not continue there, it has forgotten rows.
@@ -79,7 +79,7 @@ class EarlierRows:
 
     async def before(self, change: ChangeEvent) -> bool | None:
         """Whether the feed had this row of a snapshot earlier, as an insert or from another
-        snapshot. None: it cannot tell."""
+        snapshot. None: that is unknown."""
         try:
             await self._read_to(change.partition, change.offset)
         except OffsetOutOfRange:

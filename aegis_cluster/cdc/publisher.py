@@ -86,7 +86,7 @@ class FeedPublisher(FeedFollower):
         self._timeouts = 0
         self._stands_by = False
         self._reader: Subscriber | None = None
-        """Its subscriber, unless it holds records back."""
+        """The feed's subscriber, unless it holds records back."""
         self._read: dict[int, int] = {}
         """The offsets after the records that `_prepare` has got."""
         self._name = made(name, bytes_max=GROUP_NAME_CHARS_MAX)

@@ -3,7 +3,7 @@
 A source returns changes in batches, whose positions only rise. The rows of a snapshot are sent in
 *chunks* between the changes. Each chunk is read at a known position, and sent after the changes up
 to that position. So no row is missing, and none is older than a change before it. The batch of a
-chunk has a *mark*, which the feed stores in the same frame. The marks of all partitions tell a
+chunk has a *mark*, which the feed stores in the same frame. The marks of all partitions show a
 source where to continue an interrupted snapshot.
 """
 
@@ -57,7 +57,7 @@ def replace_warnings(warnings: dict[str, str], now: Mapping[str, str], log: Logg
 
 
 class Installation(NamedTuple):
-    """What a database has of a capture.
+    """The objects that a capture has created in a database.
 
     database: its name for people.
     objects: the kind and the name of each.
@@ -79,8 +79,8 @@ class PartitionPoint(NamedTuple):
     position: tuple[int, int]
     mark: bytes
     is_restored: bool = False
-    """Whether it is still as a backup had it. The database may have been told since that the feed
-    has more."""
+    """Whether it is still as a backup had it. The database may have got the confirmation since that
+    the feed has more."""
     may_have_lost: bool = True
     """False if it has had one leader since it last moved."""
     is_inherited: bool = False
@@ -176,8 +176,8 @@ class Source(Protocol):
         """Return the next changes, or none after a short time. Raises the errors of `open`."""
 
     async def confirm(self, token: Any) -> None:
-        """Tell the source that the batch with this token and all earlier ones are committed to the
-        feed."""
+        """Confirm to the source that the batch with this token and all earlier ones are committed
+        to the feed."""
 
     async def snapshot(self, table: str) -> None:
         """Request a new snapshot of a table, while changes continue. Returns once the request is

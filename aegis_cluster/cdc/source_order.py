@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 Position = tuple[int, int]
 
 BATCH_ENDS: Final = "batch-ends"
-PATIENCE_S: Final = 10.0
+STALL_S: Final = 10.0
 """How long to wait for the rest of a batch that the connector has gone past. It never comes if the
 source has lost it, or its table is no longer captured."""
 
@@ -157,7 +157,7 @@ class SourceOrder:
                 continue
             is_passed = max(reached) > max(ends.values())
             since = self._since[start, is_passed] = before.get((start, is_passed), now)
-            if now - since >= PATIENCE_S:
+            if now - since >= STALL_S:
                 does = "goes on, as the connector has" if is_passed else "waits for the connector"
                 what = f"Partition {lacking[0]} of feed {self._info.name} lacks a part of a batch."
                 self._warning.warn(does, f"{what} Its reader {does}.")

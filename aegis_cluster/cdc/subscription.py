@@ -191,8 +191,8 @@ class ChangeSubscription:
         """Iterate over the source's transactions in commit order, each with its selected changes.
         Transactions without a selected change are skipped.
 
-        SQLite's triggers cannot tell transactions apart, so several of them may be returned as one.
-        Each transaction is held in memory as a whole. Raises `Misuse` for a feed of several
+        SQLite's triggers cannot distinguish transactions, so several of them may be returned as
+        one. Each transaction is held in memory as a whole. Raises `Misuse` for a feed of several
         partitions, which do not keep the source's order, and for a named subscription without
         `AckMode.MANUAL`.
         """

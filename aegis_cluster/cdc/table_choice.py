@@ -62,8 +62,8 @@ class TableChoice(NamedTuple):
 
     def may_have(self, source: ChangeSource) -> bool:
         """Like `has`, without knowing the usual schema and whether the server ignores case."""
-        folded = source._replace(schema=source.schema.lower(), table=source.table.lower())
-        is_wanted = is_table(folded, (name.lower() for name in self.tables or ["*"]))
+        lowered = source._replace(schema=source.schema.lower(), table=source.table.lower())
+        is_wanted = is_table(lowered, (name.lower() for name in self.tables or ["*"]))
         return is_wanted and not is_table(source, self.exclude)
 
     def stored(self) -> list[str] | None:

@@ -18,7 +18,7 @@ from aegis_cluster.cdc.mysql.gtids import Ranges
 from aegis_cluster.cdc.mysql.texts import LENIENT, UNICODE
 from aegis_cluster.cdc.postgres.connection import lsn_of
 from aegis_cluster.cdc.postgres.rows import TableRows, copied
-from aegis_cluster.cdc.postgres.snapshot import Seen
+from aegis_cluster.cdc.postgres.snapshot import XidSnapshot
 from aegis_cluster.cdc.postgres.stream import ChangeStream
 from aegis_cluster.cdc.postgres.types import TypeTable
 from aegis_cluster.errors import CorruptRecord, PeerViolation, SourceError
@@ -195,6 +195,6 @@ DECODERS: Final = {
     ),
     "line of COPY": Decoder(copied, (), [b"1\t\\N\ta\\tb\\\\n"]),
     "LSN": Decoder(of_text(lsn_of), (ValueError,), [b"1A/FF"]),
-    "snapshot of PostgreSQL": Decoder(of_text(Seen.parse), (ValueError,), [b"10:20:11,12"]),
+    "snapshot of PostgreSQL": Decoder(of_text(XidSnapshot.parse), (ValueError,), [b"10:20:11,12"]),
     "change": Decoder(_change, (CorruptRecord,), [CHANGE], grafted([CHANGE])),
 }

@@ -13,7 +13,7 @@ from uuid import UUID
 import pytest
 
 from aegis_cluster.cdc.debezium.records import Form, TableRecords
-from aegis_cluster.cdc.debezium.types import Column, field_of, written
+from aegis_cluster.cdc.debezium.types import ColumnDeclaration, field_of, written
 from aegis_cluster.cdc.debezium.values import empty
 from aegis_cluster.cdc.envelope import RowChange, event_from
 from aegis_cluster.cdc.events import ChangeSource
@@ -35,7 +35,7 @@ _READS = {
 
 def test_an_exact_number_that_was_not_sent_has_a_placeholder_in_each_format() -> None:
     found = [
-        empty(field_of("postgresql", Column(declared), decimals))
+        empty(field_of("postgresql", ColumnDeclaration(declared), decimals))
         for declared in ("numeric(9,2)", "numeric")
         for decimals in ("precise", "string", "double")
     ]
@@ -56,7 +56,7 @@ def fits(value: Any, schema: dict[str, Any]) -> bool:
 
 
 def value(declared: str, value: Any, decimals: str = "precise", of: str = "postgresql") -> Any:
-    found, schema = written(value, field_of(of, Column(declared), decimals), decimals)
+    found, schema = written(value, field_of(of, ColumnDeclaration(declared), decimals), decimals)
     assert fits(found, schema)
     return found
 
@@ -195,17 +195,25 @@ def test_mysql_values_that_debeziums_types_do_not_have() -> None:
     assert value("datetime", "2020-02-31 00:00:00", of="mysql") is None
     assert value("bigint(20) unsigned", 2**64 - 1, of="mysql") == -1
     assert value("vector(2)", b"\xcd\xcc\xcc\x3d\0\0\x80\x3f", of="mysql") == [0.1, 1.0]
-    assert field_of("mysql", Column("float(7,2)"), "precise").schema == {"type": "double"}
-    members = field_of("mysql", Column("enum('a,b','c')"), "precise").schema["parameters"]
+    assert field_of("mysql", ColumnDeclaration("float(7,2)"), "precise").schema == {
+        "type": "double"
+    }
+    members = field_of("mysql", ColumnDeclaration("enum('a,b','c')"), "precise").schema[
+        "parameters"
+    ]
     assert members == {"allowed": "a\\,b,c"}
 
 
 @pytest.mark.parametrize(
     "today",
-    [{}, {"created": Column("datetime")}, {"at": Column("datetime(6)"), "price": Column("int")}],
+    [
+        {},
+        {"created": ColumnDeclaration("datetime")},
+        {"at": ColumnDeclaration("datetime(6)"), "price": ColumnDeclaration("int")},
+    ],
     ids=["dropped", "renamed", "altered"],
 )
-def test_the_form_of_a_change_is_that_of_its_time(today: dict[str, Column]) -> None:
+def test_the_form_of_a_change_is_that_of_its_time(today: dict[str, ColumnDeclaration]) -> None:
     source = ChangeSource("shop", "", "t", "mysql")
     row = {"id": 1, "at": EPOCH + timedelta(seconds=1), "price": Decimal("1.50")}
     declared = {"id": "int", "at": "datetime(0)", "price": "decimal(8,2)"}

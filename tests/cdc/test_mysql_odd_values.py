@@ -9,7 +9,7 @@ import pytest
 
 from aegis_cluster.cdc.mysql.json_documents import changed, document
 from aegis_cluster.cdc.mysql.texts import LENIENT, UNICODE
-from aegis_cluster.cdc.mysql.values import Kind, reader
+from aegis_cluster.cdc.mysql.values import BinlogType, reader
 from aegis_cluster.errors import SourceError
 
 REPLACE, INSERT, REMOVE = range(3)
@@ -50,7 +50,7 @@ def test_long_binary_values_in_documents_have_the_servers_line_breaks():
 
 def test_sets_are_written_as_the_server_does():
     def both(decode, *members):
-        return reader(Kind(248, b"\xf8\x01", False, decode, members), "c")(b"\x03", 0)[0]
+        return reader(BinlogType(248, b"\xf8\x01", False, decode, members), "c")(b"\x03", 0)[0]
 
     assert both(bytes, b"a", b"b") == b"a,b"
     assert both(UNICODE["utf8"], b"", b"a") == "a"
@@ -67,4 +67,4 @@ def test_surrogates_are_equal_in_the_log_and_in_a_query():
 
 def test_an_unknown_type_is_refused_before_any_value_is_read():
     with pytest.raises(SourceError, match=r"shop\.t\.c is of a type \(200\)"):
-        reader(Kind(200, b""), "shop.t.c")
+        reader(BinlogType(200, b""), "shop.t.c")

@@ -17,7 +17,7 @@ from aegis_cluster.cdc.mysql.catalogue import SEQUENCE, CatalogueTable
 from aegis_cluster.cdc.mysql.connection import LostLog
 from aegis_cluster.cdc.mysql.gtids import Domains, Ranges
 from aegis_cluster.cdc.mysql.output import Output
-from aegis_cluster.cdc.mysql.progress import CaptureProgress, Chunk, LogPosition, Tail
+from aegis_cluster.cdc.mysql.progress import CaptureProgress, LogPosition, SentChunk, Tail
 from aegis_cluster.cdc.mysql.schema import Schema
 from aegis_cluster.cdc.mysql.scope import Scope
 from aegis_cluster.cdc.mysql.snapshots import Snapshots
@@ -47,7 +47,7 @@ class Halfway:
         self.output.begin(self.progress, self.stream)
         reader = SimpleNamespace(
             snapshot=lambda _: nullcontext(AT),
-            piece=lambda *_: nullcontext((AT, "")),
+            reading_chunk=lambda *_: nullcontext((AT, "")),
             rows=lambda *_, **__: ((row, [str(row["x"])]) for row in self.rows),
         )
         self.snapshots = Snapshots(reader, self.schema, self.output, 100_000)
@@ -123,7 +123,7 @@ def test_a_table_is_noted_before_it_is_emptied() -> None:
 
 def test_a_mark_does_not_claim_a_chunk_that_a_partition_lacks() -> None:
     reader = Halfway(["t"], [], ("x",))
-    reader.progress.chunk = Chunk("t", ["x"], ["5"], ["9"])
+    reader.progress.chunk = SentChunk("t", ["x"], ["5"], ["9"])
     reader.snapshots.lacking = frozenset({1})
     reader.output.mark()
     assert progress_in(reader.output.batches[0].mark).chunk.end == ["5"]

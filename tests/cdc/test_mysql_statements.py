@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from aegis_cluster.cdc.mysql.catalogue import Definition, keeps_values
-from aegis_cluster.cdc.mysql.links import FROM_PART, INTO_PART, KEY, Link, links_in, reached
+from aegis_cluster.cdc.mysql.links import FROM_PART, INTO_PART, KEY, CascadeLink, links_in, reached
 from aegis_cluster.cdc.mysql.statements import Meaning, meaning
 from aegis_cluster.cdc.mysql.tokens import Dialect, Name
 
@@ -111,8 +111,8 @@ def test_links_are_read_from_a_definition_and_followed() -> None:
         ON DELETE NO ACTION ON UPDATE SET NULL,
       CONSTRAINT `l` FOREIGN KEY (`a`) REFERENCES `u` (`id`) ON DELETE RESTRICT)"""
     (key,) = links_in(sql, T)
-    assert key == Link(OTHER, T, KEY, on_delete=False, columns=("id",))
+    assert key == CascadeLink(OTHER, T, KEY, on_delete=False, columns=("id",))
     merged = [*links_in("CREATE TABLE `u` (`a` int) ENGINE=MRG_MyISAM UNION=(`t`)", U)]
-    assert merged == [Link(U, T, INTO_PART), Link(T, U, FROM_PART)]
+    assert merged == [CascadeLink(U, T, INTO_PART), CascadeLink(T, U, FROM_PART)]
     assert reached([key, *merged], [key]) == {T, U}
     assert reached(merged, merged[1:]) == {U}

@@ -18,7 +18,7 @@ from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.postgres import pgoutput
 from aegis_cluster.cdc.postgres import reader as postgres
 from aegis_cluster.cdc.postgres.rows import Moment, TableRows, copied
-from aegis_cluster.cdc.postgres.snapshot import Seen, Window
+from aegis_cluster.cdc.postgres.snapshot import Window, XidSnapshot
 from aegis_cluster.cdc.postgres.stream import ChangeStream
 from aegis_cluster.cdc.postgres.table_reader import TableReader
 from aegis_cluster.cdc.postgres.types import TypeTable
@@ -242,14 +242,14 @@ def test_lines_of_a_copy_are_parsed() -> None:
 
 
 def test_a_postgres_snapshot_knows_which_transactions_it_sees() -> None:
-    seen = Seen.parse(f"{2**32 + 5}:{2**32 + 9}:{2**32 + 5},{2**32 + 7}")
+    seen = XidSnapshot.parse(f"{2**32 + 5}:{2**32 + 9}:{2**32 + 5},{2**32 + 7}")
     assert [seen.sees(xid) for xid in (4, 5, 6, 7, 8, 9, 2**32 - 1)] == [
         True, False, True, False, True, False, True,
     ]  # fmt: skip
     assert seen.misses([3, 7])
     assert not seen.misses([3, 6])
-    assert Seen.parse("9:9:").misses([9]), "the newest commit waits for a standby"
-    assert not Seen.parse("9:9:").misses([8, 2**30])
+    assert XidSnapshot.parse("9:9:").misses([9]), "the newest commit waits for a standby"
+    assert not XidSnapshot.parse("9:9:").misses([8, 2**30])
     window = Window(1, seen, keyless=False)
     assert window.passes(b"a", 6, is_whole=False)
     assert not window.is_newer(b"a")
@@ -312,7 +312,7 @@ def test_a_reader_makes_only_short_pauses_while_the_server_sends_late(
         _rows_max=100, is_busy=False, _is_mark_due=lambda _: False,
         _pace=SimpleNamespace(gather_s=0.2, read=lambda _: None),
     )  # fmt: skip
-    found = postgres.Reader._streamed(reader, slot)
+    found = postgres.PostgresReader._streamed(reader, slot)
     assert [change.position[0] for change in found] == [1, 2, 3, 4]
     assert slot.pauses == pauses
 
@@ -330,7 +330,7 @@ def test_a_server_that_is_late_all_the_time_does_not_hold_back_what_is_read(
         _rows_max=10_000, is_busy=False, _is_mark_due=lambda _: False,
         _pace=SimpleNamespace(gather_s=0.2, read=lambda _: None),
     )  # fmt: skip
-    found = postgres.Reader._streamed(reader, slot)
+    found = postgres.PostgresReader._streamed(reader, slot)
     assert sum(slot.pauses) == pytest.approx(0.25, abs=0.01)
     assert len(found) == len(slot.pauses) + 1
 
@@ -344,7 +344,7 @@ def test_a_reader_holds_back_only_changes_of_an_open_transaction() -> None:
     )  # fmt: skip
 
     def read(*messages: bytes) -> list[tuple[Any, Any, bool]]:
-        return rows(postgres.Reader._streamed(reader, BusySlot((0, [*messages]))))
+        return rows(postgres.PostgresReader._streamed(reader, BusySlot((0, [*messages]))))
 
     assert read(begin(1, 5), relation(), insert("1", "a"), commit(1), begin(2, 6)) == [
         ((1, 0), 1, True)
@@ -363,9 +363,9 @@ def test_a_large_streamed_transaction_is_returned_in_small_parts() -> None:
     large = [streamed(5, insert(str(number), "x" * 400_000)) for number in range(10)]
     slot = BusySlot((0, [stream_start(5), streamed(5, relation()), *large, b"E"]))
     while slot._there:
-        assert postgres.Reader._streamed(reader, slot) == []
+        assert postgres.PostgresReader._streamed(reader, slot) == []
     slot._there.append(stream_commit(5, 200))
-    parts = [len(postgres.Reader._streamed(reader, slot)) for _ in range(5)]
+    parts = [len(postgres.PostgresReader._streamed(reader, slot)) for _ in range(5)]
     assert sum(parts) == 10
     assert max(parts) <= 3
 

@@ -9,7 +9,7 @@ import pytest
 
 from aegis_cluster import StreamingEngine
 from aegis_cluster.cdc import CDCEngine, PostgresSource, SourceError
-from aegis_cluster.cdc.postgres.retention import Kept, concern
+from aegis_cluster.cdc.postgres.retention import RetainedLog, concern
 from aegis_cluster.cli.cdc_commands import _described
 from aegis_cluster.errors import ConfigError
 from tests.cdc.test_postgres_slot import SLOT, Shop, again, open_transaction, run, shop
@@ -25,20 +25,20 @@ GB = 1 << 30
 @pytest.mark.parametrize(
     ("have", "own_max", "said"),
     [
-        (Kept(4 * GB, 4 * GB, None, True), None, None),
-        (Kept(11 * GB, 11 * GB, None, True), None, "the server sets no limit"),
-        (Kept(4 * GB, 4 * GB, None, True), 10 * GB, None),
-        (Kept(6 * GB, 6 * GB, None, True), 10 * GB, "at 10GB it is given up (keeps_max)"),
-        (Kept(6 * GB, 6 * GB, 90 * GB, True), 10 * GB, "at 10GB it is given up (keeps_max)"),
-        (Kept(6 * GB, 6 * GB, 2 * GB, True), 10 * GB, "at 8GB the server takes it away"),
-        (Kept(6 * GB, 6 * GB, -1 * GB, True), None, "at 5GB the server takes it away"),
-        (Kept(6 * GB, 6 * GB, 90 * GB, True), None, None),
-        (Kept(6 * GB, MB, None, True), 10 * GB, "as a transaction has been open for long"),
-        (Kept(6 * GB, 5 * GB, None, True), 10 * GB, "as the feed is behind"),
+        (RetainedLog(4 * GB, 4 * GB, None, True), None, None),
+        (RetainedLog(11 * GB, 11 * GB, None, True), None, "the server sets no limit"),
+        (RetainedLog(4 * GB, 4 * GB, None, True), 10 * GB, None),
+        (RetainedLog(6 * GB, 6 * GB, None, True), 10 * GB, "at 10GB it is given up (keeps_max)"),
+        (RetainedLog(6 * GB, 6 * GB, 90 * GB, True), 10 * GB, "at 10GB it is given up (keeps_max)"),
+        (RetainedLog(6 * GB, 6 * GB, 2 * GB, True), 10 * GB, "at 8GB the server takes it away"),
+        (RetainedLog(6 * GB, 6 * GB, -1 * GB, True), None, "at 5GB the server takes it away"),
+        (RetainedLog(6 * GB, 6 * GB, 90 * GB, True), None, None),
+        (RetainedLog(6 * GB, MB, None, True), 10 * GB, "as a transaction has been open for long"),
+        (RetainedLog(6 * GB, 5 * GB, None, True), 10 * GB, "as the feed is behind"),
     ],
 )
 def test_a_warning_comes_at_half_of_the_size_limit(
-    have: Kept, own_max: int | None, said: str | None
+    have: RetainedLog, own_max: int | None, said: str | None
 ) -> None:
     found = concern("aegis_shop", have, own_max)
     assert found is None if said is None else said in str(found)

@@ -103,7 +103,7 @@ def test_routers_and_a_mirror_get_all_partitions_in_order(cluster, seed, monkeyp
 
 
 def test_half_a_batch_waits_until_the_connector_has_gone_past_it(cluster, monkeypatch):
-    monkeypatch.setattr("aegis_cluster.cdc.source_order.PATIENCE_S", 0.5)
+    monkeypatch.setattr("aegis_cluster.cdc.source_order.STALL_S", 0.5)
     feed, _ = Feed(cluster, 2), router(cluster)
     feed.losing = 1
     feed.send(*(("c", number, "key") for number in range(8)))

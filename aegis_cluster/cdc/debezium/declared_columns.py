@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.cdc.debezium.types import Column
+from aegis_cluster.cdc.debezium.types import ColumnDeclaration
 from aegis_cluster.cdc.mysql import connection as mysql
 from aegis_cluster.cdc.mysql.connection import library as mysql_library
 from aegis_cluster.cdc.mysql.source import MySQLSource
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.source import Source
 
     Name = tuple[str, str]
-    Tables = dict[ChangeSource, dict[str, Column]]
-    Declared = Iterator[tuple[str, str, str, Column]]
+    Tables = dict[ChangeSource, dict[str, ColumnDeclaration]]
+    Declared = Iterator[tuple[str, str, str, ColumnDeclaration]]
     """The schema, table and name of a column, and its declaration."""
 
 _POSTGRES: Final = """
@@ -118,13 +118,15 @@ class DeclaredColumns:
 def _sqlite(connection: sqlite3.Connection, names: Collection[Name]) -> Declared:
     for schema, table in names:
         columns = connection.execute("SELECT name, type FROM pragma_table_xinfo(?)", (table,))
-        yield from ((schema, table, name, Column(declared)) for name, declared in columns)
+        yield from (
+            (schema, table, name, ColumnDeclaration(declared)) for name, declared in columns
+        )
 
 
 def _postgres(connection: Any, names: Collection[Name]) -> Declared:
     rows = postgres.ask(connection, _POSTGRES, tuple(names))
     for schema, table, name, is_required, declared, allowed in rows:
-        yield schema, table, name, Column(declared, tuple(allowed), is_required)
+        yield schema, table, name, ColumnDeclaration(declared, tuple(allowed), is_required)
 
 
 def _mysql(connection: Any, names: Collection[Name]) -> Declared:
@@ -137,4 +139,4 @@ def _mysql(connection: Any, names: Collection[Name]) -> Declared:
             " ORDER BY TABLE_NAME, ORDINAL_POSITION"
         )
         for table, name, declared, nullable in mysql.ask(connection, sql):
-            yield schema, table, name, Column(declared, is_required=nullable == "NO")
+            yield schema, table, name, ColumnDeclaration(declared, is_required=nullable == "NO")

@@ -29,11 +29,11 @@ from aegis_cluster.errors import UnsupportedPayload
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.debezium.types import Column
+    from aegis_cluster.cdc.debezium.types import ColumnDeclaration
     from aegis_cluster.cdc.debezium.values import Schema
     from aegis_cluster.cdc.events import ChangeEvent, ChangeSource, Position
 
-    Columns = Mapping[str, Column]
+    Columns = Mapping[str, ColumnDeclaration]
     Declared = Mapping[str, str] | None
     """See `RowChange.declared`; None: the change is SQLite's, or that of an earlier release."""
 

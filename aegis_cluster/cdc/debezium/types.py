@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _DECLARED: Final = re.compile(r"([^(]*?)\s*(?:\(([^)]*)\))?([^(\[]*)((?:\[\])*)")
 
 
-class Column(NamedTuple):
+class ColumnDeclaration(NamedTuple):
     """A column's declaration.
 
     type: the type's name in the database.
@@ -39,7 +39,7 @@ class Column(NamedTuple):
     is_required: bool = False
 
 
-def field_of(connector: str, column: Column, decimals: str) -> Field:
+def field_of(connector: str, column: ColumnDeclaration, decimals: str) -> Field:
     """Return the field of a column.
 
     connector: the `ChangeSource`'s.
@@ -52,7 +52,9 @@ def field_of(connector: str, column: Column, decimals: str) -> Field:
     return _postgres_field(column, decimals)
 
 
-def former_field(connector: str, declared: str, now: Column | None, decimals: str) -> Field:
+def former_field(
+    connector: str, declared: str, now: ColumnDeclaration | None, decimals: str
+) -> Field:
     """Return the field of a column that had a type when a change was made.
 
     now: the column today; None: it was dropped or renamed.
@@ -61,10 +63,12 @@ def former_field(connector: str, declared: str, now: Column | None, decimals: st
         return field_of(connector, now, decimals)
     if declared == "enum":
         return values.enum_field(())
-    return field_of(connector, Column(declared, (), now is not None and now.is_required), decimals)
+    return field_of(
+        connector, ColumnDeclaration(declared, (), now is not None and now.is_required), decimals
+    )
 
 
-def _is_more_exact(now: Column, declared: str) -> bool:
+def _is_more_exact(now: ColumnDeclaration, declared: str) -> bool:
     """Whether a column is of a kind for which the log, or the feed, has no details."""
     name = "enum" if now.allowed else now.type.partition("(")[0]
     is_vague = declared in ("enum", "set", "float", "geometry")
@@ -81,7 +85,7 @@ def natural_field(value: Any, decimals: str) -> Field:
     type_name = next((name for kind, name in _NATURAL if isinstance(inner, kind)), "text")
     if isinstance(inner, datetime) and inner.tzinfo is not None:
         type_name = "timestamp with time zone"
-    return _postgres_field(Column(type_name + depth), decimals)
+    return _postgres_field(ColumnDeclaration(type_name + depth), decimals)
 
 
 _NATURAL: Final[tuple[tuple[type[Any], str], ...]] = (
@@ -117,7 +121,7 @@ _FIELDS: Final = {
 }
 
 
-def _postgres_field(column: Column, decimals: str) -> Field:
+def _postgres_field(column: ColumnDeclaration, decimals: str) -> Field:
     if column.allowed:
         return values.enum_field(column.allowed)
     match = _DECLARED.fullmatch(column.type)

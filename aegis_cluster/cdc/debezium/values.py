@@ -38,8 +38,8 @@ _DAY: Final = 86_400 * _SECOND
 _MONTH: Final = 2_629_800 * _SECOND
 """365.25 / 12 days, which is how Debezium counts an interval's months."""
 _EPOCH: Final = date(1970, 1, 1).toordinal()
-_ERA_YEARS = 400
-_ERA_DAYS = 146_097
+_CYCLE_YEARS = 400
+_CYCLE_DAYS = 146_097
 """The calendar repeats after 400 years, which have 146,097 days."""
 _INFINITE: Final = {"infinity": 9223372036825200000, "-infinity": -9223372036832400000}
 _SPECIAL: Final = {"NaN": "NAN", "Infinity": "POSITIVE_INFINITY", "-Infinity": "NEGATIVE_INFINITY"}
@@ -150,9 +150,9 @@ def _microseconds(value: datetime | str) -> int:
     if match is None:
         raise ValueError(value)
     year, month, day, hour, minute, second, is_before = match.groups()
-    era, year_of_era = divmod(1 - int(year) if is_before else int(year), _ERA_YEARS)
-    days = date(2000 + year_of_era, int(month), int(day)).toordinal() - _EPOCH
-    days += (era - 2000 // _ERA_YEARS) * _ERA_DAYS
+    cycle, year_of_cycle = divmod(1 - int(year) if is_before else int(year), _CYCLE_YEARS)
+    days = date(2000 + year_of_cycle, int(month), int(day)).toordinal() - _EPOCH
+    days += (cycle - 2000 // _CYCLE_YEARS) * _CYCLE_DAYS
     return days * _DAY + _of_day(hour or 0, minute or 0, second or 0)
 
 

@@ -71,7 +71,7 @@ CONFLICT_RECORDS_MAX: Final = 100_000
 """How long, and how far, a mirror reads on for changes that resolve a conflict between rows."""
 EMPTIED_LSN = -1
 EMPTIED_SEQUENCE = -2
-"""These numbers replace a partition's number in the table of offsets. They store the source's
+"""Numbers that replace a partition's number in the table of offsets. They store the source's
 position at which a table was last emptied."""
 START: Final = Position(0, 0)
 _START_AGAIN: Final = (
@@ -558,10 +558,10 @@ class Mirror(FeedFollower):
         else:
             self._rows.delete(table, key)
             for name in key.keys() - row.keys() & {*ROWID_NAMES}:
-                self._make_room(table, name, key[name])
+                self._free_rowid(table, name, key[name])
             self._rows.insert(table, {**key, **row})
 
-    def _make_room(self, table: str, column: str, rowid: int) -> None:
+    def _free_rowid(self, table: str, column: str, rowid: int) -> None:
         """Give another rowid to a row that has a key, since a row without a key needs its rowid."""
         name = self._target.named(table)
         column = quoted(column)

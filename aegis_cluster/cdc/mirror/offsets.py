@@ -58,7 +58,7 @@ def identities(cluster: ClusterClient, info: TopicInfo) -> dict[int, int]:
 async def old_objection(
     cluster: ClusterClient, info: TopicInfo, rows: Rows, deadline: float
 ) -> str | None:
-    """Why offsets without fingerprints are of another history, as far as these rows tell."""
+    """Why offsets without fingerprints are of another history, as far as these rows show."""
     now = identities(cluster, info)
     if rows.get(("*", _FEED), now[_FEED]) != now[_FEED]:
         return f"The target has rows of another feed {info.name}, which was deleted since."

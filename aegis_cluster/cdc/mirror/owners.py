@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.mirror.target import Target
 
 WRITTEN: Final = -4
-"""This number replaces a partition's number in the table of offsets. It stores the CRC-32 of the
+"""A number that replaces a partition's number in the table of offsets. It stores the CRC-32 of the
 schema whose table of this name has rows in the target."""
 NOBODY: Final = -1
 """Replaces that schema once the table was emptied."""

@@ -15,7 +15,7 @@ from uuid import UUID
 from aegis_cluster.cdc.mirror.target import OFFSETS, PLACEHOLDER, Target
 from aegis_cluster.cdc.names import quoted, without_case
 from aegis_cluster.cdc.sqlite.schema import ROWID_NAMES, describe, holes, unique_constraints
-from aegis_cluster.cdc.sqlite.table_rows import pieces_of, text_of
+from aegis_cluster.cdc.sqlite.table_rows import chunks_of, text_of
 from aegis_cluster.cdc.values import JsonText
 from aegis_cluster.databases.address import Address, Addressed
 from aegis_cluster.databases.sqlite import SQLite
@@ -238,7 +238,7 @@ class SQLiteTarget(Addressed, Target):
         described = describe(self._connection, name)
         indexes = {without_case(column): 1 + n for n, column in enumerate(described.columns)}
         wanted = [indexes.get(without_case(column), 0) for column in columns]  # 0: the rowid
-        for rows in pieces_of(self._connection, described, rows_max):
+        for rows in chunks_of(self._connection, described, rows_max):
             yield rows and [[row[index] for index in wanted] for row in rows]
 
     def spelled(self, name: str) -> str:

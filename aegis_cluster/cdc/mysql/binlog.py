@@ -26,7 +26,7 @@ import cramjam
 
 from aegis_cluster.cdc.mysql.json_documents import changed
 from aegis_cluster.cdc.mysql.numbers import number_at, numbers_in, shifted_at, text_at
-from aegis_cluster.cdc.mysql.values import GEOMETRY, NUMERIC, TEXTUAL, Kind, declared, reader
+from aegis_cluster.cdc.mysql.values import GEOMETRY, NUMERIC, TEXTUAL, BinlogType, declared, reader
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
@@ -181,7 +181,7 @@ class Event(NamedTuple):
             raise SourceError(f"The server's log has an event of the unknown type {self.type}.")
 
 
-class Query(NamedTuple):
+class QueryEvent(NamedTuple):
     """A statement in the log.
 
     database, sql_mode: those of its session.
@@ -196,7 +196,7 @@ class Query(NamedTuple):
     is_certain: bool = True
 
 
-class Column(NamedTuple):
+class BinlogColumn(NamedTuple):
     name: str
     read: Read
     is_json: bool = False
@@ -215,7 +215,7 @@ class TableMap:
     """
 
     name: str
-    columns: tuple[Column, ...]
+    columns: tuple[BinlogColumn, ...]
     key: tuple[str, ...]
     hidden: tuple[str, ...] = ()
     declared: Mapping[str, str] | None = None
@@ -280,7 +280,7 @@ def is_one_phase(event: Event) -> bool:
 
 
 @_decoding()
-def query_of(event: Event) -> Query:
+def query_of(event: Event) -> QueryEvent:
     """Return the statement of an event."""
     body = event.body
     name_length, error, variables_length = _QUERY_HEAD.unpack_from(body)
@@ -289,7 +289,7 @@ def query_of(event: Event) -> Query:
     variables = _variables(body[start:name_at])
     sql = body[name_at + name_length + 1 :]
     sets = variables.get(_CHARACTER_SETS)
-    return Query(
+    return QueryEvent(
         body[name_at : name_at + name_length].decode(),
         _uncompressed(sql) if event.type == QUERY_COMPRESSED else sql,
         int.from_bytes(variables.get(_SQL_MODE, b""), "little"),
@@ -381,7 +381,7 @@ def rows_of(event: Event, table: TableMap) -> list[Sides] | None:
 
 
 def _row(
-    body: bytes, at: int, columns: Sequence[Column], before: dict[str, Any] | None = None
+    body: bytes, at: int, columns: Sequence[BinlogColumn], before: dict[str, Any] | None = None
 ) -> tuple[dict[str, Any], int]:
     """Read one row.
 
@@ -516,9 +516,9 @@ def table_map(
     for index, (column, (kind, meta)) in enumerate(zip(names, kinds, strict=True)):
         decode = decoder(sets[index]) if index in sets else None
         values = members[kind].pop(0) if kind in members else ()
-        described_kind = Kind(kind, meta, index in signs, decode, tuple(values))
+        described_kind = BinlogType(kind, meta, index in signs, decode, tuple(values))
         read = reader(described_kind, f"{database}.{name}.{column}")
-        columns.append(Column(column, read, kind == _JSON, declared(described_kind)))
+        columns.append(BinlogColumn(column, read, kind == _JSON, declared(described_kind)))
     key = numbers_in(more.get(_KEY, b"")) or numbers_in(more.get(_KEY_OF_PREFIXES, b""))[::2]
     return TableMap(name, tuple(columns), tuple(names[part] for part in key))
 

@@ -228,7 +228,7 @@ def refusal_of(kind: str, engine: str) -> str:
 
 
 def may_read_all(connection: Any, database: str) -> bool:
-    """Whether the user may read all tables of a database. Only then does the server tell that a
+    """Whether the user may read all tables of a database. Only then does the server report that a
     table does not exist."""
     return (
         error_of(connection, f"SELECT 1 FROM {quoted(database)}.`no such table`") not in FORBIDDEN

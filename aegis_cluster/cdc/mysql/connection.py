@@ -48,7 +48,7 @@ SESSION: Final = (
     " completion_type = 0, sql_select_limit = 18446744073709551615, sql_big_selects = 1,"
     " sql_quote_show_create = 1, max_sort_length = 65536, sort_buffer_size = 4194304"
 )
-"""What a session must not inherit from the server. Keys are sorted only by their first
+"""The settings that a session must not inherit from the server. Keys are sorted only by their first
 `max_sort_length` bytes, and one of 3,072 bytes may take many more for that."""
 _SESSION_OF_SOME: Final = {
     "max_execution_time": "0", "max_statement_time": "0", "system_versioning_asof": "DEFAULT",

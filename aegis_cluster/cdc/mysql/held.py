@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.mysql.tokens import Name
 
 MEMORY_BYTES: Final = 8 << 20
-"""What a transaction has beyond this waits in a temporary file."""
+"""The part of a transaction beyond this size waits in a temporary file."""
 
 
-class Target(NamedTuple):
+class RowsTable(NamedTuple):
     """The table of some rows.
 
     name: its name in the feed; None: it is not captured.
@@ -39,12 +39,12 @@ class Rows(NamedTuple):
     """
 
     position: tuple[int, int]
-    target: Target
+    target: RowsTable
     event: Event
     stored: tuple[int, int] | None = None
 
 
-class Held:
+class HeldTransaction:
     """The rows of a transaction, and other changes between them, which no rollback undoes."""
 
     def __init__(self) -> None:

@@ -73,12 +73,15 @@ def _container(kind: int, data: bytes) -> str:
             names.append(_quoted(data[position : position + length].decode()) + ": ")
             at += width + 2
     items = []
-    room = len(data) - at
+    bytes_left = len(data) - at
     for _ in range(count):
         position = at + 1
         if data[at] not in _IN_ENTRY[is_small]:
             (position,) = struct.unpack_from(number, data, at + 1)
-        if data[at] in _CONTAINERS and (room := room - _size(data[at], data, position)) < 0:
+        if (
+            data[at] in _CONTAINERS
+            and (bytes_left := bytes_left - _size(data[at], data, position)) < 0
+        ):
             raise ValueError("the values of a JSON document overlap")  # the work would have no end
         items.append(_value(data[at], data, position))
         at += 1 + width

@@ -20,7 +20,7 @@ from aegis_cluster.cdc.mysql.connection import (
     quoted,
     variables,
 )
-from aegis_cluster.cdc.mysql.tokens import Cursor, Dialect, Name, tokens
+from aegis_cluster.cdc.mysql.tokens import Dialect, Name, TokenCursor, tokens
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.mysql.catalogue import CatalogueTable
@@ -33,7 +33,7 @@ FROM_PART = "from part"
 _CHANGING: Final = ("CASCADE", "SET NULL", "SET DEFAULT")
 
 
-class Link(NamedTuple):
+class CascadeLink(NamedTuple):
     """Writes to `parent` may change `child`.
 
     columns: those of the parent whose update does so.
@@ -46,9 +46,9 @@ class Link(NamedTuple):
     columns: tuple[str, ...] = ()
 
 
-def links_in(sql: str, table: Name) -> Iterator[Link]:
+def links_in(sql: str, table: Name) -> Iterator[CascadeLink]:
     """Yield the links in the definition of a table, as SHOW CREATE TABLE has it."""
-    definition = Cursor(tokens(sql, Dialect()), table.database)
+    definition = TokenCursor(tokens(sql, Dialect()), table.database)
     for clause in _list(definition):
         if clause.seek("REFERENCES"):
             parent = clause.name()
@@ -59,22 +59,22 @@ def links_in(sql: str, table: Name) -> Iterator[Link]:
             }
             if any(actions.values()):
                 on_update = columns if actions.get("UPDATE") else ()
-                yield Link(parent, table, KEY, bool(actions.get("DELETE")), on_update)
+                yield CascadeLink(parent, table, KEY, bool(actions.get("DELETE")), on_update)
     if definition.seek("UNION"):
         for part in [clause.name() for clause in _list(definition)]:
-            yield from (Link(table, part, INTO_PART), Link(part, table, FROM_PART))
+            yield from (CascadeLink(table, part, INTO_PART), CascadeLink(part, table, FROM_PART))
 
 
-def _list(sql: Cursor) -> Iterator[Cursor]:
+def _list(sql: TokenCursor) -> Iterator[TokenCursor]:
     """Pass the next pair of parentheses, and return the parts of their content."""
     while sql and sql.peek().keyword != "(":
         sql.next()
-    return Cursor(sql.group()[1:-1], sql.database).parts()
+    return TokenCursor(sql.group()[1:-1], sql.database).parts()
 
 
 def links_of(
     connection: Any, scope: Scope, tables: Iterable[CatalogueTable]
-) -> tuple[set[Link], set[Name]]:
+) -> tuple[set[CascadeLink], set[Name]]:
     """Return the links that lead to captured tables, and the parents whose own keys the user may
     not see.
 
@@ -94,7 +94,7 @@ def links_of(
             )
             children = (Name(database, name) for (name,) in names)
             waiting.update(child for child in children if scope.captured(child))
-    links = set[Link]()
+    links = set[CascadeLink]()
     hidden = set[Name]()
     seen = set[Name]()
     while waiting := waiting - seen:
@@ -120,7 +120,7 @@ def logs_cascades(connection: Any) -> bool:
     return "OFF" in variables(connection, "innodb_native_foreign_keys").values()
 
 
-def reached(links: Iterable[Link], first: Iterable[Link]) -> set[Name]:
+def reached(links: Iterable[CascadeLink], first: Iterable[CascadeLink]) -> set[Name]:
     """Return the children of some links, with all tables that these change in turn."""
     further = [link for link in links if link.kind != INTO_PART]
     children = set[Name]()

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class Output:
-    """What the reader has for the feed.
+    """The batches that the reader has for the feed.
 
     complete: fills in a copy of the progress for a mark.
     """

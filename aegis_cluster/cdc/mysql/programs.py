@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from aegis_cluster.cdc.mysql.connection import ask, literal
-from aegis_cluster.cdc.mysql.tokens import Cursor, Dialect, Name, NotUnderstood, tokens
+from aegis_cluster.cdc.mysql.tokens import Dialect, Name, NotUnderstood, TokenCursor, tokens
 
 
 class Programs:
@@ -50,7 +50,7 @@ class Programs:
                 if not text:
                     return None
                 try:
-                    words = Cursor(tokens(text, Dialect()), name.database)
+                    words = TokenCursor(tokens(text, Dialect()), name.database)
                     new = {other for other, _ in words.names()} - mentioned
                 except NotUnderstood:
                     return None

@@ -44,7 +44,7 @@ ALL_TABLES: Final = ""
 _NOTES: Final = "\0"
 
 
-class Chunk(NamedTuple):
+class SentChunk(NamedTuple):
     """The last rows of a table that were sent while it is being read.
 
     key: the key's columns.
@@ -73,7 +73,7 @@ def file_number(name: str) -> int:
 
 
 class Tail(NamedTuple):
-    """What a partition has, unless its position is above `position`.
+    """The changes that a partition has, unless its position is above `position`.
 
     gtids: whole transactions.
     gtid, changes: one more, and how many of its first changes were sent.
@@ -86,7 +86,7 @@ class Tail(NamedTuple):
 
 
 class Notes(msgspec.Struct, omit_defaults=True):
-    """What a mark has since release 3."""
+    """The fields that a mark has since release 3."""
 
     catalogue: int = 0
     """A digest of the captured tables' definitions; 0: unknown."""
@@ -116,7 +116,7 @@ class Notes(msgspec.Struct, omit_defaults=True):
 _MARK: Final = msgspec.msgpack.Decoder(
     tuple[
         Literal["mysql 1"], int, str, LogPosition, int, str, tuple[int, int], str | None, list[str],
-        list[str] | None, Chunk | None,
+        list[str] | None, SentChunk | None,
     ]
 )  # fmt: skip
 
@@ -146,7 +146,7 @@ class CaptureProgress:
     number: int = 0
     reading: str | None = ""
     asked: list[str] = field(default_factory=list)
-    chunk: Chunk | None = None
+    chunk: SentChunk | None = None
     wanted: Sequence[str] | None = None
     notes: Notes = field(default_factory=Notes)
     is_old: bool = False

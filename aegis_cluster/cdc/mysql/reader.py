@@ -93,7 +93,7 @@ FIRST_OFFSET: Final = 4
 log = logging.getLogger(__name__)
 
 
-class Request:
+class SnapshotRequest:
     """A requested snapshot of a table.
 
     number: the mark that records it in the feed.
@@ -104,7 +104,7 @@ class Request:
         self.number = 0
 
 
-class Reader:
+class MySQLReader:
     """Reads changes and snapshots. Only the source's thread uses it, except for `progress` and
     `confirmed`.
 
@@ -142,7 +142,7 @@ class Reader:
         self._dump: Any = None
         self._log: LogReader
         self._overlap = Overlap()
-        self._requests: deque[Request] = deque()
+        self._requests: deque[SnapshotRequest] = deque()
         self._filter_warning: str | None = None
         self._is_live = False
         """Whether the stream has been past all changes in the feed."""
@@ -433,7 +433,7 @@ class Reader:
 
     def _read_later(self) -> None:
         self._snapshots.work = None
-        self._snapshots.drop_piece()
+        self._snapshots.drop_pending()
         self._later = system.monotonic() + self._pauses.next_s()
         self._schema.look()
 
@@ -560,16 +560,16 @@ class Reader:
 
     # ---- requests of the source
 
-    def ask_for(self, table: str) -> Request:
+    def ask_for(self, table: str) -> SnapshotRequest:
         """See `LogReader.ask_for`."""
-        request = Request(self._scope.named(table))
+        request = SnapshotRequest(self._scope.named(table))
         known = self._schema.captured
         if request.table not in known:
             raise not_captured(self._scope.feed, table, hint(table, known))
         self._requests.append(request)
         return request
 
-    def has_asked(self, request: Request) -> bool:
+    def has_asked(self, request: SnapshotRequest) -> bool:
         """See `LogReader.has_asked`."""
         return 0 < request.number <= self.confirmed
 

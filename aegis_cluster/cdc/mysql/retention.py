@@ -13,7 +13,7 @@ from aegis_cluster.cdc.mysql.connection import variables
 if TYPE_CHECKING:
     from aegis_cluster.cdc.mysql.progress import LogPosition
 
-TOLD_AT: Final = 0.5
+WARN_AT: Final = 0.5
 """The part of the log's retention time at which the connector warns."""
 _DAY_S: Final = 86_400
 
@@ -55,7 +55,7 @@ def bytes_behind(sizes: Mapping[int, int], at: LogPosition) -> int:
 
 def concern(lag: MySQLLag) -> str | None:
     """Return a warning if the feed is far behind, otherwise None."""
-    if lag.kept_seconds is None or lag.seconds < TOLD_AT * lag.kept_seconds:
+    if lag.kept_seconds is None or lag.seconds < WARN_AT * lag.kept_seconds:
         return None
     return (
         f"The feed has nothing of the last {_text(lag.seconds)} of the server's log; what is older"

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.cdc.mysql import catalogue
 from aegis_cluster.cdc.mysql.catalogue import CatalogueTable, keeps_values
 from aegis_cluster.cdc.mysql.connection import FORBIDDEN, error_of, quoted
-from aegis_cluster.cdc.mysql.links import KEY, Link, links_of, logs_cascades, reached
+from aegis_cluster.cdc.mysql.links import KEY, CascadeLink, links_of, logs_cascades, reached
 from aegis_cluster.cdc.mysql.programs import Programs
 from aegis_cluster.cdc.mysql.progress import NAMES_MAX, LogPosition, Notes
 from aegis_cluster.cdc.mysql.settings import log_end
@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Needs:
-    """What has to be done about tables, by their names in the feed."""
+    """The work that tables need, by their names in the feed."""
 
     read: list[str] = field(default_factory=list)
     """The tables whose rows are to be read again."""
@@ -90,8 +90,8 @@ class Schema:
         self._noted: set[str] = set()
         """The tables that the last mark names."""
         self._renamed: dict[str, str] = {}
-        self._links: set[Link] = set()
-        self._links_by_parent: dict[Name, list[Link]] = {}
+        self._links: set[CascadeLink] = set()
+        self._links_by_parent: dict[Name, list[CascadeLink]] = {}
         """The foreign keys of all looks since the catalogue was settled."""
         self._written: set[Name] = set()
         """Tables whose changes since then may have had links that no look has seen."""
@@ -168,7 +168,7 @@ class Schema:
         self.children &= self.captured.keys()
 
     @property
-    def _all_links(self) -> list[Link]:
+    def _all_links(self) -> list[CascadeLink]:
         return [link for links in self._links_by_parent.values() for link in links]
 
     @property
@@ -417,11 +417,11 @@ class Schema:
 
     # ---- links
 
-    def links_from(self, table: Name) -> list[Link]:
+    def links_from(self, table: Name) -> list[CascadeLink]:
         """Return the links that lead from a table."""
         return self._links_by_parent.get(self.scope.plain(table), [])
 
-    def cause(self, links: Iterable[Link]) -> None:
+    def cause(self, links: Iterable[CascadeLink]) -> None:
         """Note that these links have changed their children."""
         children = reached(self._all_links, links)
         self.needs.stale.update(self.scope.captured(*children))
@@ -458,7 +458,7 @@ class Schema:
         if effect.unlinks:
             for table in effect.altered:
                 self._written.add(plain(table))
-                self.cause([Link(plain(table), plain(table))])
+                self.cause([CascadeLink(plain(table), plain(table))])
 
     def is_changed_by(self, effect: Meaning, database: str) -> bool:
         """Whether a statement that changes rows may have changed those of a captured table.
@@ -491,7 +491,7 @@ class Schema:
         name = self.scope.name(table)
         if name is None or name in self.captured:
             return name
-        if name in self.tables or self.scope.folded(table.database) in self._partly_seen:
+        if name in self.tables or self.scope.normalized(table.database) in self._partly_seen:
             return None
         return name if self.scope.wanted([name]) else None
 

@@ -38,9 +38,9 @@ class Scope:
         self.choice = choice
         self.ignores_case = ignores_case
         self.has_schemas = others is not None
-        self.databases = list(dict.fromkeys(map(self.folded, [database, *(others or ())])))
-        tables = None if choice.tables is None else [*map(self.folded, choice.tables)]
-        self._choice = TableChoice(tables, [*map(self.folded, choice.exclude)])
+        self.databases = list(dict.fromkeys(map(self.normalized, [database, *(others or ())])))
+        tables = None if choice.tables is None else [*map(self.normalized, choice.tables)]
+        self._choice = TableChoice(tables, [*map(self.normalized, choice.exclude)])
         self._spellings: dict[str, str] = {}
 
     def with_choice(self, databases: Sequence[str], choice: TableChoice) -> Scope:
@@ -48,13 +48,13 @@ class Scope:
         first, others = (databases[0], databases) if databases else (self.databases[0], None)
         return Scope(self.feed, first, others, choice, ignores_case=self.ignores_case)
 
-    def folded(self, name: str) -> str:
+    def normalized(self, name: str) -> str:
         """Return a form of a name that is equal for names which the server treats as equal."""
         return name.lower() if self.ignores_case else name
 
     def plain(self, table: Name) -> Name:
-        """Like `folded`, for a table with its database."""
-        return Name(self.folded(table.database), self.folded(table.name))
+        """Like `normalized`, for a table with its database."""
+        return Name(self.normalized(table.database), self.normalized(table.name))
 
     def spell(self, table: Name) -> str:
         """Note how the catalogue spells a table of a captured database. Returns its name."""
@@ -65,14 +65,14 @@ class Scope:
 
     def name(self, table: Name) -> str | None:
         """Return the name of a table in the feed, or None if its database is not captured."""
-        if self.folded(table.database) not in self.databases:
+        if self.normalized(table.database) not in self.databases:
             return None
         return self._spelled(self._joined(table))
 
     def named(self, name: str) -> str:
         """Return the name in the feed of a table that a user has named."""
         database, dot, _ = name.partition(".")
-        if self.has_schemas and not (dot and self.folded(database) in self.databases):
+        if self.has_schemas and not (dot and self.normalized(database) in self.databases):
             name = f"{self.databases[0]}.{name}"
         return self._spelled(name)
 
@@ -83,7 +83,7 @@ class Scope:
     def wanted(self, names: Iterable[str]) -> list[str]:
         """Return those names that are wanted."""
         usual = self.databases[0] if self.has_schemas else ""
-        sources = ((name, self.source(self.folded(name))) for name in names)
+        sources = ((name, self.source(self.normalized(name))) for name in names)
         return [
             name
             for name, source in sources
@@ -104,4 +104,4 @@ class Scope:
         return str(table) if self.has_schemas else table.name
 
     def _spelled(self, name: str) -> str:
-        return self._spellings.get(self.folded(name), self.folded(name))
+        return self._spellings.get(self.normalized(name), self.normalized(name))

@@ -35,7 +35,7 @@ def check_server(connection: Any) -> None:
 
 def check_replication(connection: Any) -> str:
     """Raise `SourceError` if the server applies changes of others without logging them. Returns a
-    text that changes whenever it has done so, as far as the server tells."""
+    text that changes whenever it has done so, as far as the server shows."""
     settings = variables(connection, *_LOGS_REPLICATED, "wsrep_on")
     if "OFF" not in map(settings.get, _LOGS_REPLICATED):
         return ""
@@ -66,7 +66,7 @@ def check_filters(connection: Any, scope: Scope) -> str | None:
     """Raise `SourceError` if the server leaves a captured database out of its log. Returns a
     warning if it leaves out others."""
     only, ignored = (
-        {*map(scope.folded, text.split(","))} - {""} for text in _status(connection)[2:4]
+        {*map(scope.normalized, text.split(","))} - {""} for text in _status(connection)[2:4]
     )
     for database in scope.databases:
         if database not in only if only else database in ignored:

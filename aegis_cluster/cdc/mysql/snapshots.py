@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import IO, TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cdc.envelope import SNAPSHOT_OP, RowChange, encode_row_key
-from aegis_cluster.cdc.mysql.progress import ALL_TABLES, Chunk
+from aegis_cluster.cdc.mysql.progress import ALL_TABLES, SentChunk
 from aegis_cluster.cdc.mysql.sent_rows import SentRows, packed, unpacked
 from aegis_cluster.cdc.progress import SnapshotProgress
 from aegis_cluster.cdc.source import CHUNK_BYTES, CHUNK_ROWS_MAX
@@ -48,7 +48,7 @@ class _Pass:
 
 
 @dataclass(slots=True)
-class _Piece:
+class _PendingChunk:
     """Rows that wait until the stream reaches their place.
 
     changed: keys that the stream changed meanwhile, whose rows are left out; None: the place is
@@ -61,7 +61,7 @@ class _Piece:
     table: CatalogueTable
     position: LogPosition
     rows: list[dict[str, Any]] = field(default_factory=list)
-    chunk: Chunk | None = None
+    chunk: SentChunk | None = None
     is_last: bool = True
     only: frozenset[int] | None = None
     changed: set[bytes | None] | None = None
@@ -94,7 +94,7 @@ class Snapshots:
         """The partitions that lack the last chunk."""
         self.work: Generator[None] | None = None
         """Work in steps, between which the stream must stand still."""
-        self._piece: _Piece | None = None
+        self._pending: _PendingChunk | None = None
         self._pass: _Pass | None = None
         self._stale: set[str] = set()
         self._sent: dict[str, SentRows] = {}
@@ -110,7 +110,7 @@ class Snapshots:
     @property
     def stop(self) -> LogPosition | None:
         """The place in the log of the rows that wait."""
-        return None if self._piece is None else self._piece.position
+        return None if self._pending is None else self._pending.position
 
     @property
     def _unfinished(self) -> list[str]:
@@ -186,9 +186,9 @@ class Snapshots:
 
     def note(self, changes: Sequence[RowChange]) -> None:
         """Note changes that go to the feed."""
-        piece = self._piece
+        pending = self._pending
         children = self._schema.children
-        if not (children or self._sent or self._empty or piece):
+        if not (children or self._sent or self._empty or pending):
             return
         for change in changes:
             name = change.source.full_name
@@ -196,15 +196,15 @@ class Snapshots:
                 self.begin_empty([name])
                 continue
             self._empty.discard(name)
-            if piece is not None and piece.changed is not None and name == piece.name:
-                piece.changed.add(change.record_key)
+            if pending is not None and pending.changed is not None and name == pending.name:
+                pending.changed.add(change.record_key)
             if change.key and (sent := self._sent.get(name)) is not None:
                 if change.after is None:
                     sent.remove(change.key)
                 else:
                     sent.put(change.key, change.after)
 
-    def _send(self, changes: list[RowChange], chunk_of: _Piece | None = None) -> None:
+    def _send(self, changes: list[RowChange], chunk_of: _PendingChunk | None = None) -> None:
         if changes:
             changes[-1] = changes[-1].as_last()
             self.note(changes)
@@ -234,8 +234,8 @@ class Snapshots:
             self._cancel_pass(name)
             if progress.chunk is not None and progress.chunk.table == name:
                 progress.chunk = None
-            if self._piece is not None and self._piece.name == name:
-                self.drop_piece()
+            if self._pending is not None and self._pending.name == name:
+                self.drop_pending()
         asked = [name for name in (*rebuilt, *needs.read) if name in self._schema.captured]
         for name in asked:
             if name not in progress.asked[1:]:
@@ -244,7 +244,7 @@ class Snapshots:
             progress.reading = ""
             progress.chunk = None
             progress.asked = []
-            self.drop_piece()
+            self.drop_pending()
         if rebuilt:
             self._output.mark()  # the next connector may not come to the same conclusion
             self.truncate(rebuilt)
@@ -259,18 +259,18 @@ class Snapshots:
                 self._stale.add(name)
             self._pass = None
 
-    def drop_piece(self) -> None:
+    def drop_pending(self) -> None:
         """Give up the rows that wait; they are read again."""
-        piece = self._piece
-        self._piece = None
-        if piece is not None and piece.file is not None:
-            piece.file.close()
+        pending = self._pending
+        self._pending = None
+        if pending is not None and pending.file is not None:
+            pending.file.close()
 
     def close(self) -> None:
         """Give up all work, and delete the files."""
         if self.work is not None:
             self.work.close()
-        self.drop_piece()
+        self.drop_pending()
         self.forget_rows()
         self.work = None
         self.lacking = frozenset()
@@ -291,9 +291,9 @@ class Snapshots:
 
     def step(self) -> None:
         """Send the rows that wait if the stream has reached their place, or read the next ones."""
-        if self._piece is not None:
-            if self._output.stream.at >= self._piece.position:
-                self._arrive(self._piece)
+        if self._pending is not None:
+            if self._output.stream.at >= self._pending.position:
+                self._arrive(self._pending)
             return
         name = self.turn()
         if self._output.batches:
@@ -306,9 +306,9 @@ class Snapshots:
             table = self._schema.captured.get(self._pass.name)
             if table is None or not table.key:
                 self._forget(self._pass.name)
-            elif piece := self._read(self._pass.name, table, self._pass.after):
-                self._piece = piece
-                piece.of_pass = self._pass
+            elif pending := self._read(self._pass.name, table, self._pass.after):
+                self._pending = pending
+                pending.of_pass = self._pass
 
     def _choose_pass(self) -> None:
         """Begin to read a stale table that has rested, or else to learn the rows of a child."""
@@ -349,11 +349,11 @@ class Snapshots:
         elif not table.key:
             self.work = self._read_whole(name, table)
         elif chunk is None or (chunk.table, chunk.key) != (name, list(table.key)):
-            self._piece = self._read(name, table, None)
+            self._pending = self._read(name, table, None)
         elif self.lacking:
-            self._piece = self._read(name, table, chunk.before, chunk.end)
+            self._pending = self._read(name, table, chunk.before, chunk.end)
         else:
-            self._piece = self._read(name, table, chunk.end)
+            self._pending = self._read(name, table, chunk.end)
 
     def _read(
         self,
@@ -361,7 +361,7 @@ class Snapshots:
         table: CatalogueTable,
         after: list[str] | None,
         upto: list[str] | None = None,
-    ) -> _Piece | None:
+    ) -> _PendingChunk | None:
         """Read the next rows after a key.
 
         upto: the last key of a chunk that is read once more.
@@ -371,7 +371,7 @@ class Snapshots:
         size = 0
         stream = self._output.stream
         limit = self._rows_next if upto is None else None
-        with self._reader.piece(table, str(stream.gtids)) as (known, ending):
+        with self._reader.reading_chunk(table, str(stream.gtids)) as (known, ending):
             if known is not None and known < stream.at:
                 return None  # the snapshot does not see a transaction that the stream had
             for row, key in self._reader.rows(
@@ -388,10 +388,10 @@ class Snapshots:
             fit = CHUNK_BYTES * len(rows) // (size + 1)
             self._rows_next = max(1, min(self._rows_max, CHUNK_ROWS_MAX, fit, 4 * self._rows_next))
         end = upto or end
-        chunk = None if end is None else Chunk(name, [*table.key], after, end)
+        chunk = None if end is None else SentChunk(name, [*table.key], after, end)
         only = None if upto is None else self.lacking
         changed = None if known else set[Any]()
-        return _Piece(name, table, position, rows, chunk, is_last, only, changed)
+        return _PendingChunk(name, table, position, rows, chunk, is_last, only, changed)
 
     def _read_whole(self, name: str, table: CatalogueTable) -> Generator[None]:
         """Read all rows of a table without a key, as they were at one place in the log. They are
@@ -399,8 +399,8 @@ class Snapshots:
         with self._reader.snapshot(table) as position:
             if position < self._output.stream.at:
                 return  # the snapshot does not see a transaction that the stream had
-            file = tempfile.TemporaryFile()  # noqa: SIM115 - it belongs to the piece
-            self._piece = _Piece(name, table, position, file=file)
+            file = tempfile.TemporaryFile()  # noqa: SIM115 - it belongs to the pending chunk
+            self._pending = _PendingChunk(name, table, position, file=file)
             for number, (row, _) in enumerate(self._reader.rows(table), 1):
                 file.write(packed(row))
                 if number % self._rows_max == 0:
@@ -408,44 +408,44 @@ class Snapshots:
 
     # ---- sending
 
-    def _arrive(self, piece: _Piece) -> None:
+    def _arrive(self, pending: _PendingChunk) -> None:
         """Send the rows that waited, now that the stream has reached their place."""
-        is_outdated = self._schema.captured.get(piece.name) != piece.table
-        if is_outdated or (piece.of_pass is not None and piece.of_pass is not self._pass):
-            self.drop_piece()
+        is_outdated = self._schema.captured.get(pending.name) != pending.table
+        if is_outdated or (pending.of_pass is not None and pending.of_pass is not self._pass):
+            self.drop_pending()
             return
-        if piece.file is not None:
-            self.work = self._send_whole(piece, piece.file)
+        if pending.file is not None:
+            self.work = self._send_whole(pending, pending.file)
             return
-        self._piece = None
-        rows = [({name: row[name] for name in piece.table.key}, row) for row in piece.rows]
-        if piece.changed:
-            rows = [(key, row) for key, row in rows if encode_row_key(key) not in piece.changed]
-        if piece.of_pass is not None:
-            self._compare(piece, piece.of_pass, rows)
+        self._pending = None
+        rows = [({name: row[name] for name in pending.table.key}, row) for row in pending.rows]
+        if pending.changed:
+            rows = [(key, row) for key, row in rows if encode_row_key(key) not in pending.changed]
+        if pending.of_pass is not None:
+            self._compare(pending, pending.of_pass, rows)
             return
         self._done = self._done + len(rows)
         self.lacking = frozenset()
-        if piece.chunk is not None:
-            self._output.progress.chunk = piece.chunk
-        self._send(self._changes(piece, ((SNAPSHOT_OP, key, row) for key, row in rows)), piece)
-        if piece.is_last:
-            self._finish(piece.name)
+        if pending.chunk is not None:
+            self._output.progress.chunk = pending.chunk
+        self._send(self._changes(pending, ((SNAPSHOT_OP, key, row) for key, row in rows)), pending)
+        if pending.is_last:
+            self._finish(pending.name)
 
-    def _send_whole(self, piece: _Piece, file: IO[bytes]) -> Generator[None]:
-        if piece.name not in self._empty:
-            self.truncate([piece.name])
+    def _send_whole(self, pending: _PendingChunk, file: IO[bytes]) -> Generator[None]:
+        if pending.name not in self._empty:
+            self.truncate([pending.name])
         file.seek(0)
         while lines := file.readlines(CHUNK_BYTES):
             for start in range(0, len(lines), self._rows_max):
                 rows = [*map(unpacked, lines[start : start + self._rows_max])]
                 self._done += len(rows)
-                self._send(self._changes(piece, ((SNAPSHOT_OP, {}, row) for row in rows)))
+                self._send(self._changes(pending, ((SNAPSHOT_OP, {}, row) for row in rows)))
                 yield
-        self.drop_piece()
-        self._finish(piece.name)
+        self.drop_pending()
+        self._finish(pending.name)
 
-    def _compare(self, piece: _Piece, current: _Pass, rows: list[tuple[Any, Any]]) -> None:
+    def _compare(self, pending: _PendingChunk, current: _Pass, rows: list[tuple[Any, Any]]) -> None:
         sent = current.sent
         differing = []
         for key, row in rows:
@@ -453,32 +453,34 @@ class Snapshots:
                 sent.put(key, row)
             elif op := sent.compare(key, row):
                 differing.append((op, key, row))
-        self._send(self._changes(piece, differing))
+        self._send(self._changes(pending, differing))
         if sent.is_complete:
             self._done += len(rows)
-        current.after = None if piece.chunk is None else piece.chunk.end
-        if piece.is_last and sent.is_complete:
-            self.work = self._send_gone(piece, sent)
-        elif piece.is_last:
+        current.after = None if pending.chunk is None else pending.chunk.end
+        if pending.is_last and sent.is_complete:
+            self.work = self._send_gone(pending, sent)
+        elif pending.is_last:
             self._pass = None
-            sent.is_complete = piece.name not in self._stale
+            sent.is_complete = pending.name not in self._stale
 
-    def _send_gone(self, piece: _Piece, sent: SentRows) -> Generator[None]:
+    def _send_gone(self, pending: _PendingChunk, sent: SentRows) -> Generator[None]:
         last = None
         while keys := sent.gone(last, min(self._rows_max, CHUNK_ROWS_MAX)):
-            self._send(self._changes(piece, (("d", key, None) for key in keys)))
+            self._send(self._changes(pending, (("d", key, None) for key in keys)))
             last = keys[-1]
             yield
         self._pass = None
-        self._end(piece.name)
+        self._end(pending.name)
 
-    def _changes(self, piece: _Piece, rows: Iterable[tuple[str, Any, Any]]) -> list[RowChange]:
-        """Return changes of a piece's table.
+    def _changes(
+        self, pending: _PendingChunk, rows: Iterable[tuple[str, Any, Any]]
+    ) -> list[RowChange]:
+        """Return changes of a pending chunk's table.
 
         rows: the operation, the key and the row of each.
         """
-        source = self._schema.scope.source(piece.name)
-        declared = piece.table.declared
+        source = self._schema.scope.source(pending.name)
+        declared = pending.table.declared
         return [self._output.change(source, op, key, row, declared) for op, key, row in rows]
 
     def _finish(self, name: str) -> None:

@@ -2,7 +2,7 @@
 
 The server stores nothing for the connector. The feed's marks store the place from which the log is
 read again (`progress`), and each partition's position determines which of those changes it already
-has. Existing rows are read in pieces, each at a known place in the log (`tables`), and are sent
+has. Existing rows are read in chunks, each at a known place in the log (`tables`), and are sent
 when the stream reaches that place. `reader` does the work in a thread.
 """
 
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.basics import arguments
 from aegis_cluster.cdc.mysql.connection import Address, LostLog, explained, library
 from aegis_cluster.cdc.mysql.probe import MySQLProbe
-from aegis_cluster.cdc.mysql.reader import Reader
+from aegis_cluster.cdc.mysql.reader import MySQLReader
 from aegis_cluster.cdc.mysql.retention import MySQLLag, concern
 from aegis_cluster.cdc.source_thread import LogSource
 from aegis_cluster.cdc.table_choice import TableChoice
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.source import PartitionPoint
 
 
-class MySQLSource(LogSource[Reader]):
+class MySQLSource(LogSource[MySQLReader]):
     """A database of a MariaDB (10.5 or newer) or MySQL server (8.0.14 or newer) with a binary log.
 
     url: `mysql://user:password@host:3306/database`.
@@ -69,7 +69,7 @@ class MySQLSource(LogSource[Reader]):
         """See `Source.open`."""
 
         def start() -> None:
-            self._database = Reader(
+            self._database = MySQLReader(
                 self._address, self._name, feed, self._tables, self.on_tables, self.warnings,
                 again_if_lost=self._again_if_lost, rows_max=rows_max,
             )  # fmt: skip

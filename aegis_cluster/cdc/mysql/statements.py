@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Final
 
-from aegis_cluster.cdc.mysql.tokens import Cursor, Dialect, Name, NotUnderstood, tokens
+from aegis_cluster.cdc.mysql.tokens import Dialect, Name, NotUnderstood, TokenCursor, tokens
 
 BEGIN = "BEGIN"
 COMMIT = "COMMIT"
@@ -39,7 +39,7 @@ _WITHOUT_ROWS: Final = (
     "SEQUENCE", "TABLESPACE", "LOGFILE GROUP", "RESOURCE GROUP", "SPATIAL REFERENCE SYSTEM",
     "INSTANCE", "LIBRARY",
 )  # fmt: skip
-"""What can be created, altered and dropped without an effect on any row."""
+"""The kinds of objects that can be created, altered and dropped without an effect on any row."""
 _DATABASE: Final = ("DATABASE", "SCHEMA")
 _HARMLESS_CLAUSES: Final = (
     "ALTER", "RENAME INDEX", "RENAME KEY", "DISABLE KEYS", "ENABLE KEYS", "ORDER BY", "FORCE",
@@ -95,7 +95,7 @@ class Meaning:
     written: list[Name] = field(default_factory=list)
     """Tables and views whose rows were changed, and routines that have changed rows."""
     called: list[Name] = field(default_factory=list)
-    """What may be functions that were called for that."""
+    """The names that may be functions that were called for that."""
     is_call: bool = False
     """Whether `written` is a routine."""
     dropped_database: str = ""
@@ -113,7 +113,7 @@ def meaning(sql: str, database: str, dialect: Dialect = Dialect()) -> Meaning:  
         return Meaning(sql)
     try:
         words = (token for token in tokens(sql, dialect) if token.keyword != ";")
-        return _meaning(Cursor(words, database))
+        return _meaning(TokenCursor(words, database))
     except NotUnderstood:
         return not_understood()
 
@@ -123,7 +123,7 @@ def not_understood() -> Meaning:
     return Meaning(is_unknown=True)
 
 
-def _meaning(sql: Cursor) -> Meaning:
+def _meaning(sql: TokenCursor) -> Meaning:
     while sql.take("SET STATEMENT"):
         sql.seek("FOR")
     if control := sql.take(*_CONTROLS):
@@ -139,7 +139,7 @@ def _meaning(sql: Cursor) -> Meaning:
 # ---- definitions
 
 
-def _object(sql: Cursor) -> tuple[str, set[str]]:
+def _object(sql: TokenCursor) -> tuple[str, set[str]]:
     """Pass the beginning of CREATE, ALTER or DROP. Returns the kind of object, and the keywords
     before it."""
     before = set()
@@ -154,7 +154,7 @@ def _object(sql: Cursor) -> tuple[str, set[str]]:
     return kind.removesuffix("S"), before
 
 
-def _create(sql: Cursor) -> Meaning:
+def _create(sql: TokenCursor) -> Meaning:
     kind, before = _object(sql)
     if kind == "INDEX":
         return _index(sql, may_change_key="UNIQUE" in before)
@@ -177,7 +177,7 @@ def _create(sql: Cursor) -> Meaning:
     return effect
 
 
-def _has_query(sql: Cursor) -> bool:
+def _has_query(sql: TokenCursor) -> bool:
     """Whether a new table is filled by a query, whose rows the log then lacks."""
     words = [token.keyword for token in sql.rest()]
     return sql.has("SELECT", "TABLE") or any(
@@ -186,11 +186,11 @@ def _has_query(sql: Cursor) -> bool:
     )
 
 
-def _cascades(sql: Cursor) -> bool:
+def _cascades(sql: TokenCursor) -> bool:
     return sql.has("REFERENCES") and sql.has("CASCADE", "SET")
 
 
-def _drop(sql: Cursor) -> Meaning:
+def _drop(sql: TokenCursor) -> Meaning:
     kind, before = _object(sql)
     if kind == "INDEX":
         is_primary = sql.peek().value.upper() == "PRIMARY"
@@ -203,7 +203,7 @@ def _drop(sql: Cursor) -> Meaning:
     return Meaning(emptied=[part.name() for part in sql.parts()])
 
 
-def _index(sql: Cursor, *, may_change_key: bool) -> Meaning:
+def _index(sql: TokenCursor, *, may_change_key: bool) -> Meaning:
     sql.seek("ON")
     return Meaning(altered=[sql.name()], may_change_key=may_change_key)
 
@@ -212,18 +212,18 @@ def _rebuilt(*tables: Name) -> Meaning:
     return Meaning(emptied=[*tables], read=[*tables])
 
 
-def _truncate(sql: Cursor) -> Meaning:
+def _truncate(sql: TokenCursor) -> Meaning:
     sql.take("TABLE")
     return Meaning(emptied=[sql.name()])
 
 
-def _repair(sql: Cursor) -> Meaning:
+def _repair(sql: TokenCursor) -> Meaning:
     """A repair may lose rows."""
     sql.seek("TABLE", "TABLES", "VIEW")
     return _rebuilt(*(part.name() for part in sql.parts()))
 
 
-def _rename(sql: Cursor) -> Meaning:
+def _rename(sql: TokenCursor) -> Meaning:
     if not sql.take("TABLE", "TABLES"):
         raise NotUnderstood
     sql.skip(*_IF)
@@ -237,7 +237,7 @@ def _rename(sql: Cursor) -> Meaning:
     return effect
 
 
-def _alter(sql: Cursor) -> Meaning:
+def _alter(sql: TokenCursor) -> Meaning:
     kind, before = _object(sql)
     if kind != "TABLE":
         return Meaning()
@@ -256,7 +256,7 @@ def _alter(sql: Cursor) -> Meaning:
     return effect
 
 
-def _keeps_rows(clause: Cursor, table: Name, effect: Meaning) -> bool:
+def _keeps_rows(clause: TokenCursor, table: Name, effect: Meaning) -> bool:
     """Add the effect of a clause of ALTER TABLE. Returns whether the table is known to keep its
     rows, their keys and their columns."""
     if clause.take(*_HARMLESS_CLAUSES):
@@ -286,13 +286,13 @@ def _keeps_rows(clause: Cursor, table: Name, effect: Meaning) -> bool:
     return _are_options(clause, effect)
 
 
-def second_table(clause: Cursor) -> Name:
+def second_table(clause: TokenCursor) -> Name:
     """Return the table with which a partition is exchanged, or which it becomes or was."""
     clause.seek("TABLE")
     return clause.name()
 
 
-def _defines(verb: str, clause: Cursor, table: Name, effect: Meaning) -> bool:
+def _defines(verb: str, clause: TokenCursor, table: Name, effect: Meaning) -> bool:
     """Like `_keeps_rows`, for a clause that defines an index or a column."""
     if clause.has("PRIMARY", "VERSIONING"):
         return False
@@ -309,7 +309,7 @@ def _defines(verb: str, clause: Cursor, table: Name, effect: Meaning) -> bool:
     return verb == "MODIFY" or clause.identifier() == effect.retyped[-1]
 
 
-def _are_options(clause: Cursor, effect: Meaning) -> bool:
+def _are_options(clause: TokenCursor, effect: Meaning) -> bool:
     while clause and not clause.take("PARTITION BY", "REMOVE PARTITIONING"):
         clause.take("DEFAULT")
         option = clause.take("ENGINE", *_OPTIONS)
@@ -325,10 +325,12 @@ def _are_options(clause: Cursor, effect: Meaning) -> bool:
 # ---- statements that change rows
 
 
-def _writes(sql: Cursor, *ends: str) -> Meaning:
+def _writes(sql: TokenCursor, *ends: str) -> Meaning:
     """Return the effect of a statement whose tables follow, up to one of the keywords `ends`."""
     sql.skip(*_MODIFIERS, "FROM")
-    called = [name for name, is_called in Cursor(sql.rest(), sql.database).names() if is_called]
+    called = [
+        name for name, is_called in TokenCursor(sql.rest(), sql.database).names() if is_called
+    ]
     written = []
     depth = 0
     is_table = True
@@ -345,22 +347,22 @@ def _writes(sql: Cursor, *ends: str) -> Meaning:
     return Meaning(written=written, called=called) if written else not_understood()
 
 
-def _load(sql: Cursor) -> Meaning:
+def _load(sql: TokenCursor) -> Meaning:
     sql.seek("INTO TABLE")
     return _writes(sql)
 
 
-def _with(sql: Cursor) -> Meaning:
+def _with(sql: TokenCursor) -> Meaning:
     verb = sql.seek("UPDATE", "DELETE")
     return _STATEMENTS[verb](sql) if verb else not_understood()
 
 
-def _select(sql: Cursor) -> Meaning:
+def _select(sql: TokenCursor) -> Meaning:
     """The server logs `SELECT db.f(…)` for a function that has changed rows."""
     return Meaning(written=[sql.name()], is_call=True)
 
 
-_STATEMENTS: Final[dict[str, Callable[[Cursor], Meaning]]] = {
+_STATEMENTS: Final[dict[str, Callable[[TokenCursor], Meaning]]] = {
     "CREATE": _create, "DROP": _drop, "ALTER": _alter, "RENAME": _rename, "TRUNCATE": _truncate,
     "REPAIR": _repair, "INSERT": _writes, "REPLACE": _writes, "LOAD": _load, "WITH": _with,
     "UPDATE": lambda sql: _writes(sql, "SET"), "SELECT": _select,

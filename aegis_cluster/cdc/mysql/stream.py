@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.cdc.envelope import Image, RowChange, changes_of_row, unreadable
 from aegis_cluster.cdc.mysql import binlog, statements
-from aegis_cluster.cdc.mysql.held import Held, Rows, Target
+from aegis_cluster.cdc.mysql.held import HeldTransaction, Rows, RowsTable
 from aegis_cluster.cdc.mysql.links import KEY
 from aegis_cluster.cdc.mysql.progress import STEP, LogPosition, file_number
 from aegis_cluster.cdc.mysql.tokens import Dialect, Name
@@ -24,9 +24,9 @@ from aegis_cluster.cdc.source import READ_AGAIN
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.mysql.binlog import Event, Query, Sides, TableMap
+    from aegis_cluster.cdc.mysql.binlog import Event, QueryEvent, Sides, TableMap
     from aegis_cluster.cdc.mysql.gtids import Gtids
-    from aegis_cluster.cdc.mysql.links import Link
+    from aegis_cluster.cdc.mysql.links import CascadeLink
     from aegis_cluster.cdc.mysql.schema import Schema
     from aegis_cluster.cdc.mysql.statements import Meaning
 
@@ -49,7 +49,7 @@ class Prepared(NamedTuple):
     at: LogPosition
     gtids: str
     seconds: int
-    held: Held
+    held: HeldTransaction
 
 
 @dataclass
@@ -62,12 +62,12 @@ class ChangeStream:
     gtids: Gtids
     """All transactions that were read."""
     _first: Callable[[LogPosition], int]
-    """Returns the first number of positions at a place."""
+    """A function that returns the first number of positions at a place."""
     _decoder: Callable[[int], Callable[[bytes], Any]]
     """See `binlog.table_map`."""
     _prepared_earlier: Callable[[str, LogPosition], set[Name] | None]
-    """Returns the tables of a transaction that was prepared before the stream began and commits at
-    a place, or None if they are unknown."""
+    """A function that returns the tables of a transaction that was prepared before the stream began
+    and commits at a place, or None if they are unknown."""
     _again_if_lost: bool = False
     is_between: bool = True
     """Whether no transaction is partly read."""
@@ -87,7 +87,7 @@ class ChangeStream:
     """The number of changes that the last transaction has put into `out`."""
     _is_known: bool = False
     """Whether the transaction was read before."""
-    _targets: dict[int, Target] = field(default_factory=dict)
+    _targets: dict[int, RowsTable] = field(default_factory=dict)
     _position: tuple[int, int] = (0, 0)
     """The position of the current event."""
     _ts_ms: int = 0
@@ -96,7 +96,7 @@ class ChangeStream:
     """Whether the transaction is a single statement; None: its first statement is not read yet."""
     _begun: LogPosition = LogPosition(0, 0)  # noqa: RUF009 - it never changes
     """The place where the transaction begins."""
-    _held: Held = field(default_factory=Held)
+    _held: HeldTransaction = field(default_factory=HeldTransaction)
     _prepared: dict[str, Prepared] = field(default_factory=dict)
 
     @property
@@ -179,7 +179,7 @@ class ChangeStream:
         self._is_mariadb = event.type == binlog.MARIADB_GTID
         self._is_single = bool(flags & binlog.STANDALONE) if self._is_mariadb else None
         self._held.close()  # a transaction without an end was cut off by a crash
-        self._held = Held()
+        self._held = HeldTransaction()
 
     def _step(self) -> None:
         self._position = (self._position[0], self._position[1] + STEP)
@@ -208,7 +208,7 @@ class ChangeStream:
     def _end(self) -> None:
         if self.gtid:
             self.gtids.add(self.gtid)
-        self._held = Held()
+        self._held = HeldTransaction()
         self.is_between = True
         self.releasing = None
 
@@ -268,7 +268,7 @@ class ChangeStream:
         if self._is_single or control in (statements.COMMIT, statements.ROLLBACK):
             self._commit()
 
-    def _meaning(self, query: Query) -> Meaning:
+    def _meaning(self, query: QueryEvent) -> Meaning:
         sql: Any = query.sql
         if not sql.isascii() and query.collation is not None and _BY_SERVER not in sql[-80:]:
             try:
@@ -279,7 +279,7 @@ class ChangeStream:
             sql = sql.decode("utf-8", "surrogateescape")
         return statements.meaning(sql, query.database, Dialect(self._is_mariadb, query.sql_mode))
 
-    def _statement(self, effect: Meaning, query: Query, end: LogPosition) -> None:
+    def _statement(self, effect: Meaning, query: QueryEvent, end: LogPosition) -> None:
         schema = self._schema
         scope = self._schema.scope
         self.has_news = True
@@ -288,7 +288,7 @@ class ChangeStream:
                 f"file {end.file} of the server's log has a statement before offset {end.offset}"
             )
             self._gap(f"The {where} whose effect on rows is not known.")
-        elif scope.folded(effect.dropped_database) in scope.databases:
+        elif scope.normalized(effect.dropped_database) in scope.databases:
             self._gap(f"The database {effect.dropped_database} was dropped.")
         elif (effect.written or effect.called) and schema.is_changed_by(effect, query.database):
             self._gap("A session has written with binlog_format other than ROW.")
@@ -323,7 +323,7 @@ class ChangeStream:
             self._held.add(self._stop("", position or self._position, reason))
 
     def _stop(self, name: str, position: tuple[int, int], reason: str) -> RowChange:
-        """Return the change at which the connector stops, unless it is told to skip it."""
+        """Return the change at which the connector stops, unless it is configured to skip it."""
         reason = f"{reason} So changes are missing. {READ_AGAIN}"
         return unreadable(self._schema.scope.source(name), position, self._ts_ms, reason)
 
@@ -332,7 +332,7 @@ class ChangeStream:
     def _map(self, event: Event) -> None:
         table = Name(*binlog.table_name(event))
         schema = self._schema
-        target = Target(table, None if self._is_known else schema.name_of(table))
+        target = RowsTable(table, None if self._is_known else schema.name_of(table))
         if target.name is not None or schema.links_from(table):
             try:
                 mapped = binlog.table_map(event, self._decoder, is_mariadb=self._is_mariadb)
@@ -402,7 +402,7 @@ class ChangeStream:
 
 
 def is_triggered(
-    link: Link, event: Event, sides: Sequence[Sides] | None, key: Sequence[str]
+    link: CascadeLink, event: Event, sides: Sequence[Sides] | None, key: Sequence[str]
 ) -> bool:
     """Whether rows of a link's parent may have changed its child.
 

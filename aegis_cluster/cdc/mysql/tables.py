@@ -56,7 +56,9 @@ class TableReader:
         self._must_lock = not is_mariadb(reading)
 
     @contextmanager
-    def piece(self, table: CatalogueTable, gtids: str) -> Iterator[tuple[LogPosition | None, str]]:
+    def reading_chunk(
+        self, table: CatalogueTable, gtids: str
+    ) -> Iterator[tuple[LogPosition | None, str]]:
         """Prepare to read some rows of a table. Yields a place in the log and the end for the
         query.
 

@@ -42,7 +42,8 @@ def check_has(connection: Any, gtids: str) -> None:
 
 
 class Overlap:
-    """What each partition has of the log after a mark. It is false once all that is passed.
+    """The part of the log after a mark that each partition has. It is false once all that is
+    passed.
 
     kind: the server's sets of GTIDs.
     start: the transactions before the mark.

@@ -25,7 +25,7 @@ _OPENERS: Final = ("'", '"', "`", "/*")
 
 
 class Dialect(NamedTuple):
-    """What determines the tokens of a statement.
+    """The settings that determine the tokens of a statement.
 
     sql_mode: the bits of its session's modes.
     """
@@ -34,7 +34,7 @@ class Dialect(NamedTuple):
     sql_mode: int = 0
 
 
-class Token(NamedTuple):
+class SqlToken(NamedTuple):
     """A token of SQL.
 
     value: without quotes.
@@ -46,14 +46,14 @@ class Token(NamedTuple):
     keyword: str = ""
 
 
-_END: Final = Token(SIGN, "")
+_END: Final = SqlToken(SIGN, "")
 
 
 class NotUnderstood(Exception):
     """A statement does not have the expected form."""
 
 
-def tokens(sql: str, dialect: Dialect) -> Iterator[Token]:
+def tokens(sql: str, dialect: Dialect) -> Iterator[SqlToken]:
     """Yield the tokens of a statement. Raises `NotUnderstood` at an open quote or comment."""
     is_executable = False
     offset = 0
@@ -68,11 +68,11 @@ def tokens(sql: str, dialect: Dialect) -> Iterator[Token]:
             is_executable = False
             offset = offset + 1
         elif kind in (NAME, TEXT):
-            yield Token(kind, value[1:-1].replace(value[-1] * 2, value[-1]))
+            yield SqlToken(kind, value[1:-1].replace(value[-1] * 2, value[-1]))
         elif value in _OPENERS:
             raise NotUnderstood
         elif kind in (WORD, SIGN):
-            yield Token(kind, value, value.upper() if value.isascii() else "")
+            yield SqlToken(kind, value, value.upper() if value.isascii() else "")
 
 
 @cache
@@ -111,28 +111,28 @@ class Name(NamedTuple):
         return f"{self.database}.{self.name}"
 
 
-class Cursor:
+class TokenCursor:
     """Reads tokens from left to right, and only as far as needed.
 
     database: the database of names without one.
     """
 
-    def __init__(self, source: Iterable[Token], database: str) -> None:
+    def __init__(self, source: Iterable[SqlToken], database: str) -> None:
         self._source = iter(source)
         self.database = database
-        self._tokens: list[Token] = []
+        self._tokens: list[SqlToken] = []
         self._index = 0
 
     def __bool__(self) -> bool:
         return self.peek() is not _END
 
-    def peek(self, ahead: int = 0) -> Token:
+    def peek(self, ahead: int = 0) -> SqlToken:
         """Return a token without passing it; an empty one after the end."""
         index = self._index + ahead
         self._tokens += islice(self._source, max(0, index + 1 - len(self._tokens)))
         return self._tokens[index] if index < len(self._tokens) else _END
 
-    def next(self) -> Token:
+    def next(self) -> SqlToken:
         """Pass a token, and return it."""
         token = self.peek()
         self._index += 1
@@ -161,7 +161,7 @@ class Cursor:
             self.group()
         return ""
 
-    def group(self) -> list[Token]:
+    def group(self) -> list[SqlToken]:
         """Pass a token, or a pair of parentheses with their content. Returns what was passed."""
         start = self._index
         depth = 0
@@ -171,14 +171,14 @@ class Cursor:
                 break
         return self._tokens[start : self._index]
 
-    def parts(self) -> Iterator[Cursor]:
+    def parts(self) -> Iterator[TokenCursor]:
         """Pass the rest, and yield its parts between commas."""
         while self:
             start = self._index
             has_comma = bool(self.seek(","))
-            yield Cursor(self._tokens[start : self._index - has_comma], self.database)
+            yield TokenCursor(self._tokens[start : self._index - has_comma], self.database)
 
-    def rest(self) -> list[Token]:
+    def rest(self) -> list[SqlToken]:
         """Return the tokens that follow, without passing them."""
         self._tokens += self._source
         return self._tokens[self._index :]

@@ -37,7 +37,7 @@ _BLOBS: Final = (242, 249, 250, 251, 252)
 """The first one is MySQL's VECTOR, whose values stay bytes: four for each number."""
 
 
-class Kind(NamedTuple):
+class BinlogType(NamedTuple):
     """A column's type in the log.
 
     meta: bytes that describe the type.
@@ -52,7 +52,7 @@ class Kind(NamedTuple):
     members: tuple[bytes, ...] = ()
 
 
-def reader(kind: Kind, column: str) -> Read:
+def reader(kind: BinlogType, column: str) -> Read:
     """Return the reader for a column's values in the log.
 
     column: the column's name, for errors.
@@ -88,26 +88,26 @@ def _fixed(width: int, convert: Callable[[bytes], Any]) -> Read:
     return lambda data, at: (convert(data[at : at + width]), at + width)
 
 
-def _integer(kind: Kind) -> Read:
+def _integer(kind: BinlogType) -> Read:
     width = _INTEGERS[kind.type]
     signed = not kind.is_unsigned
     return _fixed(width, lambda data: int.from_bytes(data, "little", signed=signed))
 
 
-def _year(_: Kind) -> Read:
+def _year(_: BinlogType) -> Read:
     return _fixed(1, lambda data: data[0] + 1900 if data[0] else 0)
 
 
-def _bits(kind: Kind) -> Read:
+def _bits(kind: BinlogType) -> Read:
     width = (kind.meta[0] + 8 * kind.meta[1] + 7) // 8
     return _fixed(width, lambda data: int.from_bytes(data, "big"))
 
 
-def _float(_: Kind) -> Read:
+def _float(_: BinlogType) -> Read:
     return _fixed(4, lambda data: single(struct.unpack("<f", data)[0]))
 
 
-def _double(_: Kind) -> Read:
+def _double(_: BinlogType) -> Read:
     return _fixed(8, lambda data: struct.unpack("<d", data)[0])
 
 
@@ -123,11 +123,11 @@ def single(value: float) -> float:
     return float(f"{value:.9g}")
 
 
-def _decimal(kind: Kind) -> Read:
+def _decimal(kind: BinlogType) -> Read:
     return decimal_reader(*kind.meta)
 
 
-def _text(kind: Kind, width: int, length: int = 0) -> Read:
+def _text(kind: BinlogType, width: int, length: int = 0) -> Read:
     """Return a reader of texts.
 
     width: the bytes of the length before a text.
@@ -146,21 +146,21 @@ def _text(kind: Kind, width: int, length: int = 0) -> Read:
     return read
 
 
-def _varchar(kind: Kind) -> Read:
+def _varchar(kind: BinlogType) -> Read:
     return _text(kind, 2 if int.from_bytes(kind.meta, "little") > 255 else 1)
 
 
-def _char(kind: Kind) -> Read:
+def _char(kind: BinlogType) -> Read:
     # The type stores two bits of a length over 255, inverted.
     length = ((kind.meta[0] << 4 & 0x300) ^ 0x300) + kind.meta[1]
     return _text(kind, 2 if length > 255 else 1, length)
 
 
-def _blob(kind: Kind) -> Read:
+def _blob(kind: BinlogType) -> Read:
     return _text(kind, kind.meta[0])
 
 
-def _compressed(kind: Kind) -> Read:
+def _compressed(kind: BinlogType) -> Read:
     """Return a reader of MariaDB's compressed columns: a byte for the method, the length, and the
     data."""
     is_blob = len(kind.meta) == 1
@@ -177,20 +177,20 @@ def _compressed(kind: Kind) -> Read:
     return read
 
 
-def _geometry(kind: Kind) -> Read:
+def _geometry(kind: BinlogType) -> Read:
     return _text(kind._replace(decode=None), kind.meta[0])
 
 
-def _json(kind: Kind) -> Read:
+def _json(kind: BinlogType) -> Read:
     return _text(kind._replace(decode=document), kind.meta[0])
 
 
-def _enum(kind: Kind) -> Read:
+def _enum(kind: BinlogType) -> Read:
     names = [*map(kind.decode or bytes, (b"", *kind.members))]
     return _fixed(kind.meta[1], lambda data: names[int.from_bytes(data, "little")])
 
 
-def _set(kind: Kind) -> Read:
+def _set(kind: BinlogType) -> Read:
     decode = kind.decode or bytes
     names: list[Any] = [*map(decode, kind.members)]
     comma: Any = b"," if isinstance(decode(b""), bytes) else ","
@@ -203,7 +203,7 @@ def _set(kind: Kind) -> Read:
     return _fixed(kind.meta[1], convert)
 
 
-def _date(_: Kind) -> Read:
+def _date(_: BinlogType) -> Read:
     def convert(data: bytes) -> Any:
         bits = int.from_bytes(data, "little")
         return day(f"{bits >> 9:04}-{bits >> 5 & 15:02}-{bits & 31:02}")
@@ -219,7 +219,7 @@ def _fraction(number: int, digits: int) -> str:
     return f".{number:0{digits + digits % 2}d}"[: digits + 1] if digits else ""
 
 
-def _datetime(kind: Kind) -> Read:
+def _datetime(kind: BinlogType) -> Read:
     digits = kind.meta[0]
 
     def convert(data: bytes) -> Any:
@@ -234,7 +234,7 @@ def _datetime(kind: Kind) -> Read:
     return _fixed(5 + (digits + 1) // 2, convert)
 
 
-def _timestamp(kind: Kind) -> Read:
+def _timestamp(kind: BinlogType) -> Read:
     digits = kind.meta[0]
 
     def convert(data: bytes) -> Any:
@@ -248,7 +248,7 @@ def _timestamp(kind: Kind) -> Read:
     return _fixed(4 + (digits + 1) // 2, convert)
 
 
-def _time(kind: Kind) -> Read:
+def _time(kind: BinlogType) -> Read:
     digits = kind.meta[0]
     more = (digits + 1) // 2
 
@@ -263,7 +263,7 @@ def _time(kind: Kind) -> Read:
     return _fixed(3 + more, convert)
 
 
-_MAKERS: Final[dict[int, Callable[[Kind], Read]]] = {
+_MAKERS: Final[dict[int, Callable[[BinlogType], Read]]] = {
     **dict.fromkeys(_INTEGERS, _integer), **dict.fromkeys(_BLOBS, _blob),
     4: _float, 5: _double, 10: _date, 13: _year, 15: _varchar, 16: _bits, 17: _timestamp,
     18: _datetime, 19: _time, 140: _compressed, 141: _compressed, 245: _json, 246: _decimal,
@@ -279,7 +279,7 @@ _DECLARED: Final = {
 }  # fmt: skip
 
 
-def declared(kind: Kind) -> str | None:
+def declared(kind: BinlogType) -> str | None:
     """Return a column's type as the server writes it, as far as the log has it; None: texts and
     bytes, whose values show their type."""
     if kind.type == 16:

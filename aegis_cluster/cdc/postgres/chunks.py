@@ -23,7 +23,7 @@ from aegis_cluster.cdc.postgres.snapshot import (
     READ,
     READING,
     Asked,
-    Chunk,
+    PendingRows,
     Window,
 )
 from aegis_cluster.cdc.postgres.stream import PREFIX
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.postgres.connection import Ask
     from aegis_cluster.cdc.postgres.output import Output
     from aegis_cluster.cdc.postgres.publication import Publication
-    from aegis_cluster.cdc.postgres.snapshot import Target
+    from aegis_cluster.cdc.postgres.snapshot import SnapshotTable
     from aegis_cluster.cdc.postgres.stream import ChangeStream
 
 IN_USE: Final = Backoff(1.0, 1.0)
@@ -65,9 +65,9 @@ class Snapshots:
     """Partitions that lack the last chunk of the previous connector."""
     _reader: TableReader = field(init=False)
     _requests: deque[Asked] = field(default_factory=deque)
-    _target: Target | None = None
+    _target: SnapshotTable | None = None
     _whole: Iterator[SourceBatch] | None = None
-    _chunk: Chunk | None = None
+    _chunk: PendingRows | None = None
     _alter_at: float = 0.0
     _writers: set[str] | None = None
     """Open transactions that had written to the next table when its turn came."""
@@ -175,7 +175,7 @@ class Snapshots:
         if self._chunk is not None:
             return  # the stream has not reached its place yet
         if not self._output.is_settled:
-            self._announce(Chunk(None, None))
+            self._announce(PendingRows(None, None))
         elif progress.stage == READING:  # the first snapshot takes the tables by name
             after = progress.reached or ("", "")
             name = min((table for table in self._publication.tables if table > after), default=None)
@@ -193,7 +193,7 @@ class Snapshots:
         name = asked.name
         publication = self._publication
         if asked.step in (EMPTY, FORGET):
-            self._announce(Chunk(None, None))
+            self._announce(PendingRows(None, None))
             return
         if name not in publication.tables:
             if system.monotonic() < self._alter_at:
@@ -253,7 +253,7 @@ class Snapshots:
             self._finish(name)
 
     def _read_chunk(
-        self, target: Target, have: tuple[str, str, list[str] | None, list[str]] | None
+        self, target: SnapshotTable, have: tuple[str, str, list[str] | None, list[str]] | None
     ) -> None:
         """Read one chunk.
 
@@ -277,9 +277,9 @@ class Snapshots:
         is_last = upto is None and len(lines) < self._reader.rows_next
         self._reader.adapt(lines)
         window = Window(target.oid, seen, keyless=False)
-        self._announce(Chunk(target, window, lines, before, end, is_last, only))
+        self._announce(PendingRows(target, window, lines, before, end, is_last, only))
 
-    def _all_of(self, target: Target) -> Iterator[SourceBatch]:
+    def _all_of(self, target: SnapshotTable) -> Iterator[SourceBatch]:
         """Yield all rows of a table without a key, under one snapshot. They follow a truncate, and
         no change of the stream comes in between."""
         output = self._output
@@ -294,9 +294,9 @@ class Snapshots:
                 changes = self._changes(target, lines, None)
                 changes[-1].as_last()
                 yield SourceBatch(changes)
-        self._announce(Chunk(target, Window(target.oid, seen, keyless=True)))
+        self._announce(PendingRows(target, Window(target.oid, seen, keyless=True)))
 
-    def _announce(self, chunk: Chunk) -> None:
+    def _announce(self, chunk: PendingRows) -> None:
         """Write a message into the server's log, which marks the chunk's place in the stream."""
         self._chunk = chunk
         self._stream.window = chunk.window
@@ -321,7 +321,7 @@ class Snapshots:
         else:
             self._send_chunk(chunk, chunk.target, chunk.window)
 
-    def _send_chunk(self, chunk: Chunk, target: Target, window: Window) -> None:
+    def _send_chunk(self, chunk: PendingRows, target: SnapshotTable, window: Window) -> None:
         progress = self._output.progress
         changes = [] if window.is_void else self._changes(target, chunk.lines, window)
         target.done = target.done + len(chunk.lines)
@@ -334,7 +334,7 @@ class Snapshots:
             self._finish(target.name)
 
     def _changes(
-        self, target: Target, lines: Sequence[bytes], window: Window | None
+        self, target: SnapshotTable, lines: Sequence[bytes], window: Window | None
     ) -> list[EncodedChange]:
         rows = target.rows
         moment = self._output.moment()

@@ -58,7 +58,7 @@ _BY_CODE_POINTS: Final = {"C", "POSIX", "C.UTF-8", "C.utf8", "ucs_basic", "pg_c_
 
 
 class Sending(NamedTuple):
-    """What the feed gets of a table; see `CatalogTable`."""
+    """The part of a table that the feed gets; see `CatalogTable`."""
 
     columns: Sequence[str | None]
     record_key: tuple[str, ...]

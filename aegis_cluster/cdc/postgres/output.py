@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.postgres.catalogue import Catalogue
 
 
-class Token(NamedTuple):
+class MarkToken(NamedTuple):
     """Confirms a batch: the marks up to a number. The slot follows them; see `confirming`."""
 
     mark: int
@@ -36,7 +36,7 @@ class Output:
     """Whether the stream is past all changes in the feed, so that positions of snapshots may
     follow."""
     progress: SnapshotProgress = field(default_factory=lambda: SnapshotProgress(""))
-    confirmed: Token = field(default_factory=lambda: Token(0))
+    confirmed: MarkToken = field(default_factory=lambda: MarkToken(0))
 
     def next(self) -> tuple[int, int]:
         """Return a position after all that were used, and before the next commit."""
@@ -52,7 +52,7 @@ class Output:
         self.progress.number = max(self.progress.number, lsn)
         mark = self.progress.mark()
         number = self.progress.number
-        token = Token(number)
+        token = MarkToken(number)
         self.batches.append(SourceBatch(mark=mark, position=self.next(), token=token, more=more))
         return number
 
@@ -63,7 +63,7 @@ class Output:
         """
         changes[-1].as_last()
         mark = self.progress.mark()
-        token = Token(self.progress.number)
+        token = MarkToken(self.progress.number)
         self.batches.append(SourceBatch(changes, mark, only, token))
 
     def truncated(self, names: Iterable[Name]) -> SourceBatch:
@@ -83,6 +83,6 @@ class Output:
         """Whether a mark is committed to the feed."""
         return number <= self.confirmed.mark
 
-    def confirm(self, token: Token) -> None:
+    def confirm(self, token: MarkToken) -> None:
         """Note that a batch is committed to the feed."""
         self.confirmed = max(self.confirmed, token)

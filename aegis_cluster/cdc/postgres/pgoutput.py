@@ -2,8 +2,8 @@
 
 A logical replication slot sends a dozen kinds of small binary messages (PostgreSQL's manual,
 "Logical Replication Message Formats"). Values are kept as the bytes of their text, and `rows`
-writes them for the feed. In version 2 a large transaction is *streamed*: it arrives in pieces
-before it has committed. Each message in a piece names its transaction or subtransaction, which
+writes them for the feed. In version 2 a large transaction is *streamed*: it arrives in blocks
+before it has committed. Each message in a block names its transaction or subtransaction, which
 `unstreamed` removes.
 """
 
@@ -39,7 +39,7 @@ Values = list["bytes | Unchanged | None"]
 """The values of a row as text. `UNCHANGED` is one that was not sent."""
 
 
-class Column(NamedTuple):
+class RelationColumn(NamedTuple):
     name: str
     type_oid: int
     is_key: bool
@@ -58,7 +58,7 @@ class Relation(NamedTuple):
     schema: str
     table: str
     identity: str
-    columns: tuple[Column, ...]
+    columns: tuple[RelationColumn, ...]
 
 
 def decode(data: bytes) -> tuple[Any, ...] | None:
@@ -86,8 +86,8 @@ def single_row(head: bytes) -> tuple[str, int, int] | None:
 
 
 def unstreamed(data: bytes) -> tuple[int, bytes]:
-    """Split a message of a streamed piece into its transaction or subtransaction, and the message
-    as it is outside of a piece. Raises `PeerViolation`."""
+    """Split a message of a streamed block into its transaction or subtransaction, and the message
+    as it is outside of a block. Raises `PeerViolation`."""
     if len(data) < 5:
         raise PeerViolation("PostgreSQL sent a piece of a transaction that does not say of which.")
     return int(_INT(data, 1)[0]), data[:1] + data[5:]
@@ -152,7 +152,7 @@ def _relation(data: bytes) -> tuple[Relation]:
     for _ in range(_SHORT(data, at + 1)[0]):
         name, end = _text(data, position + 1)
         type_oid, modifier = _COLUMN(data, end)
-        columns.append(Column(name, type_oid, bool(data[position] & 1), modifier))
+        columns.append(RelationColumn(name, type_oid, bool(data[position] & 1), modifier))
         position = end + 8
     oid = _INT(data, 1)[0]
     identity = chr(data[at])

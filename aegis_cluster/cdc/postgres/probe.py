@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeSource
     from aegis_cluster.cdc.postgres.basis import Name
     from aegis_cluster.cdc.postgres.reader import Options
-    from aegis_cluster.cdc.postgres.snapshot import Target
+    from aegis_cluster.cdc.postgres.snapshot import SnapshotTable
 
 
 class PostgresProbe(Probe):
@@ -78,7 +78,7 @@ class PostgresProbe(Probe):
             raise Unreadable(ALTERED) from None
 
 
-def _chunks(reader: TableReader, target: Target) -> Iterator[list[bytes] | None]:
+def _chunks(reader: TableReader, target: SnapshotTable) -> Iterator[list[bytes] | None]:
     while True:
         with reader.locked(target, ()) as seen:
             lines = None if seen is None else reader.chunk(target, None)
@@ -90,7 +90,7 @@ def _chunks(reader: TableReader, target: Target) -> Iterator[list[bytes] | None]
         yield lines
 
 
-def _whole(reader: TableReader, target: Target) -> Iterator[list[bytes] | None]:
+def _whole(reader: TableReader, target: SnapshotTable) -> Iterator[list[bytes] | None]:
     while True:
         with reader.locked(target, ()) as seen:
             if seen is not None:

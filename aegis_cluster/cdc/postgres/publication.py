@@ -34,7 +34,7 @@ _STAMPED: Final = -1
 """Replaces the id in a row of the comment that has a table's stamp in the place of its key. Earlier
 releases pass over it, because the table's own row follows."""
 _ADOPTED: Final = -2
-"""The same for a row with the comment that an administrator's publication had."""
+"""Replaces the id in a row with the comment that an administrator's publication had."""
 _CREATED: Final = "Created by an Aegis connector."
 """The comment until the first one with tables."""
 _OPERATIONS: Final = ("insert", "update", "delete", "truncate")
@@ -55,7 +55,7 @@ WHERE t.pubname = %s ORDER BY 1, 2
 
 
 class Sent(NamedTuple):
-    """What a publication sends of a table.
+    """The part of a table that a publication sends.
 
     columns: None: the server does not say.
     has_list: whether an administrator has chosen them.
@@ -80,7 +80,7 @@ class Publication:
         """The published tables that are not left out, with their ids."""
         self._published: dict[Name, int] = {}
         self.sent: dict[int, Sent] = {}
-        """What it sends of each table, by id."""
+        """The part of each table that the publication sends, by id."""
         self._roots: list[str] = []
         """Partitioned tables under whose names it sends the changes of partitions."""
         self.left_out: set[int] = set()

@@ -27,9 +27,9 @@ from aegis_cluster.cdc.postgres.connection import (
     lsn_of,
     rows_encoding,
 )
-from aegis_cluster.cdc.postgres.output import Output, Token
+from aegis_cluster.cdc.postgres.output import MarkToken, Output
 from aegis_cluster.cdc.postgres.publication import Publication
-from aegis_cluster.cdc.postgres.retention import Kept, PostgresLag, concern, given_up, kept
+from aegis_cluster.cdc.postgres.retention import PostgresLag, RetainedLog, concern, given_up, kept
 from aegis_cluster.cdc.postgres.slot import SlotStream
 from aegis_cluster.cdc.postgres.snapshot import (
     ANNOUNCED,
@@ -94,7 +94,7 @@ class Options(NamedTuple):
     again_if_lost: bool
 
 
-class Reader:
+class PostgresReader:
     """Reads changes and snapshots. Only the source's thread uses it, except for `confirm`,
     `progress` and `interrupt`.
 
@@ -339,7 +339,7 @@ class Reader:
         upto = max(stream.end_lsn, self._wal_end)
         more = bool(changes) or self.is_busy
         if changes:
-            token = Token(0 if mark is None else output.progress.number)
+            token = MarkToken(0 if mark is None else output.progress.number)
             output.batches.append(SourceBatch(changes, mark, token=token, more=more))
         if self._is_mark_due(slot):
             self._confirming.mark(upto, more=more)
@@ -420,7 +420,7 @@ class Reader:
         )  # fmt: skip
         self._ask("SELECT pg_drop_replication_slot(%s)", self._slot)
 
-    def _look_at_slot(self, slot: SlotStream) -> Kept | None:
+    def _look_at_slot(self, slot: SlotStream) -> RetainedLog | None:
         have = kept(self._ask, self._slot)
         slot.is_awaited = have is not None and have.is_standby
         return have

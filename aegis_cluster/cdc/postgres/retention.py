@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from aegis_cluster.basics.quantities import size_text
 
-TOLD_AT: Final = 0.5
+WARN_AT: Final = 0.5
 """The part of the limit at which the connector warns."""
 UNLIMITED: Final = 20 << 30
 """The limit for warnings if none is set, in bytes. The slot is not dropped there."""
@@ -33,7 +33,7 @@ class PostgresLag(NamedTuple):
     seconds: float
 
 
-class Kept(NamedTuple):
+class RetainedLog(NamedTuple):
     """The log that a slot keeps.
 
     size: its bytes.
@@ -55,7 +55,7 @@ class Kept(NamedTuple):
         return limit is not None and self.size > limit
 
 
-def kept(ask: Callable[..., list[Any]], slot: str) -> Kept | None:
+def kept(ask: Callable[..., list[Any]], slot: str) -> RetainedLog | None:
     """Return the log that a slot keeps, or None if there is no such slot or it is lost."""
     rows = ask(
         "SELECT pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::int8,"
@@ -64,10 +64,10 @@ def kept(ask: Callable[..., list[Any]], slot: str) -> Kept | None:
         " FROM pg_replication_slots WHERE slot_name = %s AND restart_lsn IS NOT NULL",
         slot,
     )
-    return Kept(*rows[0]) if rows else None
+    return RetainedLog(*rows[0]) if rows else None
 
 
-def concern(slot: str, have: Kept, own_max: int | None) -> str | None:
+def concern(slot: str, have: RetainedLog, own_max: int | None) -> str | None:
     """Return a warning if the slot keeps too much log or delays commits, otherwise None."""
     warnings = [_too_much(slot, have, own_max), _WAITS if have.is_standby else None]
     return " ".join(filter(None, warnings)) or None
@@ -79,7 +79,7 @@ _WAITS: Final = (
 )
 
 
-def _too_much(slot: str, have: Kept, own_max: int | None) -> str | None:
+def _too_much(slot: str, have: RetainedLog, own_max: int | None) -> str | None:
     ends = "the server sets no limit (max_slot_wal_keep_size)"
     limit = UNLIMITED
     if have.left is not None:
@@ -88,14 +88,14 @@ def _too_much(slot: str, have: Kept, own_max: int | None) -> str | None:
     if own_max is not None and (own_max <= limit or have.left is None):
         limit = own_max
         ends = f"at {size_text(own_max)} it is given up (keeps_max)"
-    if have.size < TOLD_AT * limit:
+    if have.size < WARN_AT * limit:
         return None
     is_behind = have.lacking > have.size // 2
     why = "the feed is behind" if is_behind else "a transaction has been open for long"
     return f"The slot {slot} keeps {_megabytes(have.size)} of the server's log, as {why}; {ends}."
 
 
-def given_up(slot: str, have: Kept) -> str:
+def given_up(slot: str, have: RetainedLog) -> str:
     """Return the message about a dropped slot."""
     return (
         f"The slot {slot} kept {_megabytes(have.size)} of the server's log, which is more than"

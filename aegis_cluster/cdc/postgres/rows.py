@@ -19,7 +19,7 @@ from aegis_cluster.cdc.envelope import (
 )
 from aegis_cluster.cdc.postgres.writers import (
     WRITERS,
-    Pieces,
+    Fragments,
     Writer,
     as_is,
     rows_of,
@@ -75,15 +75,15 @@ class _Form:
             chosen[chosen.index(None)] = b"null"
         return self._form % tuple(chosen)
 
-    def pieces(self, written: Sequence[Pieces]) -> Pieces:
+    def fragments(self, written: Sequence[Fragments]) -> Fragments:
         """Return many rows in JSON.
 
         written: all their columns.
         """
-        pieces: Pieces = []
+        fragments: Fragments = []
         for head, index in zip(self._heads, self._indexes, strict=True):
-            pieces += b",", head, *written[index]
-        return [b"{", *pieces[1:], b"}"]
+            fragments += b",", head, *written[index]
+        return [b"{", *fragments[1:], b"}"]
 
 
 def _cannot_write(_: bytes) -> None:
@@ -241,12 +241,14 @@ class TableRows:
         width = len(self.names)
         keys: Iterable[bytes | None] = map(self.record_key, zip(*columns[-width:], strict=True))
         if self.key and self._key_form is not None:
-            keys = rows_of(self._key_form.pieces(written[-width:]))
+            keys = rows_of(self._key_form.fragments(written[-width:]))
         halves = {}
         if op == "d" or len(columns) > width:
-            halves["before"] = (self._identity_form if key_only else self._row_form).pieces(written)
+            halves["before"] = (self._identity_form if key_only else self._row_form).fragments(
+                written
+            )
         if op != "d":
-            halves["after"] = self._row_form.pieces(written[-width:])
+            halves["after"] = self._row_form.fragments(written[-width:])
         old, new = (halves.get(half, [b"null"]) for half in ("before", "after"))
         values = rows_of([
             b'{"before":', *old, b',"after":', *new, self._head,
@@ -329,10 +331,10 @@ def copied(line: bytes) -> list[bytes | None]:
 def _unescaped(value: bytes) -> bytes:
     if b"\\" not in value:
         return value
-    pieces = value.split(b"\\\\")
+    fragments = value.split(b"\\\\")
     for letter, meant in _ESCAPES:
-        pieces = [piece.replace(letter, meant) for piece in pieces]
-    return b"\\".join(pieces)
+        fragments = [fragment.replace(letter, meant) for fragment in fragments]
+    return b"\\".join(fragments)
 
 
 _ESCAPES: Final = (

@@ -17,8 +17,9 @@ ROWS_MIN: Final = 6
 """Fewer rows are cheaper one by one."""
 
 
-class Run:
-    """Its changes get their keys and envelopes from `write`."""
+class ChangeRun:
+    """Consecutive changes of one kind to one table, which get their keys and envelopes from
+    `write`."""
 
     def __init__(self, table: TableRows, op: str, *, key_only: bool = False) -> None:
         self._table = table

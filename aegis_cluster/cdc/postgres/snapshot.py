@@ -44,7 +44,7 @@ _XID: Final = 1 << 32
 _AHEAD_MAX: Final = 1 << 20
 
 
-class Seen(NamedTuple):
+class XidSnapshot(NamedTuple):
     """The transactions that a snapshot of PostgreSQL's sees (`pg_current_snapshot`)."""
 
     xmin: int
@@ -52,7 +52,7 @@ class Seen(NamedTuple):
     running: frozenset[int]
 
     @classmethod
-    def parse(cls, text: str) -> Seen:
+    def parse(cls, text: str) -> XidSnapshot:
         xmin, xmax, running = text.split(":")
         numbers = frozenset(int(xid) for xid in running.split(",") if xid)
         return cls(int(xmin), int(xmax), numbers)
@@ -83,14 +83,14 @@ class Seen(NamedTuple):
 
 def unseen(ask: Ask, transactions: Iterable[int]) -> str:
     """Return those of some committed transactions that readers do not see yet, as a text."""
-    seen = Seen.parse(ask("SELECT pg_current_snapshot()::text")[0][0])
+    seen = XidSnapshot.parse(ask("SELECT pg_current_snapshot()::text")[0][0])
     return " ".join(str(xid) for xid in transactions if not seen.sees(xid))
 
 
 class Window:
     """Notes changes of a table between the reading of a chunk and its place in the stream."""
 
-    def __init__(self, oid: int, seen: Seen, *, keyless: bool) -> None:
+    def __init__(self, oid: int, seen: XidSnapshot, *, keyless: bool) -> None:
         self.oid = oid
         self.is_void = False
         """Whether the table was emptied after the chunk was read."""
@@ -219,7 +219,7 @@ def behind(points: Sequence[PartitionPoint], lsn: int) -> list[PartitionPoint]:
 
 
 @dataclass(slots=True)
-class Target:
+class SnapshotTable:
     """A table that is being read.
 
     rows: writes its changes.
@@ -253,7 +253,7 @@ class Target:
 
 
 @dataclass(slots=True)
-class Chunk:
+class PendingRows:
     """Rows that wait until the stream reaches their place. Without a target it is only a place.
 
     before: the key of the row before the first one.
@@ -262,7 +262,7 @@ class Chunk:
     token: the message that marks the chunk's place in the stream.
     """
 
-    target: Target | None
+    target: SnapshotTable | None
     window: Window | None
     lines: list[bytes] = field(default_factory=list)
     before: list[str] | None = None

@@ -21,9 +21,9 @@ from aegis_cluster.cdc.postgres.connection import (
     explained,
     library,
 )
-from aegis_cluster.cdc.postgres.output import Token
+from aegis_cluster.cdc.postgres.output import MarkToken
 from aegis_cluster.cdc.postgres.probe import PostgresProbe
-from aegis_cluster.cdc.postgres.reader import Options, Reader
+from aegis_cluster.cdc.postgres.reader import Options, PostgresReader
 from aegis_cluster.cdc.postgres.removal import installation_in, uninstall_from
 from aegis_cluster.cdc.postgres.retention import PostgresLag, concern, given_up, kept
 from aegis_cluster.cdc.source_thread import LogSource
@@ -37,8 +37,8 @@ if TYPE_CHECKING:
 
 SLOT_MS: Final = 20_000
 SLOT_MS_MAX: Final = 3_600_000
-"""The first and the longest timeout for creating a slot. It has to outlast every transaction that
-was open when it began, so each attempt may take twice as long as the one before."""
+"""The first and the longest timeout for creating a slot. It has to be longer than every transaction
+that was open when it began, so each attempt may take twice as long as the one before."""
 log = logging.getLogger(__name__)
 
 
@@ -47,7 +47,7 @@ def default_slot(feed: str) -> str:
     return "aegis_" + re.sub(r"[^a-z0-9_]", "_", feed.lower())[:50]
 
 
-class PostgresSource(LogSource[Reader]):
+class PostgresSource(LogSource[PostgresReader]):
     """A database of a PostgreSQL server with `wal_level = logical`.
 
     dsn: `postgresql://user@host/database`. The user has the attribute REPLICATION and owns the
@@ -110,7 +110,9 @@ class PostgresSource(LogSource[Reader]):
 
         def start() -> None:
             slot_ms = min(SLOT_MS * 2**self._tries, SLOT_MS_MAX)
-            self._database = Reader(self._options, self.on_tables, self.warnings, rows_max, slot_ms)
+            self._database = PostgresReader(
+                self._options, self.on_tables, self.warnings, rows_max, slot_ms
+            )
             is_stuck = self._is_stuck
             self._is_stuck = False
             self._database.start(points, is_stuck=is_stuck)
@@ -119,7 +121,7 @@ class PostgresSource(LogSource[Reader]):
 
     async def confirm(self, token: Any) -> None:
         """See `Source.confirm`."""
-        if isinstance(token, Token):
+        if isinstance(token, MarkToken):
             self._opened().confirm(token)
 
     async def lag(self) -> PostgresLag:

@@ -17,7 +17,7 @@ import msgspec
 
 from aegis_cluster.cdc.postgres import pgoutput
 from aegis_cluster.cdc.postgres.rows import Moment, TableRows
-from aegis_cluster.cdc.postgres.runs import Run
+from aegis_cluster.cdc.postgres.runs import ChangeRun
 from aegis_cluster.cdc.values import UNCHANGED
 from aegis_cluster.errors import AegisError, PeerViolation
 
@@ -35,7 +35,7 @@ PAUSE_BYTES: Final = 16_384
 """After so many bytes, `take_from` returns at the end of a transaction, where a mark may be due."""
 _BEGIN, _COMMIT = b"BC"
 _MISFITS: Final = (ArithmeticError, LookupError, TypeError, ValueError, struct.error)
-_PIECE: Final = struct.Struct(">II")
+_SPOOL_HEADER: Final = struct.Struct(">II")
 
 
 class PutBack(Exception):
@@ -61,15 +61,15 @@ class _Spool:
         self.undone: set[int] = set()
 
     def add(self, subxid: int, message: bytes) -> None:
-        self._file.write(_PIECE.pack(subxid, len(message)) + message)
+        self._file.write(_SPOOL_HEADER.pack(subxid, len(message)) + message)
 
     def messages(self) -> Iterator[bytes]:
         """Yield the messages of subtransactions that did not roll back. Then the file is
         deleted."""
         with self._file as file:
             file.seek(0)
-            while head := file.read(_PIECE.size):
-                subxid, size = _PIECE.unpack(head)
+            while head := file.read(_SPOOL_HEADER.size):
+                subxid, size = _SPOOL_HEADER.unpack(head)
                 message = file.read(size)
                 if subxid not in self.undone:
                     yield message
@@ -118,12 +118,12 @@ class ChangeStream:
         self._begin: _Begin | None = None
         self._moment = Moment(0, 0, None)
         self._sequence = self._unpaused = 0
-        self._runs: dict[object, Run] = {}
+        self._runs: dict[object, ChangeRun] = {}
         """The unwritten changes, by the head of their messages, or by their table if they have
         two rows."""
         self._message: bytes | None = None
         self._open: dict[int, _Spool] = {}
-        self._piece: int | None = None
+        self._block_xid: int | None = None
         self.is_replaying = False
         """Whether a streamed transaction is being read from its file. Call `replay` before the next
         `take_from`."""
@@ -162,8 +162,8 @@ class ChangeStream:
         try:
             for data in messages:
                 size += len(data)
-                if self._piece is not None and data[:1] != b"E":
-                    self._open[self._piece].add(*pgoutput.unstreamed(data))
+                if self._block_xid is not None and data[:1] != b"E":
+                    self._open[self._block_xid].add(*pgoutput.unstreamed(data))
                 elif (kind := data[0]) == _BEGIN:
                     self._start(*pgoutput.BEGIN(data, 1))
                 elif kind == _COMMIT:
@@ -188,28 +188,31 @@ class ChangeStream:
         return size
 
     def replay(self, rows_max: int, bytes_max: int) -> int:
-        """The same for the next messages of a committed streamed transaction, or its end."""
+        """Process the next messages of a committed streamed transaction, or its end."""
         size = self.take_from(self._replay, rows_max, bytes_max)
         if not size:
             self.is_replaying = False
             self._commit(self._replay_end)
         return size
 
-    def _new_run(self, head: bytes) -> Run | None:
+    def _new_run(self, head: bytes) -> ChangeRun | None:
         if (row := pgoutput.single_row(head)) is None:
             return None
         op, oid, width = row
         return self._run(head, op, oid, width, key_only=head[5:6] == b"K")
 
-    def _run(self, name: object, op: str, oid: int, width: int, *, key_only: bool) -> Run | None:
-        """Returns None if each change of the table has to be looked at."""
+    def _run(
+        self, name: object, op: str, oid: int, width: int, *, key_only: bool
+    ) -> ChangeRun | None:
+        """Return the run for a table's changes; None if each change of the table has to be looked
+        at."""
         table, _ = self._table(oid)
         is_watched = self.window is not None and self.window.oid == oid
         if is_watched or oid in self.unwanted or not 0 < width == len(table.names):
             return None
         if name not in self._runs:
             self.returned.add(oid)
-            self._runs[name] = Run(table, op, key_only=key_only)
+            self._runs[name] = ChangeRun(table, op, key_only=key_only)
         return self._runs[name]
 
     def write(self) -> None:
@@ -265,13 +268,13 @@ class ChangeStream:
         if prefix == PREFIX:
             self._message = content
 
-    def _start_piece(self, xid: int) -> None:
-        self._piece = xid
+    def _start_block(self, xid: int) -> None:
+        self._block_xid = xid
         if xid not in self._open:
             self._open[xid] = _Spool()
 
-    def _end_piece(self) -> None:
-        self._piece = None
+    def _end_block(self) -> None:
+        self._block_xid = None
 
     def _commit_streamed(self, xid: int, lsn: int, end_lsn: int, time_us: int) -> None:
         self._start(lsn, time_us, xid)
@@ -367,7 +370,7 @@ class ChangeStream:
 
     _handlers: ClassVar[dict[bytes, Callable[..., None]]] = {
         b"I": _change, b"U": _change, b"D": _change, b"T": _truncate,
-        b"R": _describe, b"M": _note_message, b"S": _start_piece, b"E": _end_piece,
+        b"R": _describe, b"M": _note_message, b"S": _start_block, b"E": _end_block,
         b"c": _commit_streamed, b"A": _abort,
     }  # fmt: skip
     """The method for each kind of message, which gets the message's fields."""

@@ -13,7 +13,7 @@ from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.postgres.catalogue import HIDDEN
 from aegis_cluster.cdc.postgres.connection import library, rows_encoding
 from aegis_cluster.cdc.postgres.rows import copied
-from aegis_cluster.cdc.postgres.snapshot import Seen, Target
+from aegis_cluster.cdc.postgres.snapshot import SnapshotTable, XidSnapshot
 from aegis_cluster.cdc.source import CHUNK_BYTES
 from aegis_cluster.errors import SourceError
 
@@ -50,7 +50,7 @@ class TableReader:
         self.rows_next = ROWS_AT_FIRST
         connection.set_session(isolation_level="REPEATABLE READ", readonly=True, autocommit=False)
 
-    def target(self, oid: int, name: Name, after: list[str] | None) -> Target:
+    def target(self, oid: int, name: Name, after: list[str] | None) -> SnapshotTable:
         """Return a table to read.
 
         after: the key of the last row that was read.
@@ -58,11 +58,11 @@ class TableReader:
         statistics = self._ask("SELECT reltuples::int8 FROM pg_class WHERE oid = %s", oid)
         self.rows_next = min(ROWS_AT_FIRST, self._rows_max)
         estimate = int(statistics[0][0]) if statistics else -1
-        target = Target(oid, *name, self._catalogue.rows(name), estimate, after)
+        target = SnapshotTable(oid, *name, self._catalogue.rows(name), estimate, after)
         self._describe(target)
         return target
 
-    def _describe(self, target: Target) -> None:
+    def _describe(self, target: SnapshotTable) -> None:
         """Read the table's current key and columns."""
         key = self._catalogue.key(target.oid)
         columns = self._catalogue.columns(target.oid)
@@ -72,7 +72,7 @@ class TableReader:
             target.rows = self._catalogue.rows(target.name, columns, [name for name, _ in key])
 
     @contextlib.contextmanager
-    def locked(self, target: Target, given: Iterable[int]) -> Iterator[Seen | None]:
+    def locked(self, target: SnapshotTable, given: Iterable[int]) -> Iterator[XidSnapshot | None]:
         """Lock a table against alterations while it is read. Yields the transactions that the
         reader sees.
 
@@ -96,19 +96,19 @@ class TableReader:
             with contextlib.suppress(library().Error):  # the connection may have ended
                 self._connection.rollback()
 
-    def _lock(self, target: Target) -> Seen | None:
+    def _lock(self, target: SnapshotTable) -> XidSnapshot | None:
         errors = library().errors
         try:
             with self._connection.cursor() as cursor:
                 cursor.execute(f"LOCK TABLE ONLY {target.quoted} IN ACCESS SHARE MODE")
                 cursor.execute("SELECT pg_current_snapshot()::text")
-                return Seen.parse(cursor.fetchone()[0])
+                return XidSnapshot.parse(cursor.fetchone()[0])
         except errors.LockNotAvailable:
             return None
         except (errors.UndefinedTable, errors.InvalidSchemaName) as error:
             raise Altered from error
 
-    def _check(self, target: Target) -> None:
+    def _check(self, target: SnapshotTable) -> None:
         """Check that a locked table is the expected one. Raises `Altered`, and `SourceError` if its
         rows are hidden."""
         ((oid, is_hidden),) = self._ask(
@@ -121,7 +121,7 @@ class TableReader:
         if oid != target.oid or [name for name, _ in target.key] != key:
             raise Altered
 
-    def chunk(self, target: Target, upto: list[str] | None) -> list[bytes] | None:
+    def chunk(self, target: SnapshotTable, upto: list[str] | None) -> list[bytes] | None:
         """Return the next rows of a locked table, in the order of its key, or None if they had too
         many bytes. After None, call it again.
 
@@ -156,7 +156,7 @@ class TableReader:
             fit = int(CHUNK_BYTES / (average + 1))
             self.rows_next = max(1, min(self._rows_max, fit, 4 * self.rows_next))
 
-    def pages(self, target: Target) -> Iterator[list[bytes]]:
+    def pages(self, target: SnapshotTable) -> Iterator[list[bytes]]:
         """Yield all rows of a locked table without a key, some pages of its file at a time."""
         ((size,),) = self._ask("SELECT pg_relation_size(%s::oid)", target.oid)
         at = 0
@@ -177,7 +177,7 @@ class TableReader:
             for start in range(0, len(lines.rows), self.rows_next):
                 yield lines.rows[start : start + self.rows_next]
 
-    def _lines(self, target: Target, rest: str, bytes_max: float) -> _Lines:
+    def _lines(self, target: SnapshotTable, rest: str, bytes_max: float) -> _Lines:
         """Read rows.
 
         rest: the end of the query, after a first condition.
@@ -193,7 +193,7 @@ class TableReader:
         return lines
 
 
-def key_of(target: Target, line: bytes) -> list[str]:
+def key_of(target: SnapshotTable, line: bytes) -> list[str]:
     """Return the key of a row, as texts."""
     values = copied(line)
     indexes = [target.rows.names.index(column) for column, _ in target.key]

@@ -58,7 +58,8 @@ class TableWatch:
     """The number of the mark that has to be in the feed before `basis` is saved."""
     _catalog: Catalog | None = None
     _traces: object = None
-    """Those of partitions and enums before the last comparison; None: the database has neither."""
+    """The catalog's traces of partitions and enums before the last comparison; None: the database
+    has neither."""
 
     def start(self) -> None:
         """Create the publication if it does not exist, and load the basis that it stores."""
@@ -79,7 +80,7 @@ class TableWatch:
         self.basis = dict(publication.saved)
 
     def _report(self, known: Mapping[Name, Basis]) -> dict[Name, CapturedTable]:
-        """Read the tables, and tell the connector if they differ from the known ones."""
+        """Read the tables, and notify the connector if they differ from the known ones."""
         catalogue = self._catalogue
         traces = self._catalogue.traces()
         tables = catalogue.look()

@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 Writer = Callable[[bytes], "bytes | None"]
-Pieces = list["bytes | list[bytes]"]
+Fragments = list["bytes | list[bytes]"]
 """The parts of one text for each row: bytes that all rows share, or a list with those of each."""
 
 to_json: Final = msgspec.json.Encoder().encode
@@ -98,7 +98,7 @@ WRITERS: Final[dict[int, tuple[Callable[[bytes], bytes | None], str | None]]] = 
 }
 
 
-def write_column(write: Writer, values: list[Any], failed: set[int]) -> Pieces:
+def write_column(write: Writer, values: list[Any], failed: set[int]) -> Fragments:
     """Return what `write` gives for each value, and null for None.
 
     failed: gets the indexes of the values that it cannot write.
@@ -114,8 +114,8 @@ def write_column(write: Writer, values: list[Any], failed: set[int]) -> Pieces:
             b"null" if value is None else type(value) is bytes and next(each) for value in values
         ]
     else:
-        if pieces := _all_alike(write, values, joined):
-            return pieces
+        if fragments := _all_alike(write, values, joined):
+            return fragments
         written = list(map(write, values))
     if not all(written):
         failed.update(index for index, value in enumerate(written) if not value)
@@ -123,7 +123,7 @@ def write_column(write: Writer, values: list[Any], failed: set[int]) -> Pieces:
     return [written]
 
 
-def _all_alike(write: Writer, values: list[bytes], joined: bytes) -> Pieces | None:
+def _all_alike(write: Writer, values: list[bytes], joined: bytes) -> Fragments | None:
     """Write a column without a call for each value, if none of them is special."""
     if write is as_is:
         return [values]
@@ -139,7 +139,7 @@ def _all_alike(write: Writer, values: list[bytes], joined: bytes) -> Pieces | No
     return None
 
 
-def _timestamps(joined: bytes, end: bytes) -> Pieces | None:
+def _timestamps(joined: bytes, end: bytes) -> Fragments | None:
     values = joined.replace(b" ", b"T").split(b"\0")
     sizes = set(map(len, values))
     is_usual = min(sizes) >= 19 and max(sizes) <= 26 and b"C" not in joined
@@ -150,14 +150,14 @@ def _timestamps(joined: bytes, end: bytes) -> Pieces | None:
     return [b'"', values, end]
 
 
-def rows_of(pieces: Pieces) -> Iterator[bytes]:
-    """Join the pieces of each row."""
+def rows_of(fragments: Fragments) -> Iterator[bytes]:
+    """Join the fragments of each row."""
     parts: list[Iterable[bytes]] = []
     shared = b""
-    for piece in pieces:
-        if isinstance(piece, bytes):
-            shared += piece
+    for fragment in fragments:
+        if isinstance(fragment, bytes):
+            shared += fragment
         else:
-            parts += (repeat(shared), piece) if shared else (piece,)
+            parts += (repeat(shared), fragment) if shared else (fragment,)
             shared = b""
     return map(b"".join, zip(*parts, repeat(shared), strict=False))

@@ -39,7 +39,7 @@ NEWS: Final = f"SELECT 1 FROM {LOG} WHERE id > ? AND op <> '{CANDIDATE}'"
 
 
 class CapturedFile:
-    """What the reader, the triggers and the snapshots of one file share."""
+    """The state that the reader, the triggers and the snapshots of one file share."""
 
     def __init__(self, path: Path, choice: TableChoice, points: Sequence[PartitionPoint]) -> None:
         if sqlite3.sqlite_version_info < _TOO_OLD:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.cdc.envelope import SNAPSHOT_OP, RowChange
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.sqlite.schema import SNAPSHOTS, describe, user_tables
-from aegis_cluster.cdc.sqlite.table_rows import estimate, image_of, pieces_of, text_of
+from aegis_cluster.cdc.sqlite.table_rows import chunks_of, estimate, image_of, text_of
 from aegis_cluster.cdc.verify.probe import LiveTable, Probe, Unreadable
 from aegis_cluster.errors import SourceError
 
@@ -64,7 +64,7 @@ class SQLiteProbe(Probe):
         """See `Probe`."""
         try:
             described = describe(self._connection, table.source.table)
-            for rows in pieces_of(self._connection, described, rows_max):
+            for rows in chunks_of(self._connection, described, rows_max):
                 now_ms = time.time_ns() // 1_000_000
                 images = (image_of(described, columns, rowid) for rowid, *columns in rows or ())
                 yield rows and [

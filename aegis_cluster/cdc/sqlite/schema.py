@@ -314,7 +314,7 @@ def _logged_key(table: TableSchema, row: str) -> list[str]:
 
 
 def log_columns(connection: sqlite3.Connection) -> int:
-    """Return the number of columns for which the log has room."""
+    """Return the number of columns for which the log has space."""
     rows = connection.execute(f"PRAGMA table_info({LOG})").fetchall()
     return sum(1 for row in rows if row[1][0] == "n" and row[1][1:].isdigit())
 
@@ -326,7 +326,7 @@ def columns_max(connection: sqlite3.Connection) -> int:
 
 
 def widen_log(connection: sqlite3.Connection, columns: int) -> None:
-    """Make room in the log for tables with this number of columns."""
+    """Widen the log for tables with this number of columns."""
     for number in range(log_columns(connection), columns):
         connection.execute(f"ALTER TABLE {LOG} ADD COLUMN o{number}")
         connection.execute(f"ALTER TABLE {LOG} ADD COLUMN n{number}")

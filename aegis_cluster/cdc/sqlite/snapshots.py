@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True)
-class _Chunk:
+class _SnapshotChunk:
     """Rows of a table after the key `after`, up to the key `end`; None: as many as fit."""
 
     snapshot: int
@@ -50,7 +50,7 @@ class _Chunk:
 
 
 @dataclass(frozen=True, slots=True)
-class Token:
+class ConfirmToken:
     """Confirms a batch: the log up to an id, and snapshots up to a number. The last token of merged
     batches confirms all of them."""
 
@@ -79,7 +79,7 @@ class Snapshots:
         self._rows_of_snapshot = 0
         self._rows_done = 0
         self._rows_estimate: int | None = None
-        self._chunk: _Chunk | None = None
+        self._chunk: _SnapshotChunk | None = None
         """The last chunk that was returned."""
         self._lacking: frozenset[int] = frozenset()
         """Partitions that lack the last chunk."""
@@ -105,7 +105,7 @@ class Snapshots:
         newest = max(marks.values(), key=lambda values: values[:2])
         if not self._is_open(newest[0]):
             return  # that snapshot is complete, or belongs to another file
-        self._chunk = _Chunk(*newest)
+        self._chunk = _SnapshotChunk(*newest)
         self._lacking = frozenset(
             partition for partition in range(len(points)) if marks.get(partition) != newest
         )
@@ -131,9 +131,9 @@ class Snapshots:
         if last is not None and last.snapshot == snapshot:
             again = bool(self._lacking)
             only = self._lacking or None
-            chunk = last if again else _Chunk(snapshot, last.number + 1, last.end)
+            chunk = last if again else _SnapshotChunk(snapshot, last.number + 1, last.end)
         else:
-            chunk = _Chunk(snapshot, 0, None)
+            chunk = _SnapshotChunk(snapshot, 0, None)
         with self._file.transaction("BEGIN"):
             if self._is_behind():
                 return SourceBatch()
@@ -202,5 +202,5 @@ class Snapshots:
         done, estimate = (self._rows_done, self._rows_estimate) if begun else (0, None)
         return SnapshotProgress(table.name, done, estimate, len(pending) - 1)
 
-    def token(self) -> Token:
-        return Token(self._file.seen, self._done)
+    def token(self) -> ConfirmToken:
+        return ConfirmToken(self._file.seen, self._done)

@@ -47,7 +47,7 @@ from aegis_cluster.cdc.sqlite.schema import (
     SNAPSHOTS,
     log_columns,
 )
-from aegis_cluster.cdc.sqlite.snapshots import Snapshots, Token
+from aegis_cluster.cdc.sqlite.snapshots import ConfirmToken, Snapshots
 from aegis_cluster.cdc.sqlite.table_rows import (
     image_of,
     size_of,
@@ -161,7 +161,7 @@ class SQLiteSource(SourceThread["_Database"]):
 
     async def confirm(self, token: Any) -> None:
         """See `Source.confirm`."""
-        if isinstance(token, Token):
+        if isinstance(token, ConfirmToken):
             await self._run(lambda: self._opened().confirm(token, self.feed_positions))
 
     async def snapshot(self, table: str) -> None:
@@ -219,7 +219,7 @@ class _Database:
         self._snapshots = Snapshots(self._file, rows_max)
         self._rows_max = rows_max
         self._width = 0
-        """The number of columns for which the log has room."""
+        """The number of columns for which the log has space."""
         self._data_version = -1
         self._confirmed = self._trimmed = 0
         self._positions: Sequence[tuple[int, int]] = ()
@@ -322,7 +322,7 @@ class _Database:
             return SourceBatch()  # the log is read again, with the new schemas
         if not rows and self._snapshots.pending:
             return self._snapshots.next_chunk()
-        # Triggers cannot tell transactions apart. So all changes that are committed now form a
+        # Triggers cannot distinguish transactions. So all changes that are committed now form a
         # *group* of whole transactions. It may take several batches, and its last change is marked
         # as the last one.
         drained = is_all and self._group_end is None
@@ -425,7 +425,7 @@ class _Database:
 
     # ---- confirmed changes
 
-    def confirm(self, token: Token, positions: Sequence[tuple[int, int]] = ()) -> None:
+    def confirm(self, token: ConfirmToken, positions: Sequence[tuple[int, int]] = ()) -> None:
         """Note that a batch is committed to the feed, so that the log may be trimmed."""
         self._positions = positions
         self._confirmed = max(self._confirmed, token.upto)

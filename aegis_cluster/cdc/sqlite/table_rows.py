@@ -57,7 +57,7 @@ def order_of(table: TableSchema, row: Sequence[Any]) -> list[Any]:
     return [row[0]] if table.rowid else [row[1 + table.columns.index(name)] for name in table.key]
 
 
-def pieces_of(
+def chunks_of(
     connection: sqlite3.Connection, table: TableSchema, rows_max: int
 ) -> Iterator[list[Any] | None]:
     """Yield all rows as `rows_between` returns them, and None while the file is locked."""

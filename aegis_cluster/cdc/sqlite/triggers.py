@@ -142,9 +142,9 @@ class Triggers:
     def _try_table(self, table: TableSchema, known: int | None, *, again: bool) -> str | None:
         """Capture a table. If that is impossible, returns the reason and leaves the file
         unchanged."""
-        room = columns_max(self._file.connection)
-        if len(table.columns) > room:
-            return f"it has {len(table.columns)} columns, and the log takes {room}"
+        columns_limit = columns_max(self._file.connection)
+        if len(table.columns) > columns_limit:
+            return f"it has {len(table.columns)} columns, and the log takes {columns_limit}"
         if table.rowid is None and not table.key:
             return (
                 "it has columns called rowid, oid and _rowid_ and no primary key, so its rows"
