@@ -44,7 +44,7 @@ class Journal(Projection):
 class EventOrder(Workload):
     """Writers, a projection of all streams, and a follower of a prefix."""
 
-    troubles = ("pause", "close", "kill", "replace")
+    fault_kinds = ("pause", "close", "kill", "replace")
     has_files = True
     longer_us = 2 * SECOND
     knobs = ((reads, "SHORT_LOG", 4),)
@@ -128,9 +128,9 @@ class EventOrder(Workload):
 
     def _check(self, rows: list[tuple[Any, ...]]) -> None:
         seen: set[int] = set()
-        for number, own in itertools.groupby(rows, key=lambda row: row[0]):
+        for number, rows_of_number in itertools.groupby(rows, key=lambda row: row[0]):
             names, causes = self._appends[number]
-            if number in seen or [row[2] for row in own] != names:
+            if number in seen or [row[2] for row in rows_of_number] != names:
                 self.broken(f"the events of append {number} do not come once and together")
             if not seen.issuperset(causes):
                 self.broken(f"append {number} comes before its causes {sorted({*causes} - seen)}")

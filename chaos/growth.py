@@ -133,8 +133,8 @@ class GrowingSimulation(Simulation):
     def _own_logs(self) -> list[LogId]:
         controller = self.operations.controller()
         topics = controller.table.topics if controller else {}
-        own = [topics[name] for name in (GROUPS_TOPIC, SCHEMAS_TOPIC) if name in topics]
-        return [METADATA_LOG, *(p.log_id for topic in own for p in topic.partitions)]
+        internal = [topics[name] for name in (GROUPS_TOPIC, SCHEMAS_TOPIC) if name in topics]
+        return [METADATA_LOG, *(p.log_id for topic in internal for p in topic.partitions)]
 
     def _is_settled(self) -> bool:
         controller = self.operations.controller()

@@ -167,10 +167,10 @@ def greet(raw: socket.socket) -> None:
     raw.sendall(GREETING + READY)
     heard = b""
     while b"READY" not in heard:
-        piece = raw.recv(4_096)
-        if not piece:
+        chunk = raw.recv(4_096)
+        if not chunk:
             raise ConnectionResetError("the server closed the connection during the handshake")
-        heard += piece
+        heard += chunk
 
 
 # ---- attacks

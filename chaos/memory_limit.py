@@ -25,7 +25,7 @@ from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from chaos import control_groups
 
 TOPIC: Final = "large"
-PATIENCE_S: Final = 600
+WAIT_MAX_S: Final = 600
 MESSAGE_BYTES: Final = 10_000
 _AEGIS: Final = (sys.executable, "-m", "aegis_cluster.cli")
 _KAFKA, _METRICS = 98, 99
@@ -103,7 +103,7 @@ def _held_mb(groups: list[Path]) -> int:
 async def _load(case: Case, ports: list[int], groups: list[Path]) -> dict[str, Any]:
     bootstrap = [f"tcp://127.0.0.1:{port + 1}" for port in ports]
     each = -(-case.write_bytes // MESSAGE_BYTES // case.writers) + 1
-    async with StreamingEngine.connect(bootstrap, request_timeout=PATIENCE_S) as engine:
+    async with StreamingEngine.connect(bootstrap, request_timeout=WAIT_MAX_S) as engine:
         await engine.create_topic(TOPIC, partitions=6)
         idle_mb = peak_mb = _held_mb(groups)
         begun, kafka = time.monotonic(), f"127.0.0.1:{ports[0] + _KAFKA}"
@@ -126,7 +126,7 @@ async def _load(case: Case, ports: list[int], groups: list[Path]) -> dict[str, A
 
 async def _write(bootstrap: list[str], count: int) -> None:
     payload = os.urandom(MESSAGE_BYTES)
-    async with StreamingEngine.connect(bootstrap, request_timeout=PATIENCE_S) as engine:
+    async with StreamingEngine.connect(bootstrap, request_timeout=WAIT_MAX_S) as engine:
         for first in range(0, count, 5_000):
             await engine.publish_many(TOPIC, [payload] * min(5_000, count - first))
 
@@ -149,17 +149,17 @@ def _write_by_kafka(bootstrap: str, count: int) -> None:
     producer = Producer({"bootstrap.servers": bootstrap, **settings})
     payload = os.urandom(MESSAGE_BYTES)
 
-    def told(error: object, _message: object) -> None:
+    def on_delivery(error: object, _message: object) -> None:
         if error is not None:
             failed.append(error)
 
     while count:
         try:
-            producer.produce(TOPIC, payload, on_delivery=told)
+            producer.produce(TOPIC, payload, on_delivery=on_delivery)
             count -= 1
         except BufferError:
             producer.poll(0.05)
-    if producer.flush(PATIENCE_S) or failed:
+    if producer.flush(WAIT_MAX_S) or failed:
         raise RuntimeError(f"librdkafka has not written everything: {failed[:3]}")
 
 

@@ -29,7 +29,7 @@ from chaos.scenarios import scenario
 if TYPE_CHECKING:
     from aegis_cluster.broker.shard import Shard
     from aegis_cluster.cluster.metadata_table import MetadataTable
-    from aegis_cluster.testing.load.clients import Topic
+    from aegis_cluster.testing.load.clients import LoadTopic
     from aegis_cluster.testing.plan import Plan
     from aegis_cluster.testing.simulation import Report
     from aegis_cluster.testing.simulator.node import SimulatedNode
@@ -67,7 +67,7 @@ class Moving(Simulation):
         with replaced([(decisions, "RECEIVED_AT_ONCE", self._chance.choice((1, 50)))]):
             return super().run()
 
-    def _make_topic(self, topic: Topic, **wanted: Any) -> None:
+    def _make_topic(self, topic: LoadTopic, **wanted: Any) -> None:
         super()._make_topic(topic, replication_factor=self._replicas, **wanted)
 
     def begin_load(self) -> None:

@@ -73,7 +73,7 @@ class Clients:
             await self._admin.create_topic(topic, partitions=PARTITIONS)
         self._teller = await enter(bank.producer(transactional_id="teller"))
         committed: dict[str, Any] = {"start": "earliest", "isolation": "read_committed"}
-        self._ledger = await enter(auditor.subscribe("ledger", **committed))
+        self._audited = await enter(auditor.subscribe("ledger", **committed))
         self._member = member
         self._news = await enter(member.subscribe("news", group="readers", start="earliest"))
         self._worker = worker
@@ -107,7 +107,7 @@ class Clients:
             for message in messages:
                 await transaction.send("ledger", message)
         self._written["ledger"] += [message.payload for message in messages]
-        await _receive(self._ledger, {message.payload for message in messages})
+        await _receive(self._audited, {message.payload for message in messages})
 
     async def _consume(self) -> None:
         await _receive(self._news, await self._publish(self._member, "news"))

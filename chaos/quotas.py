@@ -98,8 +98,8 @@ class Run:
     async def _kill(self, world: World, admin: StreamingEngine) -> None:
         if self.kills:
             await asyncio.sleep(SECONDS / 3)
-            ledger = await admin.cluster.ask_controller(AskUsages(), admin.deadline(None))
-            booked = sum(one.size for one in ledger.usages if one.budget.rate == RATE)
+            answer = await admin.cluster.ask_controller(AskUsages(), admin.deadline(None))
+            booked = sum(usage.size for usage in answer.usages if usage.budget.rate == RATE)
             self.forgiven_s = max(0.0, booked / RATE - SECONDS / 3)
             node = world.nodes[admin.cluster.metadata.controller - 1]
             node.kill()

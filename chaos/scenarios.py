@@ -78,7 +78,7 @@ FULL_TABLES: Final = {"client_crash": 8, "kill": 1, "cut_node": 1, "step_down": 
 MEMBERS: Final = {"move": 4, "cut_leader": 4}
 """Leaders are replaced while they change the members of their logs."""
 
-STANDING: Final = {"kill": 1, "step_down": 2, "cut_node": 1}
+STEPPING_DOWN: Final = {"kill": 1, "step_down": 2, "cut_node": 1}
 """The jobs of helper threads are interrupted while logs are written and cut."""
 
 QUIET: Final[dict[str, int]] = {}
@@ -87,7 +87,7 @@ QUIET: Final[dict[str, int]] = {}
 ALL: Final = (
     *(PAUSE_KILL, PARTITION_KILL, POWER, OLD_LEADER, BAD_DISK, FAILED_SYNC, TORN, WIPED, MOVES),
     *(FALLING_LEADERS, LEASE, RETENTION, CLOCKS, SCAVENGING, SCAVENGING_BEFORE_GAPS, COMPACTING),
-    *(PASSING, FULL_TABLES, MEMBERS, STANDING, QUIET),
+    *(PASSING, FULL_TABLES, MEMBERS, STEPPING_DOWN, QUIET),
 )
 
 SMALL_SEGMENT: Final = 8 * 1024
@@ -118,7 +118,7 @@ def scenario(seed: int, faults: Mapping[str, int], *, nodes: int | None = None) 
         plan.heal_us = 60 * SECOND  # slow disks need more time for waiting writes
     if faults is RETENTION:
         plan.retention_ms, plan.write_every_us, plan.value_bytes_max = 1_000, 20 * MS, 400
-    if faults is STANDING:
+    if faults is STEPPING_DOWN:
         plan.interrupted, plan.limits = 0.3, replace(plan.limits, tail_cache_bytes=1)
         plan.retention_ms, plan.write_every_us, plan.value_bytes_max = 1_000, 20 * MS, 400
     if faults is CLOCKS:

@@ -31,7 +31,7 @@ CRONS: Final = {
     "America/New_York": "*/30 0-3 * * SUN",  # follows real time through both
     "Australia/Lord_Howe": "15,45 1,2 * * *",  # changes by half an hour
 }
-PATIENCE_S: Final = 60
+WAIT_MAX_S: Final = 60
 
 
 def problems_of(seed: int, stops: int = 100) -> list[str]:
@@ -103,7 +103,7 @@ class _Year:
     def _judge(self) -> list[str]:
         now = self._now
         due = Counter(row for row in self._expected if row[0] <= now)
-        for _ in range(2 * PATIENCE_S):
+        for _ in range(2 * WAIT_MAX_S):
             self._wait(0.5)
             if not due - self._published:
                 break

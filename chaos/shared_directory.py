@@ -127,7 +127,9 @@ async def trial(directory: Path, kills: int) -> tuple[Run, list[str]]:
     await run.run(kills)
     async with StreamingEngine.open(directory) as engine:
         stored = await engine.history_after("jobs", datetime.fromtimestamp(0, UTC))
-    return run, problems(run.messages["writer"], [(str(it.key), it.payload) for it in stored])
+    return run, problems(
+        run.messages["writer"], [(str(message.key), message.payload) for message in stored]
+    )
 
 
 def main() -> int:

@@ -198,7 +198,7 @@ class Tasks(Workload):
         self._check_limits()
 
     async def _statuses(self, engine: StreamingEngine, ids: Iterable[str]) -> list[Any]:
-        return await asyncio.gather(*(patiently(engine.task(it).status) for it in ids))
+        return await asyncio.gather(*(patiently(engine.task(task_id).status) for task_id in ids))
 
     async def _check_that_none_starves(self, engine: StreamingEngine) -> None:
         """One key holds all that it may, with a backlog. Other keys go on."""
@@ -209,9 +209,9 @@ class Tasks(Workload):
         others = await patiently(partial(enqueue, [["quick", None]] * 5, ["a"] * 5, priority="low"))
         await asyncio.sleep(PROMPT_S)
         if late := [
-            it.id
-            for it in await self._statuses(engine, [it.id for it in others])
-            if not it.is_final
+            status.id
+            for status in await self._statuses(engine, [other.id for other in others])
+            if not status.is_final
         ]:
             self.broken(f"tasks {late} starve beside free slots")
 
@@ -245,14 +245,15 @@ class Tasks(Workload):
             limits |= {"limit_per_key": 1}
         for (scope, name), attempts in groups.items():
             changes = sorted(
-                [(it.begun_us, 1) for it in attempts] + [(it.ended_us, -1) for it in attempts]
+                [(attempt.begun_us, 1) for attempt in attempts]
+                + [(attempt.ended_us, -1) for attempt in attempts]
             )
             most = max(accumulate(change for _, change in changes))
             if most > limits.get(f"limit{scope}", most):
                 self.broken(f"limit{scope} is exceeded: {most} tasks {name} ran at one time")
             if written := limits.get(f"rate_limit{scope}"):
                 count, period_ms = Rate.of(written)
-                starts = sorted(it.begun_us for it in attempts)
+                starts = sorted(attempt.begun_us for attempt in attempts)
                 spans = [
                     later - first for first, later in zip(starts, starts[count:], strict=False)
                 ]

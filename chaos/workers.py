@@ -93,7 +93,7 @@ class SingleTries(Workload):
     twice. Its plan only has faults that end a coordinator, since a consumer whose own connection
     is closed counts as dead."""
 
-    troubles = ()
+    fault_kinds = ()
     faults = ("kill", "power", "power_all", "step_down")
 
     async def prepare(self, engine: StreamingEngine) -> None:

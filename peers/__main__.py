@@ -101,7 +101,7 @@ def main(
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     durability = durability or (FSYNC if rows or ratios else "both")
     rows = rows or (("peers", "growth") if ratios else ("peers",))
-    names = [name for name in NAMES if any(name in GROUPS.get(one, [one]) for one in rows)]
+    names = [name for name in NAMES if any(name in GROUPS.get(row, [row]) for row in rows)]
     once = cache(notify)
     sides = {name: available(ROWS[name], only or SIDES, once) for name in names if name in ROWS}
     if install:
@@ -119,15 +119,15 @@ def main(
             page.write(page.kept() | {name: result})
         notify("\n" + page.report({durability: {name: result}}))
 
-    for one in DURABILITIES if durability == "both" else (durability,):
-        comparison = Comparison(how._replace(synced=one == FSYNC))
+    for mode in DURABILITIES if durability == "both" else (durability,):
+        comparison = Comparison(how._replace(synced=mode == FSYNC))
         for sitting in sittings(sides):
             with closing(comparison.run(sitting)) as measured:
                 for name, new in measured:
-                    turns = results.get(one, {}).get(name, {}).get("turns", {}) | new
+                    turns = results.get(mode, {}).get(name, {}).get("turns", {}) | new
                     versions = [version for side in turns for version in sides[name][side]]
                     if new:
-                        save(one, name, {"seconds": seconds, "versions": versions, "turns": turns})
+                        save(mode, name, {"seconds": seconds, "versions": versions, "turns": turns})
         failures += comparison.failures
     for name in (name for name in names if name not in ROWS):
         with tempfile.TemporaryDirectory(prefix="aegis-peers-", dir=directory) as place:

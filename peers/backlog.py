@@ -102,4 +102,4 @@ async def _work(stage: Stage, deliveries: int) -> Costs:
 def cpu_s(stage: Stage) -> float:
     """Return the CPU time of the worker and all nodes."""
     times = [process.cpu_times() for node in stage.nodes for process in family(node)]
-    return time.process_time() + float(sum(it.user + it.system for it in times))
+    return time.process_time() + float(sum(cpu.user + cpu.system for cpu in times))

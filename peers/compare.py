@@ -59,7 +59,7 @@ def available(
         needs = [f"{side.module}.prepare", *([row.needs] if row.needs and not side.build else [])]
         try:
             program_of(side.build)
-            versions[name] = [named(one)() for one in needs]
+            versions[name] = [named(need)() for need in needs]
         except ModuleNotFoundError as error:
             notify(f"{name} is left out: Python's module {error.name} is not installed.")
         except ConfigError as error:
@@ -72,10 +72,10 @@ def sittings(sides: Mapping[str, Collection[str]]) -> Iterator[dict[str, list[st
     would leave too little of two cores to the one whose turn it is."""
     for is_encrypted in (False, True):
         chosen = {
-            name: [side for side in its if SIDES[side].is_encrypted == is_encrypted]
-            for name, its in sides.items()
+            name: [side for side in variants if SIDES[side].is_encrypted == is_encrypted]
+            for name, variants in sides.items()
         }
-        yield {name: its for name, its in chosen.items() if its}
+        yield {name: variants for name, variants in chosen.items() if variants}
 
 
 def is_rising(speeds: Sequence[float]) -> bool:

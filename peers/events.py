@@ -178,8 +178,8 @@ async def running(place: Path, *, synced: bool) -> AsyncIterator[Table]:
         yield Table(connections)
 
 
-def _on_one_disk(one: Path, other: Path) -> bool:
-    return one.stat().st_dev == other.stat().st_dev
+def _on_one_disk(first: Path, other: Path) -> bool:
+    return first.stat().st_dev == other.stat().st_dev
 
 
 async def _filled(stage: Stage, streams: int) -> EventStore:
@@ -214,7 +214,7 @@ async def costs(directory: Path, seconds: float, rounds: int) -> list[Figure]:
         ours = Ours(EventStore(stage.engine))
         both: list[Command] = [partial(ours.append, publishes=True), ours.append]
         await commands_for(both[0], seconds / 2)
-        appends = [[await _cpu_us(stage, one, seconds) for one in both] for _ in range(rounds)]
+        appends = [[await _cpu_us(stage, store, seconds) for store in both] for _ in range(rounds)]
         check("stored events", await ours.stored(), ours.appended)
         stores = [await _filled(stage, 10 * STREAMS), await _filled(stage, STREAMS)]
         reads = [[await _catch_up_us(stage, store) for store in stores] for _ in range(rounds)]

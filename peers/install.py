@@ -55,7 +55,7 @@ def jars(name: str, *artifacts: str) -> Path:
     need. Raises `ConfigError`."""
 
     def download(place: Path) -> None:
-        wanted = "".join(_DEPENDENCY.format(*one.split(":")) for one in artifacts)
+        wanted = "".join(_DEPENDENCY.format(*artifact.split(":")) for artifact in artifacts)
         project = place / "pom.xml"
         project.write_text(_PROJECT.format(wanted), encoding="utf-8")
         goal = ("dependency:copy-dependencies", "-DincludeScope=runtime")

@@ -78,7 +78,9 @@ def prepare() -> str:
 def libraries() -> Path:
     """The directory with the jars of the server and its tools."""
     names = ("kafka_2.13", "kafka-tools")
-    return install.jars(f"kafka-{VERSION}", *(f"org.apache.kafka:{one}:{VERSION}" for one in names))
+    return install.jars(
+        f"kafka-{VERSION}", *(f"org.apache.kafka:{name}:{VERSION}" for name in names)
+    )
 
 
 @contextlib.asynccontextmanager
@@ -186,7 +188,7 @@ class KafkaClient:
     # Writing
 
     async def _write_batch(self, topic: str, load: Load) -> None:
-        await self._wait_for_room(self._producer)
+        await self._wait_for_capacity(self._producer)
         messages: list[dict[str, Any]] = [
             {"value": value} if key is None else {"value": value, "key": key}
             for key, value, _ in load.records
@@ -194,7 +196,7 @@ class KafkaClient:
         self._producer.produce_batch(topic, messages)
 
     async def _write_each(self, producer: Any, topic: str, load: Load) -> None:
-        await self._wait_for_room(producer)
+        await self._wait_for_capacity(producer)
         produce = producer.produce
         for key, value, headers in load.records:
             if headers is None:
@@ -203,7 +205,7 @@ class KafkaClient:
                 produce(topic, value, key, headers=headers)
 
     async def _write_dicts(self, topic: str, load: Load) -> None:
-        await self._wait_for_room(self._producer)
+        await self._wait_for_capacity(self._producer)
         produce: Any = self._producer.produce
         encode = msgspec.json.Encoder().encode
         for key, value, headers in load.records:
@@ -212,7 +214,7 @@ class KafkaClient:
             else:
                 produce(topic, encode(value), key, headers=headers)
 
-    async def _wait_for_room(self, producer: Any) -> None:
+    async def _wait_for_capacity(self, producer: Any) -> None:
         while len(producer) > _QUEUED:
             producer.poll(_POLL_S)
             await asyncio.sleep(0)
@@ -230,14 +232,16 @@ class KafkaClient:
 
     async def write_one(self, topic: str, record: Record) -> None:
         key, value, headers = record
-        told: list[object] = []
+        reported: list[object] = []
         produce: Any = self._single.produce
-        produce(topic, value, key, headers=headers, on_delivery=lambda error, _: told.append(error))
-        while not told:
+        produce(
+            topic, value, key, headers=headers, on_delivery=lambda error, _: reported.append(error)
+        )
+        while not reported:
             if not self._single.poll(_POLL_S):
                 await asyncio.sleep(0)
-        if told[0] is not None:
-            raise Unavailable(f"Kafka did not store a record: {told[0]}")
+        if reported[0] is not None:
+            raise Unavailable(f"Kafka did not store a record: {reported[0]}")
 
     # Reading
 
@@ -282,7 +286,7 @@ class KafkaClient:
         settings = {**self.at, **CONSUMER, "enable.partition.eof": True}
         with contextlib.closing(confluent_kafka.Consumer(settings)) as consumer:
             consumer.assign(partitions := self._partitions(topic))
-            unread = {one.partition for one in partitions}
+            unread = {partition.partition for partition in partitions}
             # The last second is for a commit whose markers are still being written.
             while messages := consumer.consume(10_000, 0) or consumer.consume(
                 1, 30 if unread else 1
@@ -368,8 +372,12 @@ class Kafka(KafkaClient):
             if topic not in topics:
                 return False  # this broker does not know it yet
             leader = topics[topic].partitions[0].leader
-            partitions = [one for each in topics.values() for one in each.partitions.values()]
-            return all(len(one.isrs) == NODES and one.leader > 0 for one in partitions)
+            partitions = [
+                partition for each in topics.values() for partition in each.partitions.values()
+            ]
+            return all(
+                len(partition.isrs) == NODES and partition.leader > 0 for partition in partitions
+            )
 
         await self._until(is_whole)
         return self._servers.pid(f"kafka-{leader}")

@@ -209,7 +209,7 @@ async def mixed(system: System, seconds: float) -> Work:
     ):
 
         async def turn() -> Figures:
-            rates = [(await one())[RATE] for one in (bulk, single, reading)]
+            rates = [(await measure())[RATE] for measure in (bulk, single, reading)]
             return {RATE: statistics.geometric_mean(rates)}
 
         yield turn

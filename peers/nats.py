@@ -82,7 +82,7 @@ async def running(place: Path, *, synced: bool) -> AsyncIterator[Nats]:
         (place / f"{name}.conf").write_text(text, encoding="utf-8")
     commands: Commands = {name: [_program(), "-c", place / f"{name}.conf"] for name in names}
     with servers.running(place, commands) as found:
-        client = await _connected([f"nats://{one}" for one in clients.values()], found)
+        client = await _connected([f"nats://{address}" for address in clients.values()], found)
         try:
             yield Nats(found, client)
         finally:
@@ -161,8 +161,8 @@ class Nats:
 
     async def _some_batch(self) -> None:
         done, self._batches = await asyncio.wait(self._batches, return_when=asyncio.FIRST_COMPLETED)
-        for one in done:
-            one.result()
+        for future in done:
+            future.result()
 
     async def _write_atomic(self, name: str, values: Sequence[bytes]) -> None:
         """Only the last message of a batch is acknowledged."""
@@ -226,7 +226,7 @@ class Nats:
 
     async def stored(self, topic: str) -> int:
         found = [await self._stream.stream_info(name) for name in self._streams[topic]]
-        return sum(one.state.messages for one in found)
+        return sum(stream.state.messages for stream in found)
 
     # Nodes
 
@@ -236,8 +236,8 @@ class Nats:
                 name: (await self._stream.stream_info(name)).cluster
                 for name in itertools.chain(*self._streams.values())
             }
-            replicas = [one for cluster in found.values() for one in cluster.replicas or []]
-            current = all(one.current and not one.offline for one in replicas)
+            replicas = [replica for cluster in found.values() for replica in cluster.replicas or []]
+            current = all(replica.current and not replica.offline for replica in replicas)
             leaders = all(cluster.leader for cluster in found.values())
             missing = len(replicas) < (NODES - 1) * len(found)
             return (

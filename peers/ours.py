@@ -69,7 +69,7 @@ class OurNodes:
 
     async def stored(self, topic: str) -> int:
         offsets = await self.stage.engine.offsets(topic)
-        return sum(one.high_watermark for one in offsets.values())
+        return sum(bounds.high_watermark for bounds in offsets.values())
 
     def memory_mb(self) -> float:
         """The resident size of all processes."""

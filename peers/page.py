@@ -50,7 +50,7 @@ FAULTS: Final = {
 def _right(table: list[str], first: int, last: int = 99) -> str:
     """Join the lines of a table, with these columns set to the right."""
     columns = range(table[1].count("---"))
-    rule = " | ".join("---:" if first <= one <= last else "---" for one in columns)
+    rule = " | ".join("---:" if first <= column <= last else "---" for column in columns)
     return "\n".join([table[0], f"| {rule} |", *table[2:]])
 
 
@@ -66,7 +66,11 @@ def _cell(value: int) -> str:
 
 def _medians(rows: Rows, columns: Mapping[tuple[str, str], str], sides: Iterable[str]) -> str:
     values = {side: [median_of(rows, side, *column) for column in columns] for side in sides}
-    cells = [(SIDES[side].title, *map(_cell, its)) for side, its in values.items() if any(its)]
+    cells = [
+        (SIDES[side].title, *map(_cell, samples))
+        for side, samples in values.items()
+        if any(samples)
+    ]
     return _right(markdown(("", *columns.values()), cells), first=1)
 
 
@@ -93,14 +97,14 @@ def _cpu(rows: Rows) -> str:
     return _right(markdown(("Row", "System", *CPU_KINDS.values()), cells), first=2)
 
 
-def ratio(own: Sequence[float], peer: Sequence[float]) -> str:
+def ratio(our_values: Sequence[float], peer: Sequence[float]) -> str:
     """The median and the range of the ratios within each round."""
-    if not own or not peer:
+    if not our_values or not peer:
         return "–"
-    ratios = [above / below for above, below in zip(own, peer, strict=True)]
+    ratios = [above / below for above, below in zip(our_values, peer, strict=True)]
     median, least, most = (
-        number(one) if one >= 0.1 else f"{one:.2g}"
-        for one in (statistics.median(ratios), min(ratios), max(ratios))
+        number(figure) if figure >= 0.1 else f"{figure:.2g}"
+        for figure in (statistics.median(ratios), min(ratios), max(ratios))
     )
     return f"**{median}**" + (f" ({least}–{most})" if len(ratios) > 1 else "")
 
@@ -108,15 +112,15 @@ def ratio(own: Sequence[float], peer: Sequence[float]) -> str:
 def _lines(rows: Rows, names: Iterable[str]) -> list[dict[str, str]]:
     """All cells that a table may show, for each line and peer with a ratio."""
     lines = []
-    for name, line in ((row, one) for row in names for one in ROWS[row].lines):
+    for name, line in ((row, row_line) for row in names for row_line in ROWS[row].lines):
         divisor, goals = line.divisor or line.figure, "; ".join(map(str, line.goals))
         for place, peer in enumerate(line.peers or ("",)):
             pure, compiled = (
                 ratio(
-                    values_of(rows, own, name, line.figure),
-                    values_of(rows, peer or own, name, divisor),
+                    values_of(rows, build, name, line.figure),
+                    values_of(rows, peer or build, name, divisor),
                 )
-                for own in BUILDS[line.own]
+                for build in BUILDS[line.own]
             )
             cells = {
                 "Row": f"`{name}`",
@@ -142,14 +146,14 @@ def _table(lines: Sequence[Mapping[str, str]], *without: str) -> str:
 def _scaling(rows: Rows) -> list[dict[str, str]]:
     return [
         {
-            "Measurement": f"`{name}`: {one['title']}",
-            "Result": number(one["value"]),
+            "Measurement": f"`{name}`: {figure['title']}",
+            "Result": number(figure["value"]),
             "Goals": ""
-            if one["goal"] is None
-            else f"{'≥≤'[one['less_is_better']]} {one['goal']:g}",
+            if figure["goal"] is None
+            else f"{'≥≤'[figure['less_is_better']]} {figure['goal']:g}",
         }
         for name, row in rows.items()
-        for one in row.get("figures", ())
+        for figure in row.get("figures", ())
     ]
 
 
@@ -163,10 +167,12 @@ def _runs(rows: Rows, names: Iterable[str]) -> str:
             f" Python {at['python']}"
         ].append(name)
     items = []
-    for run, its in runs.items():
-        texts = (text for name in its for text in rows[name].get("versions", ()))
-        versions = ", ".join(dict.fromkeys(one for text in texts for one in text.split(", ")))
-        items.append(f"- {run}: `{'`, `'.join(its)}`.")
+    for run, run_rows in runs.items():
+        texts = (text for name in run_rows for text in rows[name].get("versions", ()))
+        versions = ", ".join(
+            dict.fromkeys(version for text in texts for version in text.split(", "))
+        )
+        items.append(f"- {run}: `{'`, `'.join(run_rows)}`.")
         if versions:
             items.append(f"    - {versions}.")
     return "\n".join(items)
@@ -180,18 +186,22 @@ def report(results: Mapping[str, Rows]) -> str:
         texts += [_table(_scaling(rows))]
         for name in (name for name in ROWS if name in rows):
             turns = rows[name]["turns"]
-            columns = {(name, one): f"{name}: {one}" for its in turns.values() for one in its[0]}
+            columns = {
+                (name, column): f"{name}: {column}"
+                for samples in turns.values()
+                for column in samples[0]
+            }
             texts.append(_medians(rows, columns, turns))
     return "\n\n".join(filter(None, texts))
 
 
 def parts(rows: Rows) -> dict[str, str]:
     """The text of each part, by its name."""
-    own, main = rows["scenarios"]["report"], _lines(rows, MAIN)
+    report, main = rows["scenarios"]["report"], _lines(rows, MAIN)
     scenarios = [
-        (f"`{o['scenario']}`: {o['title']}", o["median"], o["unit"]) for o in own["figures"]
+        (f"`{o['scenario']}`: {o['title']}", o["median"], o["unit"]) for o in report["figures"]
     ]
-    limits = [(one["title"], one["value"], one["unit"]) for one in own["limits"]]
+    limits = [(limit["title"], limit["value"], limit["unit"]) for limit in report["limits"]]
     return {
         "run": _runs(rows, ROWS),
         "ratios": _table(main, "Goals"),

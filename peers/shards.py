@@ -96,8 +96,8 @@ async def figures(directory: Path, seconds: float, rounds: int) -> list[Figure]:
             check("stored records", await OurNodes(node.stage).stored(TOPIC), node.written)
 
     def figure(title: str, column: int, *, less_is_better: bool) -> Figure:
-        pairs = [(one[column], two[column]) for one, two in turns]
-        ratio = statistics.median(two / one for one, two in pairs)
+        pairs = [(first[column], two[column]) for first, two in turns]
+        ratio = statistics.median(two / first for first, two in pairs)
         one, two = map(statistics.median, zip(*pairs, strict=True))
         title = f"one node with two shards ÷ with one, {title}"
         return Figure(title, ratio, None, less_is_better, {"one": one, "two": two})

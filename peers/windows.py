@@ -98,7 +98,7 @@ async def fill(
 
 def closed(results: list[Result]) -> list[Result]:
     """Return sorted results without the last window, which stays open."""
-    return [one for one in results if one[0][0] < results[-1][0][0]]
+    return [result for result in results if result[0][0] < results[-1][0][0]]
 
 
 def check(results: list[Result], wanted: list[Result]) -> None:

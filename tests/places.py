@@ -15,7 +15,7 @@ import pytest
 from aegis_cluster import StreamingEngine
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.event_loop import SimulatedLoop
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterator
@@ -50,7 +50,7 @@ class Place(ABC):
         """Open an engine, pass it to an async function, and close it."""
 
         async def opened() -> Any:
-            async with asyncio.timeout(2 * PATIENCE_S), self.new_engine() as engine:
+            async with asyncio.timeout(2 * WAIT_MAX_S), self.new_engine() as engine:
                 return await work(engine)
 
         return self.run(opened())
@@ -61,7 +61,7 @@ class Embedded(Place):
     directory: Path
 
     def new_engine(self) -> StreamingEngine:
-        return StreamingEngine.open(self.directory, request_timeout=PATIENCE_S)
+        return StreamingEngine.open(self.directory, request_timeout=WAIT_MAX_S)
 
 
 @dataclass
@@ -69,7 +69,7 @@ class RealCluster(Place):
     bootstrap: str
 
     def new_engine(self) -> StreamingEngine:
-        return StreamingEngine.connect(self.bootstrap, request_timeout=PATIENCE_S)
+        return StreamingEngine.connect(self.bootstrap, request_timeout=WAIT_MAX_S)
 
 
 @dataclass
@@ -79,7 +79,7 @@ class SimulatedCluster(Place):
     def new_engine(self) -> StreamingEngine:
         # A real event loop would dial the same addresses on this machine.
         assert isinstance(asyncio.get_running_loop(), SimulatedLoop), "use place.run"
-        return StreamingEngine.connect(self.world.bootstrap, request_timeout=PATIENCE_S)
+        return StreamingEngine.connect(self.world.bootstrap, request_timeout=WAIT_MAX_S)
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
         return self.world.run(work)

@@ -21,7 +21,7 @@ from aegis_cluster.event import AggregateRoot, Event, EventStore
 from aegis_cluster.testing import Sandbox, simulated
 from tests.durations import durations
 from tests.released.describe import commands
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 ANNOTATIONS = {
     "Seconds", "Seconds | None", "Timeout", "Seconds | WindowKind", "Seconds | datetime | None",
@@ -97,14 +97,14 @@ class Stage:
             case "Subscriber" | "ReceivedMessage":
                 options = {"start": "earliest", "group_id": name, "ack_mode": "manual"}
                 reader = await enter(engine.subscribe("t", **options))
-                message, *_ = await reader.poll(timeout=PATIENCE_S)
+                message, *_ = await reader.poll(timeout=WAIT_MAX_S)
                 more = {"message": message, "checkpoint": reader.checkpoint, "partition": 0}
                 return (reader if name == "Subscriber" else message), more
             case "FoundMessage":
                 return (await engine.find("t"))[0], {}
             case "PersistentSubscription" | "LeasedMessage":
                 queue = await enter(engine.persistent_subscription("t", name, start="earliest"))
-                (job, *_) = await queue.poll(timeout=PATIENCE_S)
+                (job, *_) = await queue.poll(timeout=WAIT_MAX_S)
                 more = {"messages": [job], "message": job}
                 return (job if name == "LeasedMessage" else queue), more
             case "Task":
@@ -121,7 +121,7 @@ class Stage:
             case "Lease":
                 return await engine.lease(name), {}
             case "Leases":
-                return Leases(engine.cluster), {"timeout": PATIENCE_S, "action": "renew"} | {
+                return Leases(engine.cluster), {"timeout": WAIT_MAX_S, "action": "renew"} | {
                     "lease": await engine.lease("other")
                 }
             case "EventStore":
@@ -131,7 +131,7 @@ class Stage:
             case "EventConsumer" | "LeasedEvent":
                 await events_of(engine).append(name, [Event("Done", {})])
                 queue = await enter(events_of(engine).persistent_subscription(name))
-                (event, *_) = await queue.poll(timeout=PATIENCE_S)
+                (event, *_) = await queue.poll(timeout=WAIT_MAX_S)
                 return (event if name == "LeasedEvent" else queue), {"events": [event]}
             case "CDCEngine":
                 with closing(sqlite3.connect(self.path / "shop.db")) as db:
@@ -196,7 +196,7 @@ async def outcome(call, arguments):
             await result
 
     try:
-        await asyncio.wait_for(run(), 0.05 if "handler" in arguments else PATIENCE_S)
+        await asyncio.wait_for(run(), 0.05 if "handler" in arguments else WAIT_MAX_S)
     except (AegisError, TimeoutError) as error:
         return error
     return None

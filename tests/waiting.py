@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-PATIENCE_S = 100.0
+WAIT_MAX_S = 100.0
 """Only what hangs takes this long, however busy the machine is."""
 
 
-def wait_until(condition: Callable[[], bool], what: str, seconds: float = PATIENCE_S) -> None:
+def wait_until(condition: Callable[[], bool], what: str, seconds: float = WAIT_MAX_S) -> None:
     """Return as soon as the condition holds; fail with `what` at the deadline."""
     deadline = time.monotonic() + seconds
     while not condition():

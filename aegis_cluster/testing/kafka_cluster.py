@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-class _Keeper:
+class _ClusterProcess:
     """The process that looks after the nodes. It kills them when its input ends."""
 
     def __init__(self, directory: str) -> None:
@@ -70,7 +70,7 @@ class ClusterBroker:
 
     node_id: int
     address: str
-    _keeper: _Keeper = field(repr=False)
+    _keeper: _ClusterProcess = field(repr=False)
 
     def kill(self) -> None:
         """End its processes as `kill -9` does. Its files stay."""
@@ -98,7 +98,7 @@ class KafkaCluster(KafkaBroker):
     """Running brokers. A new topic has three replicas."""
 
     brokers: tuple[ClusterBroker, ...]
-    _keeper: _Keeper = field(repr=False)
+    _keeper: _ClusterProcess = field(repr=False)
 
     def leader(self, topic: str, partition: int = 0) -> ClusterBroker:
         """The broker that leads a partition; during an election, the next one."""
@@ -123,18 +123,18 @@ def kafka_cluster(*, directory: Path | None = None, **keywords: Any) -> Iterator
     those of `kafka_broker`."""
     options = KafkaOptions.of(keywords)
     with tempfile.TemporaryDirectory(prefix="aegis-kafka-", dir=directory) as data:
-        keeper = _Keeper(data)
+        keeper = _ClusterProcess(data)
         try:
             settings = asdict(options.settings)
-            told = keeper.ask("up", options.brokers, options.port, options.http, settings)
+            started = keeper.ask("up", options.brokers, options.port, options.http, settings)
             brokers = tuple(
                 ClusterBroker(node_id, address, keeper)
-                for node_id, address in enumerate(told["kafka"], start=1)
+                for node_id, address in enumerate(started["kafka"], start=1)
             )
-            with StreamingEngine.connect(told["nodes"], config=StreamingConfig()) as engine:
+            with StreamingEngine.connect(started["nodes"], config=StreamingConfig()) as engine:
                 options.create_in(engine)
-                servers = ",".join(told["kafka"])
-                urls = ",".join(told["http"])
+                servers = ",".join(started["kafka"])
+                urls = ",".join(started["http"])
                 yield KafkaCluster(
                     servers,
                     engine,

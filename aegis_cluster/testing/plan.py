@@ -124,9 +124,9 @@ class TransactionLoad:
     restarts: bool = False
     """Whether all nodes except one restart before the last read, and build their state from the
     compacted logs."""
-    troubles: tuple[str, ...] = ("freeze", "freeze", "crash", "zombie", "frozen zombie")
+    fault_kinds: tuple[str, ...] = ("freeze", "freeze", "crash", "zombie", "frozen zombie")
     """The faults of clients; see `TransactionRun`."""
-    trouble_every_us: int = 700 * MS
+    fault_every_us: int = 700 * MS
     """The mean time between two such faults."""
     repeated: float = 0.05
     """The share of requests that are delivered a second time."""
@@ -334,7 +334,7 @@ def add_transactions(plan: Plan, rng: random.Random) -> None:
         accounts=rng.choice((2, 3)),
         timeout_ms=rng.choice((1_000, 2_000, 6_000)),
         aborted=rng.choice((0.05, 0.3)),
-        trouble_every_us=rng.choice((500, 2_000)) * MS,
+        fault_every_us=rng.choice((500, 2_000)) * MS,
         repeated=rng.choice((0.0, 0.03, 0.1)),
         repeated_us=rng.choice((5, 5, 5, 60)) * SECOND,
         restarts=rng.random() < 0.5,

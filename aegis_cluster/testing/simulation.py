@@ -35,7 +35,7 @@ from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.cluster import controller, metadata_table
 from aegis_cluster.errors import InvariantBroken
 from aegis_cluster.storage.files import runs
-from aegis_cluster.testing.load.clients import Asker, Producer, Reader, Topic, TopicMaker
+from aegis_cluster.testing.load.clients import Asker, LoadTopic, Producer, ReadingClient, TopicMaker
 from aegis_cluster.testing.load.events import EVENTS, EventWriter, lost_event, stored_events
 from aegis_cluster.testing.load.lease import Holder, LeaseService
 from aegis_cluster.testing.load.passing import PASSING, PassingTopic
@@ -154,7 +154,7 @@ class Simulation:
         self.network = Network(self.scheduler, self._generator())
         self.watch = ReplicaWatch(lambda: self.scheduler.now_us // MS)
         self.history = History(expires=plan.expires)
-        self.topic = Topic("numbers")
+        self.topic = LoadTopic("numbers")
         self.report = Report(seed)
         self.interruptions = Interruptions(
             self.scheduler, random.Random(f"threads {seed}"), plan.interrupted
@@ -185,12 +185,12 @@ class Simulation:
                 network=self.network,
                 client=self._client,
             )
-        self.events = Topic(EVENTS)
+        self.events = LoadTopic(EVENTS)
         self.event_writer: EventWriter | None = None
         self.passing: PassingTopic | None = None
         self.lease: LeaseService | None = None
         self.producers: list[Producer] = []
-        self.readers: list[Reader] = []
+        self.readers: list[ReadingClient] = []
         self.askers: list[Asker] = []
         self._sessions = 0
         self._writing = False
@@ -338,7 +338,7 @@ class Simulation:
             task.result()
         return is_done
 
-    def _make_topic(self, topic: Topic, **wanted: Any) -> None:
+    def _make_topic(self, topic: LoadTopic, **wanted: Any) -> None:
         name = topic.name
         config = TopicConfig(**wanted)
         admin = TopicMaker(topics={name: topic}, wanted={name: config}, **self._client())
@@ -376,17 +376,17 @@ class Simulation:
         for index in range(plan.producers):
             self.producers.append(self._new_producer())
             self.scheduler.after(0, self._write_on, index, self.scheduler.now_us)
-        self.readers = [Reader(**self._client()) for _ in range(plan.readers)]
+        self.readers = [ReadingClient(**self._client()) for _ in range(plan.readers)]
         if self.transactions is not None:
             self.transactions.begin()
         if plan.events:
             self.event_writer = EventWriter(**self._client())
         if plan.passing:
-            client = {**self._client(), "topic": Topic(PASSING)}
+            client = {**self._client(), "topic": LoadTopic(PASSING)}
             self.passing = PassingTopic(deleted=self.watch.deleted, **client)
         for workload in self.workloads.values():
             workload.begin()
-            self.scheduler.after(SECOND // 2, workload.trouble)
+            self.scheduler.after(SECOND // 2, workload.inject_fault)
         if plan.lease_us:
             self._begin_lease()
         if not plan.pause_to_us:  # requests for offsets would keep every log awake
@@ -443,7 +443,7 @@ class Simulation:
             self.lease.stop()
         self.adversary.heal()
         if self.transactions is not None:
-            self.transactions.stop_trouble()
+            self.transactions.stop_faults()
         for workload in self.workloads.values():
             if workload.longer_us:
                 self.scheduler.after(workload.longer_us, workload.calm)
@@ -608,7 +608,7 @@ class Simulation:
         if not self._wait(deadline_us, lambda: len(asker.ends) == len(everything)):
             self._stuck("nobody answers for the end of the log")
             return
-        reader = Reader(**self._client())
+        reader = ReadingClient(**self._client())
         readers = [reader, *self.readers]
         if not self._wait(
             deadline_us,

@@ -71,7 +71,7 @@ _CHANGELOG: Final = ""
 
 
 @dataclass(frozen=True, slots=True)
-class _Batch:
+class _InputBatch:
     offsets: list[int]
     timestamps: list[int]
     keys: list[Any]
@@ -112,7 +112,7 @@ class TopologyTestDriver:
         self._tasks: dict[tuple[str, int], Task] = {}
         self._ends: dict[tuple[str, int], int] = defaultdict(int)
         self._inputs: dict[tuple[str, int], dict[int, ReceivedMessage]] = defaultdict(dict)
-        self._waiting: deque[tuple[str, int, _Batch]] = deque()
+        self._waiting: deque[tuple[str, int, _InputBatch]] = deque()
         self._outputs: dict[str, list[Message]] = defaultdict(list)
         self._clock_ms = 0
         self._present_ms = NO_TIME
@@ -210,14 +210,14 @@ class TopologyTestDriver:
                 f" {', '.join(self._topology.source_topics)}."
             )
         self._idle_ms = 0
-        by_partition: dict[int, _Batch] = {}
+        by_partition: dict[int, _InputBatch] = {}
         for key, value, time, given in rows:
             name, marks = encode_key(key)
             chosen = 0 if name is None else partition_for(name, self._partitions)
             number = chosen if partition is None else partition
             if not 0 <= number < self._partitions:
                 raise Misuse(f"partition = {number}; the driver has {self._partitions}.")
-            batch = by_partition.setdefault(number, _Batch([], [], [], []))
+            batch = by_partition.setdefault(number, _InputBatch([], [], [], []))
             data, headers = encode_payload(value)
             batch.encoded.append((data, [*headers, *to_row(b"", 0, None, given)[3]]))
             self._append(
@@ -226,7 +226,9 @@ class TopologyTestDriver:
         for number, batch in sorted(by_partition.items()):
             self._waiting.append((topic, number, batch))
 
-    def _append(self, topic: str, partition: int, batch: _Batch, row: tuple[Any, Any, int]) -> None:
+    def _append(
+        self, topic: str, partition: int, batch: _InputBatch, row: tuple[Any, Any, int]
+    ) -> None:
         source = topic, partition
         offset = self._ends[source]
         self._ends[source] += 1
@@ -376,7 +378,7 @@ class TopologyTestDriver:
         context.run(PAUSES_BEFORE_AWAITING.set, False)
         _awaited(work, context)
 
-    def _collect(self, task: Task, batch: _Batch | None = None) -> None:
+    def _collect(self, task: Task, batch: _InputBatch | None = None) -> None:
         """Send everything that a running processor would commit."""
         cycle = Cycle(self._layout, self._original)
         cycle.add(task, batch)
@@ -400,10 +402,10 @@ class TopologyTestDriver:
         return original
 
     def _loop_back(self, topic: str, partition: int | None, records: Encoded) -> None:
-        batches: dict[int, _Batch] = {}
+        batches: dict[int, _InputBatch] = {}
         for time, key, value, _ in records.rows():
             number = partition_for(key or b"", self._partitions) if partition is None else partition
-            batch = batches.setdefault(number, _Batch([], [], [], []))
+            batch = batches.setdefault(number, _InputBatch([], [], [], []))
             self._append(topic, number, batch, (decode_key(key, ()), value, time))
         self._waiting.extend((topic, number, batch) for number, batch in sorted(batches.items()))
 

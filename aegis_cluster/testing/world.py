@@ -25,7 +25,7 @@ from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.location import BOOTSTRAP_VARIABLE, set_default_location
 from aegis_cluster.errors import Misuse
-from aegis_cluster.testing.load.clients import Topic
+from aegis_cluster.testing.load.clients import LoadTopic
 from aegis_cluster.testing.plan import (
     CLIENT_FAULT,
     GATEWAY_FAULT,
@@ -112,7 +112,7 @@ class World:
             scheduler=self.scheduler,
             network=self.network,
             nodes=self.nodes,
-            operations=Operations(self.nodes, Topic("")),
+            operations=Operations(self.nodes, LoadTopic("")),
         )
         self.scheduler.after(SECOND, adversary.begin)  # after the cluster has started
         return adversary

@@ -49,17 +49,17 @@ class Absence:
 
     async def come_back(self, engine: StreamingEngine) -> str | None:
         """Look for the message, and remove all traces. Returns what is wrong, if anything."""
-        has_come, was_told = False, self._was_refused
+        has_come, was_notified = False, self._was_refused
         try:
             async with self._reader(engine) as reader:
                 has_come = bool(await reader.poll(timeout=WAIT_S))
         except OffsetOutOfRange:
-            was_told = True
-        was_told |= await self._clean_up(engine)
+            was_notified = True
+        was_notified |= await self._clean_up(engine)
         await engine.delete_topic(self.topic)
         if self.is_kept:
             return None if has_come else f"{self.what} does not come back"
-        return None if has_come or was_told else f"{self.what} is gone, and nobody was told"
+        return None if has_come or was_notified else f"{self.what} is gone, and nobody was told"
 
     async def _clean_up(self, engine: StreamingEngine) -> bool:
         """Delete what has read the topic. Returns whether it has left a dead letter."""

@@ -14,9 +14,9 @@ from chaos.age.findings import Finding
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from chaos.age.census import Census
+    from chaos.age.usage import Usage
 
-CENSUSES_MIN: Final = 9
+USAGES_MIN: Final = 9
 RISES_MIN: Final = 6
 """Fewer steps up are not a trend: leaderships have moved, or outages have filled a small table."""
 DIGITS_BYTES: Final = 100
@@ -37,11 +37,11 @@ def keeps_rising(series: Sequence[int], noise: int = 0) -> bool:
     )
 
 
-def growing(censuses: Sequence[Census]) -> Iterator[Finding]:
+def growing(usages: Sequence[Usage]) -> Iterator[Finding]:
     """A finding for each figure that keeps rising."""
-    if len(censuses) < CENSUSES_MIN:
-        raise ValueError(f"{len(censuses)} censuses show no trend; it takes {CENSUSES_MIN}.")
-    for figure in censuses[-1]:
-        series = [census[figure] for census in censuses]
+    if len(usages) < USAGES_MIN:
+        raise ValueError(f"{len(usages)} censuses show no trend; it takes {USAGES_MIN}.")
+    for figure in usages[-1]:
+        series = [usage[figure] for usage in usages]
         if keeps_rising(series, DIGITS_BYTES if figure.what.startswith("bytes") else 0):
             yield Finding(figure.checker, f"{figure.owner}: {figure.what} grow: {series}")

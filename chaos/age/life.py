@@ -16,9 +16,9 @@ from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import AegisError
 from aegis_cluster.testing.plan import SMALL_STORE
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
-from chaos.age.census import work_of
 from chaos.age.findings import Finding
 from chaos.age.residents import KEYS
+from chaos.age.usage import work_of
 
 if TYPE_CHECKING:
     import asyncio
@@ -36,7 +36,7 @@ DAY_S: Final = 86_400
 REST_DAYS: Final = (7.5, 9.5)
 """The time between two bursts: longer than the default retention, and than a transactional id is
 remembered."""
-PATIENCE_S: Final = 60
+WAIT_MAX_S: Final = 60
 """The time in which a healthy cluster has done anything that is asked of it."""
 ANSWERED_S: Final = 2
 """The time after which nodes have answered all requests that wait for news."""
@@ -127,7 +127,7 @@ class Life:
 
     def until(self, holds: Callable[[], bool]) -> bool:
         """Run until `holds` returns True; return False if that takes too long."""
-        deadline = self.world.now + PATIENCE_S
+        deadline = self.world.now + WAIT_MAX_S
         while not holds() and self.world.now < deadline:
             self.wait(0.05)
         return holds()

@@ -44,22 +44,24 @@ def held(
     waiting = deque(("", holder, root) for holder, root in roots)
     seen: dict[int, object] = {}
     while waiting:
-        part, holder, one = waiting.popleft()
-        kind: type = type(one)
-        if kind in _PLAIN or id(one) in seen or _is_outside(kind) or issubclass(kind, without):
+        part, holder, current = waiting.popleft()
+        kind: type = type(current)
+        if kind in _PLAIN or id(current) in seen or _is_outside(kind) or issubclass(kind, without):
             continue
-        seen[id(one)] = one
-        if isinstance(one, _DATA):
-            found[part + holder] += len(one) // UNIT_BYTES
+        seen[id(current)] = current
+        if isinstance(current, _DATA):
+            found[part + holder] += len(current) // UNIT_BYTES
         elif kind.__module__.endswith(".compiled_codec"):  # its buffers are no attributes
-            found[part + holder] += 1 + getattr(one, "size", 0) // UNIT_BYTES
-            waiting += ((part, holder, value) for value in gc.get_referents(one))
-        elif _is_ours(kind.__module__) and not isinstance(one, (tuple, *_CONTAINERS)):
+            found[part + holder] += 1 + getattr(current, "size", 0) // UNIT_BYTES
+            waiting += ((part, holder, value) for value in gc.get_referents(current))
+        elif _is_ours(kind.__module__) and not isinstance(current, (tuple, *_CONTAINERS)):
             found[part + holder] += 1
-            part = part_of(one) or part
-            waiting += ((part, f"{kind.__name__}.{name}", value) for name, value in _fields(one))
+            part = part_of(current) or part
+            waiting += (
+                (part, f"{kind.__name__}.{name}", value) for name, value in _fields(current)
+            )
         else:
-            referents = _referents(one)
+            referents = _referents(current)
             found[part + holder] += len(referents)
             waiting += ((part, holder, value) for value in referents)
     return found
@@ -74,8 +76,8 @@ def shared_roots() -> Iterator[tuple[str, object]]:
     """The containers in the product's modules and classes, which all processes share here."""
     for name, module in sorted(sys.modules.items()):
         if _is_ours(name):
-            own = [x for x in vars(module).values() if type(x) is type and x.__module__ == name]
-            places: list[ModuleType | type] = [module, *own]
+            classes = [x for x in vars(module).values() if type(x) is type and x.__module__ == name]
+            places: list[ModuleType | type] = [module, *classes]
             for place in places:
                 for attribute, value in vars(place).items():
                     if isinstance(value, _CONTAINERS) and not attribute.startswith(_NOT_SHARED):
@@ -95,17 +97,17 @@ def _is_outside(kind: type) -> bool:
     return is_simulated and not issubclass(kind, asyncio.Task)
 
 
-def _referents(one: object) -> list[Any]:
-    if isinstance(one, FunctionType):  # not its globals
-        return [one.__closure__, one.__defaults__]
-    return gc.get_referents(one)
+def _referents(holder: object) -> list[Any]:
+    if isinstance(holder, FunctionType):  # not its globals
+        return [holder.__closure__, holder.__defaults__]
+    return gc.get_referents(holder)
 
 
-def _fields(one: object) -> Iterator[tuple[str, object]]:
-    yield from getattr(one, "__dict__", {}).items()
-    for name in _slots(type(one)):  # type: ignore[arg-type]
+def _fields(holder: object) -> Iterator[tuple[str, object]]:
+    yield from getattr(holder, "__dict__", {}).items()
+    for name in _slots(type(holder)):  # type: ignore[arg-type]
         with suppress(AttributeError):  # it is not set
-            yield name, getattr(one, name)
+            yield name, getattr(holder, name)
 
 
 @cache

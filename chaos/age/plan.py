@@ -19,8 +19,8 @@ from aegis_cluster.kafka import leaders
 from aegis_cluster.kafka.groups import membership
 from aegis_cluster.raft import log as raft_log
 from aegis_cluster.testing.simulation import replaced
-from chaos.age import absences, kafka_users, residents, troubles, visitors
-from chaos.age.growth import CENSUSES_MIN
+from chaos.age import absences, kafka_users, outages, residents, visitors
+from chaos.age.growth import USAGES_MIN
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from chaos.age.life import Life
 
     Visitor = Callable[[StreamingEngine, str, str], Coroutine[Any, Any, None]]
-    Trouble = Callable[[Life], None]
+    Outage = Callable[[Life], None]
 
 YOUTH: Final = 4
 """The bursts in which caches and tables fill up, so that nothing is measured."""
@@ -72,13 +72,13 @@ ABSENCES: Final = (
     absences.Shortened,
     absences.GroupAway,
 )
-TROUBLES: Final = (
-    troubles.no_majority,
-    troubles.no_network,
-    troubles.node_away,
-    troubles.full_disks,
-    troubles.no_free_byte,
-    troubles.few_descriptors,
+OUTAGES: Final = (
+    outages.no_majority,
+    outages.no_network,
+    outages.node_away,
+    outages.full_disks,
+    outages.no_free_byte,
+    outages.few_descriptors,
 )
 
 
@@ -87,11 +87,11 @@ class Plan:
     """The settings of one run; by default, with nobody in it."""
 
     nodes: int = 3
-    bursts: int = YOUTH + CENSUSES_MIN
+    bursts: int = YOUTH + USAGES_MIN
     residents: tuple[type[residents.Resident], ...] = ()
     visitors: tuple[Visitor, ...] = ()
     absences: tuple[type[absences.Absence], ...] = ()
-    troubles: dict[int, Trouble] = field(default_factory=dict)
+    outages: dict[int, Outage] = field(default_factory=dict)
     """By the burst that they come before."""
 
 
@@ -99,17 +99,17 @@ def draw_plan(seed: int) -> Plan:
     """Everybody takes part. The seed chooses the kind of the run, and when its troubles come."""
     rng, kind = random.Random(f"old age {seed}"), KINDS[seed % len(KINDS)]
     plan = Plan(residents=RESIDENTS, visitors=VISITORS, absences=ABSENCES)
-    later: list[Trouble] = [*TROUBLES]
+    later: list[Outage] = [*OUTAGES]
     if kind == "calm":
-        plan.nodes, later = 1, [troubles.full_disks]
+        plan.nodes, later = 1, [outages.full_disks]
     elif kind == "stormy":
         plan.nodes, later = 1, []
-        plan.troubles = dict.fromkeys(range(plan.bursts), troubles.no_network)
+        plan.outages = dict.fromkeys(range(plan.bursts), outages.no_network)
     elif kind == "long":
-        plan.bursts += 2 * CENSUSES_MIN
-        later += [*TROUBLES, troubles.lived_outage]
-    plan.troubles.update(zip(rng.sample(range(YOUTH, plan.bursts), len(later)), later, strict=True))
-    plan.troubles[0] = troubles.power_cut
+        plan.bursts += 2 * USAGES_MIN
+        later += [*OUTAGES, outages.lived_outage]
+    plan.outages.update(zip(rng.sample(range(YOUTH, plan.bursts), len(later)), later, strict=True))
+    plan.outages[0] = outages.power_cut
     return plan
 
 

@@ -20,18 +20,18 @@ from aegis_cluster.testing.simulator.gateways import SimulatedGateway
 from aegis_cluster.testing.simulator.scheduler import Runaway
 from aegis_cluster.testing.world import simulated
 from chaos.age import visitors
-from chaos.age.census import Census
 from chaos.age.findings import CHECKERS, Finding
 from chaos.age.growth import growing
 from chaos.age.life import DAY_S, Life, Stuck
 from chaos.age.plan import YOUTH, draw_plan, small_limits
+from chaos.age.usage import Usage
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from aegis_cluster.engine import StreamingEngine
     from chaos.age.absences import Absence
-    from chaos.age.plan import Plan, Trouble
+    from chaos.age.plan import Outage, Plan
 
 ABSENCES: Final = {0: 2, 2: YOUTH}
 """The bursts before which readers leave, and those before which they return, 15 days later or more.
@@ -44,12 +44,12 @@ class AgeReport(Report):
     """The result of a run. Known faults are among the findings, but do not fail it."""
 
     findings: list[Finding] = field(default_factory=list)
-    censuses: list[Census] = field(default_factory=list)
+    usages: list[Usage] = field(default_factory=list)
 
     @property
     def known(self) -> list[str]:
         """The known faults that the run has shown."""
-        return sorted({one.known_as for one in self.findings if one.known_as})
+        return sorted({finding.known_as for finding in self.findings if finding.known_as})
 
 
 def run_seed(
@@ -66,7 +66,7 @@ def run_seed(
     ):
         life = Life(world)
         try:
-            _Months(life, plan, Path(directory), report.censuses).run(notify)
+            _Months(life, plan, Path(directory), report.usages).run(notify)
         except Stuck as error:
             life.find("the run cannot go on", error)
         except (Runaway, MemoryError) as error:
@@ -86,11 +86,11 @@ def run_seed(
 class _Months:
     """The course of one run."""
 
-    def __init__(self, life: Life, plan: Plan, directory: Path, censuses: list[Census]) -> None:
+    def __init__(self, life: Life, plan: Plan, directory: Path, usages: list[Usage]) -> None:
         self._life = life
         self._plan = plan
         self._directory = directory
-        self._censuses = censuses
+        self._usages = usages
         self._absences: list[Absence] = []
         life.begin("the start")
         self._host = life.connect("host")
@@ -104,21 +104,21 @@ class _Months:
                 self._come_back()
             if burst in ABSENCES:
                 self._leave()
-            if burst in plan.troubles:
-                self._suffer(plan.troubles[burst])
+            if burst in plan.outages:
+                self._suffer(plan.outages[burst])
             life.begin("a burst")
             life.work()
             self._visit(burst)
             life.begin("a rest")
             life.rest()
             if burst >= YOUTH:
-                self._censuses.append(self._count())
+                self._usages.append(self._count())
             if (burst + 1) % BURSTS_A_MONTH == 0:
                 day = life.world.now / DAY_S
                 notify(f"seed {life.world.seed}: day {day:.0f}, burst {burst + 1} of {plan.bursts}")
         life.begin("the last burst")
         life.work()
-        life.findings += growing(self._censuses)
+        life.findings += growing(self._usages)
 
     def _settle(self) -> None:
         life = self._life
@@ -134,9 +134,9 @@ class _Months:
         self._absences = [kind() for kind in self._plan.absences]
         self._life.do_all(absence.leave for absence in self._absences)
 
-    def _suffer(self, trouble: Trouble) -> None:
-        self._life.begin(trouble.__name__)
-        trouble(self._life)
+    def _suffer(self, outage: Outage) -> None:
+        self._life.begin(outage.__name__)
+        outage(self._life)
         self._life.work()
 
     def _come_back(self) -> None:
@@ -161,18 +161,18 @@ class _Months:
         life.do(visits)
         life.results([hosted])
 
-    def _count(self) -> Census:
-        life, census = self._life, Census()
+    def _count(self) -> Usage:
+        life, usage = self._life, Usage()
         for node in life.world.nodes:
-            census.count_disk(node)
-        census.count_shards(life.elder)
+            usage.count_disk(node)
+        usage.count_shards(life.elder)
         for gateway in life.elder.gateways:
             if isinstance(gateway, SimulatedGateway) and gateway.program is not None:
-                census.count_program("gateway", gateway.program, gateway._server.factory)
+                usage.count_program("gateway", gateway.program, gateway._server.factory)
         for client in life.clients:
             if client.is_counted:
-                census.count_program(client.program.name, client.program, client.engine)
-        census.count_directory(self._directory)
-        census.count_modules()
-        life.do(census.count_records)
-        return census
+                usage.count_program(client.program.name, client.program, client.engine)
+        usage.count_directory(self._directory)
+        usage.count_modules()
+        life.do(usage.count_records)
+        return usage

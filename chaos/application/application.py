@@ -18,7 +18,7 @@ from chaos.application.shop import ROUND, Order, Shop
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-PATIENCE_S: Final = 75
+WAIT_MAX_S: Final = 75
 """How long a result may take to become right. It outlasts the transaction of a killed program."""
 KNOWN_S, KNOWN_BEHIND_S = 1, 12
 """The same for a known fault, in a result with and without the newest order. This saves time."""
@@ -118,7 +118,7 @@ class Application:
         finding = self.finding(feature.name, ", ".join(wrong), str([*wrong.values()]))
         is_behind = len(self.shop.placed) - 1 in wrong.get("lacks new", ())
         known_s = KNOWN_BEHIND_S if is_behind else KNOWN_S
-        if self.cluster.world.now - began < (known_s if known_as(finding) else PATIENCE_S):
+        if self.cluster.world.now - began < (known_s if known_as(finding) else WAIT_MAX_S):
             return True
         self._fail(feature, finding)
         return False

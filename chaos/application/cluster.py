@@ -16,7 +16,7 @@ from aegis_cluster.broker.maintenance import compaction
 from aegis_cluster.cli.app import app
 from aegis_cluster.cluster import controller
 from aegis_cluster.errors import GroupNotEmpty, SubscriptionInUse
-from aegis_cluster.testing.load.clients import Topic
+from aegis_cluster.testing.load.clients import LoadTopic
 from aegis_cluster.testing.simulation import replaced
 from aegis_cluster.testing.simulator.machine import new_disk
 from aegis_cluster.testing.simulator.node import bootstrap_of
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-PATIENCE_S: Final = 90
+WAIT_MAX_S: Final = 90
 FOR_SPEED: Final = ((controller, "INTERNAL_PARTITIONS", 1), (compaction, "EVERY_MS", 200))
 
 
@@ -69,7 +69,7 @@ class Cluster(Users):
 
     def is_whole(self) -> bool:
         """Whether all nodes are members, and all replicas are where they belong."""
-        operations = Operations(self.world.nodes, Topic(""))
+        operations = Operations(self.world.nodes, LoadTopic(""))
         leader = operations.controller()
         if leader is None or leader.table.is_moving:
             return False
@@ -86,7 +86,7 @@ class Cluster(Users):
 
         program = program or self._admin
         task = program.start(wait())
-        program.run_until(task.done, within_us=PATIENCE_S * SECOND)
+        program.run_until(task.done, within_us=WAIT_MAX_S * SECOND)
         return task.result()
 
     def sleep(self, seconds: float) -> None:
@@ -97,7 +97,7 @@ class Cluster(Users):
         self.world.scheduler.skip(seconds * SECOND)
 
     def until(self, what: str, is_true: Callable[[], object], every_s: float = 0.25) -> None:
-        deadline = self.world.now + PATIENCE_S
+        deadline = self.world.now + WAIT_MAX_S
         while not is_true():
             if self.world.now > deadline:
                 raise TimeoutError(f"Waited in vain until {what}.")

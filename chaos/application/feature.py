@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 CONFIG: Final = StreamingConfig(consumer=ConsumerSettings(session_timeout_ms=3_000))
 """Simulated nodes notice a killed member only at the end of its session."""
 
-Fact = tuple[int, Any]
+ResultRow = tuple[int, Any]
 """The number of an order, and what a result says about it. Results are lists of these rather than
 sums, so that a wrong one shows which input it lacks or has twice."""
 
@@ -51,11 +51,11 @@ class Feature:
         """The program, as a user would write it from the manual."""
         raise NotImplementedError
 
-    def result(self) -> Iterable[Fact]:
+    def result(self) -> Iterable[ResultRow]:
         """Read what the program has made."""
         raise NotImplementedError
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         """Compute the same from the inputs."""
         return [(order.number, order.customer) for order in self.inputs()]
 

@@ -29,8 +29,8 @@ def differences(feature: Feature) -> dict[str, list[int]]:
     have, want = Counter(feature.result()), Counter(feature.expected())
     missing = {number for number, _ in want - have}
     verbs = dict.fromkeys(missing, "lacks")
-    for fact in have - want:
-        verbs[fact[0]] = "alters" if fact[0] in missing else "repeats" if fact in want else "keeps"
+    for row in have - want:
+        verbs[row[0]] = "alters" if row[0] in missing else "repeats" if row in want else "keeps"
     symptoms = defaultdict(list)
     for number, verb in sorted(verbs.items()):
         symptoms[f"{verb} {_kind_of(feature, number)}"].append(number)

@@ -43,8 +43,8 @@ class Backups(Workload):
     watch: BackupWatch
     fail_cluster: Callable[[], None]
     """The simulation sets these."""
-    troubles: tuple[str, ...] = ("kill", "close", "pause", "pause")
-    trouble_every_us = 3 * SECOND
+    fault_kinds: tuple[str, ...] = ("kill", "close", "pause", "pause")
+    fault_every_us = 3 * SECOND
     passing = (Refused,)
     takers = 2
     rests_s: tuple[float, ...] = (0.05, 0.4, 2.5)
@@ -88,9 +88,9 @@ class Backups(Workload):
 
     async def _take(self, engine: StreamingEngine) -> None:
         begun_turn = self.watch.turn
-        made = await create.create_backup(engine.cluster, self.archive, timeout_s=10)
-        if made.name in backup_names(self.archive):
-            self.watch.violations += self.watch.check(self.archive, made.name, begun_turn)
+        manifest = await create.create_backup(engine.cluster, self.archive, timeout_s=10)
+        if manifest.name in backup_names(self.archive):
+            self.watch.violations += self.watch.check(self.archive, manifest.name, begun_turn)
             self.counts["backups"] += 1
 
     async def _prune_again(self) -> None:
@@ -153,7 +153,7 @@ class SlowCuts(Backups):
     takers = 1
     rests_s = (0.02,)
     lates_s = (0.0, 0.0, 0.05, 0.1, 0.15, 0.5)
-    troubles = ()
+    fault_kinds = ()
     disturbed: Mapping[object, float] = {}
     disturbed_otherwise = 0.0
 
@@ -164,7 +164,7 @@ class SlowCopies(Backups):
     takers = 1
     rests_s = (0.3, 0.7, 2.5)
     lates_s = (0.0,)
-    troubles = ()
+    fault_kinds = ()
     longer_us = 2 * SECOND
     disturbed: Mapping[object, float] = {}
     disturbed_otherwise = 0.0
@@ -188,5 +188,5 @@ class Killed(Backups):
     """Commands that are killed often."""
 
     rests_s = (0.05,)
-    troubles = ("kill",)
+    fault_kinds = ("kill",)
     disturbed_otherwise, cluster_share = 0.03, 0.0

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from aegis_cluster.broker.context import ShardContext
-    from aegis_cluster.node.bootstrap.empty_node import Admission
+    from aegis_cluster.node.bootstrap.empty_node import ClusterEntry
     from aegis_cluster.node.directory.identity import Identity
     from aegis_cluster.testing.simulator.program import Program
     from aegis_cluster.testing.simulator.programs import Programs
@@ -66,7 +66,7 @@ class FormingNode(SimulatedNode):
 
     process_kind = FormingProcess
     programs: Programs
-    on_entry: Callable[[FormingNode, Admission], None]
+    on_entry: Callable[[FormingNode, ClusterEntry], None]
     on_roll_call: Callable[[FormingNode], None]
 
     def __init__(self, **options: Any) -> None:
@@ -126,7 +126,7 @@ class FormingNode(SimulatedNode):
         seeker = Seeker(self.empty_node, endpoints, lambda _: None)
         self._seeker = self.programs.start(seeker.seek(), f"{self.name} with an empty disk")
 
-    def _store(self, entry: Admission) -> None:
+    def _store(self, entry: ClusterEntry) -> None:
         enter_cluster(self.disk, Path(self.directory), self._others, *entry)
         self.on_entry(self, entry)
         self.scheduler.after(self.rng.randrange(300 * MS), self._start_shards, self.empty_node)

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable
 
-    from aegis_cluster.node.bootstrap.empty_node import Admission
+    from aegis_cluster.node.bootstrap.empty_node import ClusterEntry
     from aegis_cluster.testing.simulator.node import DiskCopy, SimulatedNode
     from aegis_cluster.testing.simulator.program import Program
 
@@ -72,7 +72,7 @@ class Forming(Simulation):
         self._has_faults = True
         self._inits: dict[Program, asyncio.Task[None]] = {}
         self._was_asked = False
-        self._first: Admission | None = None
+        self._first: ClusterEntry | None = None
         """The entry of the node that has founded the newest cluster."""
         self._copies: dict[int, list[DiskCopy]] = {node.number: [] for node in self.nodes}
 
@@ -155,7 +155,7 @@ class Forming(Simulation):
             program.pause()
             self.scheduler.after(rng.randrange(SECOND), rng.choice((program.resume, program.kill)))
 
-    def _entered(self, node: FormingNode, entry: Admission) -> None:
+    def _entered(self, node: FormingNode, entry: ClusterEntry) -> None:
         self._note(f"node {node.number} enters cluster {entry.cluster_id}")
         if len(ids := self._cluster_ids()) > 1:
             self.watch.violations.append(f"there is a second cluster: {' and '.join(sorted(ids))}")

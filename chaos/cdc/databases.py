@@ -17,7 +17,7 @@ from aegis_cluster.host.orphans import die_with_parent
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from chaos.cdc.fold import Row
+    from chaos.cdc.feed_tables import Row
     from chaos.cdc.programs import Programs, Start
 
     Write = Callable[[Any, random.Random], None]

@@ -147,8 +147,8 @@ async def large_transactions_are_open(scene: Scene, rng: random.Random) -> None:
     hold_s = scene.database.hold_s
     await asyncio.gather(
         *(
-            _in_database(scene, partial(application.write_much, rng=one, hold_s=hold_s))
-            for one in (random.Random(rng.random()), random.Random(rng.random()))
+            _in_database(scene, partial(application.write_much, rng=generator, hold_s=hold_s))
+            for generator in (random.Random(rng.random()), random.Random(rng.random()))
         )
     )
 

@@ -5,19 +5,19 @@ from __future__ import annotations
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
-from chaos.cdc.fold import Fold, counted, difference
+from chaos.cdc.feed_tables import FeedTables, counted, difference
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from chaos.cdc.fold import Row
+    from chaos.cdc.feed_tables import Row
 
 
 class Judge:
     """Has the final tables of the database, and compares the feed and the copies with them."""
 
     def __init__(self, tables: Mapping[str, list[Row]], once: frozenset[str] = frozenset()) -> None:
-        self.fold = Fold(once)
+        self.feed_tables = FeedTables(once)
         self._columns = {table: [*rows[0]] for table, rows in tables.items() if rows}
         self._rows = counted(tables, self._columns)
         self._plain = counted(_plain(tables), self._columns)
@@ -29,7 +29,7 @@ class Judge:
 
     def feed_differs(self) -> list[str]:
         """A sentence for each table that differs in the feed, as far as it was read."""
-        return difference(self.fold.tables(self._columns), self._rows)
+        return difference(self.feed_tables.tables(self._columns), self._rows)
 
     def copy_differs(self, tables: Mapping[str, Iterable[Row]]) -> list[str]:
         """A sentence for each table that differs in a copy."""

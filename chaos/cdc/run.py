@@ -209,30 +209,33 @@ class Run:
         for address in self._database.copies:
             outcome.problems += await self._read_copy(judge, address, until)
         outcome.caught_up_s = time.monotonic() - begun
-        outcome.changes, outcome.snapshot_rows = judge.fold.changes, judge.fold.snapshot_rows
+        outcome.changes, outcome.snapshot_rows = (
+            judge.feed_tables.changes,
+            judge.feed_tables.snapshot_rows,
+        )
         if outcome.problems:
-            is_final = judge.fold.problems or await self._is_idle()
+            is_final = judge.feed_tables.problems or await self._is_idle()
             outcome.code = SAFETY if is_final else LIVENESS
 
     async def _read_feed(self, judge: Judge, until: float) -> list[str]:
         reading = SubscribeConfig(start=Offset.EARLIEST)
         differs = ["nothing was read"]
         async with self._stage.engine.subscribe(FEED, reading) as subscriber:
-            while differs and time.monotonic() < until and not judge.fold.problems:
+            while differs and time.monotonic() < until and not judge.feed_tables.problems:
                 messages = await subscriber.poll(5_000, timeout=0.5)
                 for change in map(change_from, messages):
                     if change is not None:
-                        judge.fold.add(change)
+                        judge.feed_tables.add(change)
                 if not messages:
                     differs = judge.feed_differs()
-        return [*judge.fold.problems, *differs]
+        return [*judge.feed_tables.problems, *differs]
 
     async def _read_copy(self, judge: Judge, address: str, until: float) -> list[str]:
         while differs := judge.copy_differs(await asyncio.to_thread(read_tables, address)):
             if time.monotonic() > until:
                 break
             await asyncio.sleep(COPY_S)
-        return [f"copy {kind_of(address)}: {one}" for one in differs]
+        return [f"copy {kind_of(address)}: {line}" for line in differs]
 
     async def _is_idle(self) -> bool:
         """Whether the feed and the copies have stopped changing."""
@@ -241,7 +244,7 @@ class Run:
         return await self._ends() == before
 
     async def _ends(self) -> tuple[object, ...]:
-        copies = [await asyncio.to_thread(read_tables, one) for one in self._database.copies]
+        copies = [await asyncio.to_thread(read_tables, copy) for copy in self._database.copies]
         return await self._stage.engine.offsets(FEED), copies
 
 
@@ -298,7 +301,9 @@ def main() -> int:
     add_keys_option(parser)
     options = parser.parse_args()
     seed = random.SystemRandom().randrange(10**6) if options.seed is None else options.seed
-    chosen = [one for one in DISTURBANCES if (options.only or "") in name_of(one)]
+    chosen = [
+        disturbance for disturbance in DISTURBANCES if (options.only or "") in name_of(disturbance)
+    ]
     if not chosen:
         parser.error(
             "--only: no disturbance has this text in its name; there are"

@@ -53,12 +53,12 @@ _COLUMNS: Final = [
 _COUNT, _ALL, _NO_NULLS = bytes([len(_COLUMNS)]), b"\xff" * 3, bytes(3)
 _TABLE_MAP: Final = _event(
     binlog.TABLE_MAP,
-    bytes(8) + b"\1d\0\1t\0" + _COUNT + bytes(one[0] for one in _COLUMNS)
-    + _sized(b"".join(one[1] for one in _COLUMNS)) + _NO_NULLS
-    + b"\4" + _sized(b"".join(_sized(b"c%d" % one) for one in range(len(_COLUMNS))))
+    bytes(8) + b"\1d\0\1t\0" + _COUNT + bytes(column[0] for column in _COLUMNS)
+    + _sized(b"".join(column[1] for column in _COLUMNS)) + _NO_NULLS
+    + b"\4" + _sized(b"".join(_sized(b"c%d" % index) for index in range(len(_COLUMNS))))
     + b"\1\1\x80" + b"\2\3\x2d\1\x2d" + b"\5\3\1\1a" + b"\6\3\1\1b" + b"\x08\1\1",
 )  # fmt: skip
-_REST: Final = b"".join(one[2] for one in _COLUMNS[1:])
+_REST: Final = b"".join(column[2] for column in _COLUMNS[1:])
 _ROW: Final = _NO_NULLS + _COLUMNS[0][2] + _REST
 _STEPS: Final = b"\0" + _sized(b"$.a[0]") + _sized(b"\5\x08\0")
 _PARTIAL: Final = b"\1\1" + _NO_NULLS + struct.pack("<I", len(_STEPS)) + _STEPS + _REST
@@ -119,12 +119,12 @@ _VALUES: Final = {
     1083: b"03:04:05", 2950: GTIDS[:36], 1007: b"{{1,NULL},{2,3}}",
 }  # fmt: skip
 _TUPLE: Final = struct.pack(">H", len(_VALUES)) + b"".join(
-    b"t" + struct.pack(">I", len(one)) + one for one in _VALUES.values()
+    b"t" + struct.pack(">I", len(value)) + value for value in _VALUES.values()
 )
 _OID: Final = struct.pack(">I", 7)
 _CHANGES: Final = [
     b"R" + _OID + b"public\0t\0d" + struct.pack(">H", len(_VALUES))
-    + b"".join(b"%cc%d\0" % (one == 23, one) + struct.pack(">Ii", one, -1) for one in _VALUES),
+    + b"".join(b"%cc%d\0" % (oid == 23, oid) + struct.pack(">Ii", oid, -1) for oid in _VALUES),
     b"I" + _OID + b"N" + _TUPLE,
     b"U" + _OID + b"O" + _TUPLE + b"N" + _TUPLE,
     b"D" + _OID + b"K" + _TUPLE,
@@ -135,7 +135,7 @@ STREAMS: Final = [
     in_parts(b"B" + struct.pack(">QqI", 9, 0, 5), *_CHANGES, b"C" + bytes(25)),
     in_parts(
         b"S" + struct.pack(">IB", 5, 1),
-        *(one[:1] + struct.pack(">I", 5) + one[1:] for one in _CHANGES),
+        *(change[:1] + struct.pack(">I", 5) + change[1:] for change in _CHANGES),
         b"E",
         b"A" + struct.pack(">II", 5, 6),
         b"c" + struct.pack(">IBQQq", 5, 0, 9, 17, 0),

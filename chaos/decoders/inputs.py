@@ -89,8 +89,8 @@ def overwritten(samples: Sequence[bytes]) -> Callable[[random.Random], bytes]:
 
 def mixed(samples: Sequence[bytes]) -> Callable[[random.Random], bytes]:
     """Make texts in which a few words are missing, or replaced by others of the samples."""
-    texts = [re.findall(rb"\w+|\W", one) for one in samples]
-    words = [word for one in texts for word in one] + [b"%d" % one for one in NUMBERS]
+    texts = [re.findall(rb"\w+|\W", sample) for sample in samples]
+    words = [word for text in texts for word in text] + [b"%d" % number for number in NUMBERS]
 
     def forge(rng: random.Random) -> bytes:
         text = list(rng.choice(texts))
@@ -108,9 +108,9 @@ def grafted(samples: Sequence[bytes]) -> Callable[[random.Random], bytes]:
     def places(parent: Any) -> list[tuple[Any, Any]]:
         keys = range(len(parent)) if isinstance(parent, list) else parent
         inner = (parent[key] for key in keys if isinstance(parent[key], list | dict))
-        return [(parent, key) for key in keys] + [one for each in inner for one in places(each)]
+        return [(parent, key) for key in keys] + [place for each in inner for place in places(each)]
 
-    donors = places([json.loads(one) for one in samples])
+    donors = places([json.loads(sample) for sample in samples])
     odd: tuple[Any, ...] = (None, True, -1, 0, 0.5, 2**64, "", "#", "http://[", [], {}, [[]])
 
     def forge(rng: random.Random) -> bytes:
@@ -135,4 +135,4 @@ def in_parts(*parts: bytes) -> bytes:
 
 
 def parts_of(data: bytes) -> list[bytes]:
-    return [one for one in data.split(b"\xfa\xfb") if one]
+    return [part for part in data.split(b"\xfa\xfb") if part]

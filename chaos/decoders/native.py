@@ -157,8 +157,10 @@ def _zmtp(kind: bytes) -> Callable[[bytes], Any]:
     def decode(data: bytes) -> None:
         whole, cut = zmtp.Zmtp(kind, 1 << 20), zmtp.Zmtp(kind, 1 << 20)
         step = 1 + len(data) // 23
-        pieces = [one for at in range(0, len(data), step) for one in cut.receive(data[at:][:step])]
-        assert whole.receive(data) == pieces, "it matters how the bytes are cut"
+        chunks = [
+            message for at in range(0, len(data), step) for message in cut.receive(data[at:][:step])
+        ]
+        assert whole.receive(data) == chunks, "it matters how the bytes are cut"
 
     return decode
 
@@ -172,7 +174,7 @@ def _message(data: bytes) -> None:
 
 
 def _kinds(parent: Any) -> list[Any]:
-    return [each for one in parent.__subclasses__() for each in (one, *_kinds(one))]
+    return [each for child in parent.__subclasses__() for each in (child, *_kinds(child))]
 
 
 MEMBER: Final = Member(NodeId(1), "one")
@@ -204,7 +206,7 @@ PACKAGE: Final = Package(
     RecordOffset(9),
     Membership((MEMBER,)),
 )
-MESSAGES: Final = [one for one in _kinds(base.Message) if one.__struct_fields__]
+MESSAGES: Final = [kind for kind in _kinds(base.Message) if kind.__struct_fields__]
 ZMTP: Final = b"".join(
     [
         zmtp.GREETING,
@@ -389,7 +391,7 @@ DECODERS: Final[dict[str, Decoder]] = {
         packed({event_frames.EVENTS_KEY: [["s", 0, bytes(16)]], event_frames.COMMITTED_KEY: 1}),
     ),
     "event": Decoder(
-        lambda data: [from_record("s", 0, 0, one) for one in decode_batch(_sealed(data))],
+        lambda data: [from_record("s", 0, 0, record) for record in decode_batch(_sealed(data))],
         FILE,
         [encode_batch(to_rows("s", [Event("Paid", {"a": 1}, metadata={"by": "x"})]))],
     ),

@@ -59,7 +59,9 @@ RECORDS: Final = [
 
 def _examine(kind: str, valid: bytes) -> Callable[[bytes], None]:
     def decode(data: bytes) -> None:
-        new, old = (SchemaSource(kind, one.decode(errors="replace"), ()) for one in (data, valid))
+        new, old = (
+            SchemaSource(kind, source.decode(errors="replace"), ()) for source in (data, valid)
+        )
         formats.answer(SchemaJob("text", (new,))).result()
         for job in (
             SchemaJob("faults", (new,)),
@@ -113,9 +115,9 @@ DECODERS: Final = {
     "Avro": Decoder(_examine(AVRO, AVRO_SCHEMA), INVALID, [AVRO_SCHEMA], grafted([AVRO_SCHEMA])),
     **{
         f"JSON Schema {number}": Decoder(
-            _examine(JSON, one), INVALID, [one], grafted([one] * 5 + JSON_SCHEMAS)
+            _examine(JSON, schema), INVALID, [schema], grafted([schema] * 5 + JSON_SCHEMAS)
         )
-        for number, one in enumerate(JSON_SCHEMAS, start=1)
+        for number, schema in enumerate(JSON_SCHEMAS, start=1)
     },
     ".proto": Decoder(_examine(PROTOBUF, PROTO), INVALID, [PROTO], mixed([PROTO])),
     "descriptor": Decoder(

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 R = TypeVar("R", bound=Response)
 T = TypeVar("T")
 
-PATIENCE_S: Final = 150.0
+WAIT_MAX_S: Final = 150.0
 """The longest wait for what a broker does in the background."""
 LAG_S: Final = 5.0
 """Kafka acknowledges some changes before it shows them, so it is asked again for this long."""
@@ -81,7 +81,7 @@ class Broker:
         """Return the first response that does not ask for another try."""
         wire = self.wire(client)
         return repeated(
-            lambda: wire.ask(request, version), lambda got: not has_code(got, _AGAIN), PATIENCE_S
+            lambda: wire.ask(request, version), lambda got: not has_code(got, _AGAIN), WAIT_MAX_S
         )
 
     def answer(self, call: Callable[[Broker], Any]) -> Any:
@@ -137,7 +137,7 @@ class Pair:
         work in the background; without it, ours has to be right at once."""
         self.steps.append(step)
         ours, kafkas = (
-            repeated(lambda broker=broker: broker.answer(call), until, PATIENCE_S)  # type: ignore[misc]
+            repeated(lambda broker=broker: broker.answer(call), until, WAIT_MAX_S)  # type: ignore[misc]
             for broker in self.brokers
         )
         if self._not_meant(ours, kafkas):

@@ -86,8 +86,8 @@ class ShareMember:
         return self._in_session(wire.ShareAcknowledgeRequest, fields | changes)
 
     def _in_session(self, kind: Callable[..., Any], fields: dict[str, Any]) -> Any:
-        own = {"group_id": self.group, "member_id": self.name}
-        request = kind(**own | {"share_session_epoch": self.session_epoch} | fields)
+        member_fields = {"group_id": self.group, "member_id": self.name}
+        request = kind(**member_fields | {"share_session_epoch": self.session_epoch} | fields)
         response = self.ask(request)
         if not response.error_code:
             self.session_epoch = request.share_session_epoch + 1

@@ -23,7 +23,7 @@ PROGRAMS: Final = Path(sys.prefix, "kubernetes", "bin")
 HELM: Final = Path(sys.prefix, "helm", "bin", "helm")
 DEBIAN: Final = Path(sys.prefix, "containerd")
 ZONE: Final = "zone-a"
-PATIENCE_S: Final = 600
+WAIT_MAX_S: Final = 600
 _VOLUMES: Final = 16
 _SOCKET: Final = "/run/containerd/containerd.sock"
 
@@ -74,10 +74,10 @@ _KUBELET: Final = {
 
 
 def until(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + WAIT_MAX_S
     while not condition():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"After {PATIENCE_S} s, still waiting for {what}.")
+            raise TimeoutError(f"After {WAIT_MAX_S} s, still waiting for {what}.")
         time.sleep(1)
 
 
@@ -101,10 +101,10 @@ def start(scratch: Path) -> None:
     os.chdir(scratch)
     _write_programs(scratch / "bin")
     path = os.pathsep.join(map(str, (scratch / "bin", PROGRAMS, HELM.parent, os.environ["PATH"])))
-    own = {"PATH": path, "HOME": str(scratch), "KUBECONFIG": str(scratch / "kubeconfig")}
+    variables = {"PATH": path, "HOME": str(scratch), "KUBECONFIG": str(scratch / "kubeconfig")}
     for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
         del os.environ[name]
-    os.environ.update(own)
+    os.environ.update(variables)
     _write_credentials(scratch)
     _write_settings(scratch)
     _daemon("containerd --config containerd.toml")

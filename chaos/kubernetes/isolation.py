@@ -32,7 +32,9 @@ def run_isolated(arguments: list[str]) -> int:
     """Run Python in new namespaces and control groups, which are gone when this returns."""
     with ExitStack() as stack:
         parents = control_groups.own_groups().values()
-        groups = [stack.enter_context(control_groups.child_group(it, "k8s")) for it in parents]
+        groups = [
+            stack.enter_context(control_groups.child_group(parent, "k8s")) for parent in parents
+        ]
         for weight in (group / "cpu.shares" for group in groups):
             if weight.exists():  # or on a busy machine, all of Kubernetes counts as one process
                 weight.write_text(str(_BUSY_PROCESSES * 1_024))

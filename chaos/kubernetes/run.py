@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.sync import StreamingEngine
 from chaos.kafka.producers.running import NumberedProducer
-from chaos.kubernetes.daemons import PATIENCE_S, ZONE, apply, kubectl, succeeds, until
+from chaos.kubernetes.daemons import WAIT_MAX_S, ZONE, apply, kubectl, succeeds, until
 from chaos.kubernetes.isolation import OUTER_ADDRESS, OUTSIDE, run
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class Run:
             self._step(self.rolling_update)
             self._step(self.use_the_options)
             for producer in self._producers:
-                producer.finish(PATIENCE_S)
+                producer.finish(WAIT_MAX_S)
         self._judge_records()
         self._step(self.reinstall)
         self._judge_records()
@@ -83,7 +83,7 @@ class Run:
         values = {name: value for name, value in VALUES.items() if name != "minReadySeconds"}
         Path("changed.json").write_text(json.dumps(values | {"settings": {"kafka_partitions": 5}}))
         _helm("upgrade --reset-values --values changed.json")
-        kubectl(f"rollout status statefulset/aegis --timeout {PATIENCE_S}s")
+        kubectl(f"rollout status statefulset/aegis --timeout {WAIT_MAX_S}s")
         until("the leaders to return", _are_preferred_leaders)
         self._expect(
             "pods that were not replaced", set(before.values()) & set(_pods().values()), set()
@@ -94,7 +94,9 @@ class Run:
         _helm("upgrade --reuse-values --set replicas=5")
         _aegis("cluster rebalance --wait")
         self._expect("pods that growth has kept", before.items() <= _pods().items(), True)
-        self._expect("nodes with replicas", [it["replicas"] > 0 for it in _members()], [True] * 5)
+        self._expect(
+            "nodes with replicas", [member["replicas"] > 0 for member in _members()], [True] * 5
+        )
 
     def shrink_to_three(self) -> None:
         _helm("upgrade --reuse-values --set replicas=3")
@@ -128,7 +130,7 @@ class Run:
         self._use_dashboard()
         self._back_up()
         self._run_worker()
-        run(f"helm test aegis --timeout {PATIENCE_S}s")
+        run(f"helm test aegis --timeout {WAIT_MAX_S}s")
 
     def reinstall(self) -> None:
         """Volumes and the secret outlive their release, and `init` then changes nothing."""
@@ -144,7 +146,7 @@ class Run:
         for path, wanted in (("ui/", "<html"), ("topics", TOPIC)):
             url, headers = f"https://{SERVICE}:8081/{path}", {"Authorization": f"Basic {login}"}
             request = urllib.request.Request(url, headers=headers)
-            with urllib.request.urlopen(request, timeout=PATIENCE_S, context=context) as answer:
+            with urllib.request.urlopen(request, timeout=WAIT_MAX_S, context=context) as answer:
                 self._expect(f"{wanted} at {url}", wanted in answer.read().decode(), True)
 
     def _back_up(self) -> None:
@@ -152,7 +154,7 @@ class Run:
         name = {"name": "backups"}
         apply({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": name, "spec": spec})
         kubectl("create job backup --from cronjob/aegis-backup")
-        kubectl(f"wait --for condition=Complete job/backup --timeout {PATIENCE_S}s")
+        kubectl(f"wait --for condition=Complete job/backup --timeout {WAIT_MAX_S}s")
         self._expect("a backup", "The last backup was" in _aegis("cluster status"), True)
 
     def _run_worker(self) -> None:
@@ -160,7 +162,7 @@ class Run:
         credential = _aegis("keys issue mailer")
         kubectl("create secret generic mailer --from-file=credential=/dev/stdin", credential)
         kubectl(f"apply -f '{CHART}/examples/worker.yaml'")
-        kubectl(f"rollout status deployment/mailer --timeout {PATIENCE_S}s")
+        kubectl(f"rollout status deployment/mailer --timeout {WAIT_MAX_S}s")
         _aegis("publish mails", "ann\n")
         until("the job", lambda: '"message": "sent to ann"' in kubectl("logs deployment/mailer"))
         kubectl("delete deployment mailer")
@@ -174,16 +176,16 @@ class Run:
             "sasl.username": "shop",
             "sasl.password": self._password,
             "ssl.ca.location": "ca.crt",
-            "message.timeout.ms": PATIENCE_S * 1_000,
+            "message.timeout.ms": WAIT_MAX_S * 1_000,
             "log_level": 0,
         }
-        own = {"AEGIS_CREDENTIAL": self._credential}
+        variables = {"AEGIS_CREDENTIAL": self._credential}
         outer = ",".join(f"{OUTER_ADDRESS}:{31090 + number}" for number in range(3))
         # librdkafka's threads spin while they wait for answers after a change of leader. Three of
         # them would weigh more than all pods together, and starve those that they wait for.
         polite = ("nice", "-n", "10")
         for client, bootstrap, name, settings, prefix in (
-            ("native", f"tcp://{SERVICE}:7101", "native", own, ()),
+            ("native", f"tcp://{SERVICE}:7101", "native", variables, ()),
             ("librdkafka", f"{SERVICE}:9092", "kafka", login, polite),
             ("librdkafka", outer, "outside", login, (*polite, "ip", "netns", "exec", OUTSIDE)),
         ):
@@ -196,13 +198,16 @@ class Run:
     def _await_writes(self) -> None:
         now = time.monotonic()
         for producer in self._producers:
-            until(producer.name, lambda it=producer: len(it.acknowledged_since(now)) == PARTITIONS)  # type: ignore[misc]
+            until(
+                producer.name,
+                lambda watched=producer: len(watched.acknowledged_since(now)) == PARTITIONS,
+            )  # type: ignore[misc]
 
     def _step(self, step: Callable[[], None]) -> None:
         begun = time.monotonic()
         step()
-        _aegis(f"cluster status --ready --wait {PATIENCE_S}s")
-        writing = [it for it in self._producers if it.is_running]
+        _aegis(f"cluster status --ready --wait {WAIT_MAX_S}s")
+        writing = [producer for producer in self._producers if producer.is_running]
         if writing:
             self._await_writes()
         pauses = {producer.name: _longest_pause(producer, begun) for producer in writing}
@@ -212,7 +217,7 @@ class Run:
     def _judge_records(self) -> None:
         secret = base64.b64decode(_get("secret aegis")["data"]["secret"]).decode()
         os.environ["AEGIS_SECRET"] = secret
-        with StreamingEngine.connect(f"tcp://{SERVICE}:7101", request_timeout=PATIENCE_S) as engine:
+        with StreamingEngine.connect(f"tcp://{SERVICE}:7101", request_timeout=WAIT_MAX_S) as engine:
             stored = engine.history(TOPIC, 10**6)
         for producer in self._producers:
             self.problems += producer.problems(stored)
@@ -225,15 +230,15 @@ class Run:
 
 def _longest_pause(producer: NumberedProducer, since: float) -> float:
     times: dict[int, list[float]] = {}
-    for told in producer.told[:]:
-        if told.at >= since and not told.error:
-            times.setdefault(told.partition, [since]).append(told.at)
-    return round(max(b - a for its in times.values() for a, b in pairwise(its)), 2)
+    for delivery in producer.deliveries[:]:
+        if delivery.at >= since and not delivery.error:
+            times.setdefault(delivery.partition, [since]).append(delivery.at)
+    return round(max(b - a for moments in times.values() for a, b in pairwise(moments)), 2)
 
 
 def _helm(command: str) -> None:
     verb, _, options = command.partition(" ")
-    run(f"helm {verb} aegis '{CHART}' {options} --wait --timeout {PATIENCE_S}s")
+    run(f"helm {verb} aegis '{CHART}' {options} --wait --timeout {WAIT_MAX_S}s")
 
 
 def _aegis(command: str, given: str = "") -> str:
@@ -246,12 +251,14 @@ def _get(what: str) -> Any:
 
 def _pods() -> dict[str, str]:
     """The uid of each node's pod, by its name."""
-    return {it["metadata"]["name"]: it["metadata"]["uid"] for it in _get(f"pods {NODES}")["items"]}
+    return {
+        pod["metadata"]["name"]: pod["metadata"]["uid"] for pod in _get(f"pods {NODES}")["items"]
+    }
 
 
 def _await_pods(count: int) -> None:
     until("the pods", lambda: len(_pods()) == count)
-    kubectl(f"wait --for condition=Ready pods {NODES} --timeout {PATIENCE_S}s")
+    kubectl(f"wait --for condition=Ready pods {NODES} --timeout {WAIT_MAX_S}s")
 
 
 def _are_preferred_leaders() -> bool:
@@ -261,7 +268,7 @@ def _are_preferred_leaders() -> bool:
 
 
 def _members() -> list[dict[str, Any]]:
-    nodes = [it for it in json.loads(_aegis("node list --json")) if it["state"] != "removed"]
+    nodes = [node for node in json.loads(_aegis("node list --json")) if node["state"] != "removed"]
     return sorted(nodes, key=lambda node: node["name"])
 
 

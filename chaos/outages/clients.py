@@ -14,7 +14,7 @@ from aegis_cluster.errors import LockLost, MemberFenced, OutcomeUnknown, Transac
 from aegis_cluster.event import Event, EventStore, ExpectedVersion
 from aegis_cluster.ids import GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC, TRANSACTIONS_TOPIC
 from aegis_cluster.wire.partitioner import partition_for
-from chaos.outages.ledger import Ledger, some
+from chaos.outages.history import WriteHistory, some
 from chaos.processes.workloads import key_of
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class Clients:
         self._addresses = addresses
         self._progress = progress
         self._timeout_s = timeout_s
-        self._ledger = Ledger()
+        self._history = WriteHistory()
         self._numbers = itertools.count()
         self._writes = self._reads = True
         self._writers: list[asyncio.Task[None]] = []
@@ -132,14 +132,14 @@ class Clients:
 
     async def _put(self, engine: StreamingEngine, topic: str, partition: int, value: str) -> None:
         await engine.publish(topic, value, key=_key(partition))
-        self._ledger.written[f"{topic}/{partition}"].append(value)
+        self._history.written[f"{topic}/{partition}"].append(value)
 
     async def _publish(self, engine: StreamingEngine, partition: int) -> None:
         async for value in self._values("producer", partition):
             await self._put(engine, BUSY, partition, value)
 
     async def _append(self, store: EventStore, stream: str) -> None:
-        written = self._ledger.written[f"stream {stream}"]
+        written = self._history.written[f"stream {stream}"]
         async for value in self._values("event append", stream):
             version = len(written) - 1 if written else ExpectedVersion.NO_STREAM
             await store.append(stream, Event("Noted", {"value": value}), expected_version=version)
@@ -161,7 +161,7 @@ class Clients:
                                 raise _ChangedMind
                         break
                 for partition in PARTITIONS:
-                    self._ledger.written[f"{TRANSFERS}/{partition} {name}"].append(sent)
+                    self._history.written[f"{TRANSFERS}/{partition} {name}"].append(sent)
 
     # ---- readers
 
@@ -178,7 +178,7 @@ class Clients:
         settle: Callable[[], Awaitable[object]],
     ) -> None:
         values = [message.payload for message in messages]
-        self._ledger.delivered(reader, values)
+        self._history.delivered(reader, values)
         if not messages:
             return
         try:
@@ -189,9 +189,9 @@ class Clients:
             if not isinstance(error.__cause__, MemberFenced):
                 raise
             # A reply was lost, and the member was excluded before it could ask again.
-            self._ledger.in_doubt(reader, values)
+            self._history.in_doubt(reader, values)
             return
-        self._ledger.settled(reader, values)
+        self._history.settled(reader, values)
         for one in messages:
             self._progress.note(client, f"{reader}/{one.partition}", _sent_at(one.payload))
 
@@ -218,10 +218,12 @@ class Clients:
             self._progress.expect("committed reader", partition)
         async with engine.subscribe(TRANSFERS, start="earliest") as reader:
             while self._reads:
-                for one in await reader.poll(timeout=POLL_S):
-                    place = f"{TRANSFERS}/{one.partition} {one.payload.split()[0]}"
-                    self._committed.setdefault(place, []).append(one.payload)
-                    self._progress.note("committed reader", one.partition, _sent_at(one.payload))
+                for message in await reader.poll(timeout=POLL_S):
+                    place = f"{TRANSFERS}/{message.partition} {message.payload.split()[0]}"
+                    self._committed.setdefault(place, []).append(message.payload)
+                    self._progress.note(
+                        "committed reader", message.partition, _sent_at(message.payload)
+                    )
 
     # ---- what is done once in each fault
 
@@ -250,9 +252,9 @@ class Clients:
 
     def unread(self) -> list[str]:
         """A sentence for each reader that has not got all that was written."""
-        ledger, places = self._ledger, [f"{BUSY}/{partition}" for partition in PARTITIONS]
-        lacking = {reader: ledger.unread(reader, places) for reader in self._readers}
-        for place, values in ledger.written.items():
+        history, places = self._history, [f"{BUSY}/{partition}" for partition in PARTITIONS]
+        lacking = {reader: history.unread(reader, places) for reader in self._readers}
+        for place, values in history.written.items():
             if place.startswith(TRANSFERS):
                 got = set(self._committed.get(place, ()))
                 lacking[f"the reader of {place}"] = [value for value in values if value not in got]
@@ -266,9 +268,9 @@ class Clients:
         found = dict(self._committed)
         for topic in (BUSY, IDLE, GREETINGS):
             stored = await self.admin.history(topic, EVERYTHING)
-            for one in sorted(stored, key=lambda message: message.offset):
-                found.setdefault(f"{topic}/{one.partition}", []).append(one.payload)
+            for record in sorted(stored, key=lambda message: message.offset):
+                found.setdefault(f"{topic}/{record.partition}", []).append(record.payload)
         store = EventStore(self.admin, EVENTS)
         for stream in map(_key, PARTITIONS):
             found[f"stream {stream}"] = [event.data["value"] for event in await store.load(stream)]
-        return list(self._ledger.problems(found))
+        return list(self._history.problems(found))

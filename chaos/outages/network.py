@@ -34,15 +34,15 @@ def address_of(host: int) -> str:
     return f"10.0.{host}.2"
 
 
-def between(one: int, other: int, only: str = "") -> list[str]:
+def between(node: int, other: int, only: str = "") -> list[str]:
     """The rules for the packets of two hosts, in both directions. only: a further condition."""
-    ways = ((one, other), (other, one))
+    ways = ((node, other), (other, node))
     return [f"ip saddr {address_of(a)} ip daddr {address_of(b)} {only}" for a, b in ways]
 
 
-def opened_by(one: int, other: int, ports: range) -> list[str]:
+def opened_by(node: int, other: int, ports: range) -> list[str]:
     """The rules for the connections that one host opens to these ports of another."""
-    there, back = between(one, other)
+    there, back = between(node, other)
     span = f"{ports[0]}-{ports[-1]}"
     return [f"{there} tcp dport {span}", f"{back} tcp sport {span}"]
 

@@ -85,8 +85,8 @@ class Nodes(ProcessCluster):
 
     def _why(self, host: int) -> str:
         lines = (self.data(name_of(host)) / LOG_NAME).read_text().splitlines()
-        telling = ("Assertion failed", "Fatal Python error", "starts again", "ends:")
-        return "".join(f"\n    {line}" for line in lines if any(word in line for word in telling))
+        markers = ("Assertion failed", "Fatal Python error", "starts again", "ends:")
+        return "".join(f"\n    {line}" for line in lines if any(word in line for word in markers))
 
     def order_disk(self, host: int, order: str) -> None:
         """order: see `disk_order`; "": the disk is as it really is."""

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from chaos.outages.faults import Round
     from chaos.outages.nodes import Nodes
 
-PATIENCE_S: Final = 90.0
+WAIT_MAX_S: Final = 90.0
 """The longest wait for progress, which is enough for a busy machine."""
 LOOK_S: Final = 0.1
 QUIET_S: Final = 2.0
@@ -72,7 +72,7 @@ class Run:
     async def run(self, rounds: Sequence[Round]) -> None:
         async with AsyncExitStack() as stack:
             addresses = [node.config.endpoint for node in self._nodes.nodes.values()]
-            self._clients = Clients(stack, addresses, self._progress, 3 * PATIENCE_S)
+            self._clients = Clients(stack, addresses, self._progress, 3 * WAIT_MAX_S)
             try:
                 async with asyncio.TaskGroup() as tasks:
                     await self._start(stack, tasks)
@@ -84,7 +84,7 @@ class Run:
 
     async def _start(self, stack: AsyncExitStack, tasks: asyncio.TaskGroup) -> None:
         await self._require(
-            "the nodes do not start", lambda: asyncio.to_thread(self._nodes.troubles)
+            "the nodes do not start", lambda: asyncio.to_thread(self._nodes.unhealthy)
         )
         await self._clients.prepare()
         await self._clients.admin.create_topic(KAFKA, partitions=len(PARTITIONS))
@@ -125,7 +125,7 @@ class Run:
             if this.seconds is not None:
                 await asyncio.sleep(this.seconds)
             elif stuck := await self._wait(lambda: waiting(begun + LATE_S)):
-                self.problems.append(f"{this}: no progress in {PATIENCE_S:g} s: {', '.join(stuck)}")
+                self.problems.append(f"{this}: no progress in {WAIT_MAX_S:g} s: {', '.join(stuck)}")
         healed = time.monotonic()
         await self._require(f"{this}: no progress after its end", lambda: waiting(healed))
         await self._require(f"{this}: the cluster does not become whole", self._unbalanced)
@@ -142,11 +142,11 @@ class Run:
     def _behind(self, since: float) -> Callable[[], Awaitable[list[str]]]:
         async def look() -> list[str]:
             for name, producer in self._producers.items():
-                news = producer.told[self._heard[name] :]
+                news = producer.deliveries[self._heard[name] :]
                 self._heard[name] += len(news)
-                for told in news:
-                    if not told.error:
-                        self._progress.note(name, told.partition, told.at, told.at)
+                for delivery in news:
+                    if not delivery.error:
+                        self._progress.note(name, delivery.partition, delivery.at, delivery.at)
             return self._progress.behind(since)
 
         return look
@@ -159,7 +159,11 @@ class Run:
         except AegisError as error:
             return [str(error)]
         snapshot = await take_status_snapshot(cluster, cluster.deadline(SHARD_S))
-        rows = {f"{t}/{n}": row for t, its in snapshot.topics.items() for n, row in enumerate(its)}
+        rows = {
+            f"{t}/{n}": row
+            for t, partitions in snapshot.topics.items()
+            for n, row in enumerate(partitions)
+        }
         if astray := [row.log for row in rows.values() if row.leader != row.replicas[0]]:
             for node in self._nodes.nodes.values():
                 with suppress(AegisError):  # leaders also return by themselves, only later
@@ -179,12 +183,14 @@ class Run:
         ]
 
     async def _wait(self, lacking: Callable[[], Awaitable[list[str]]]) -> list[str]:
-        """Return as soon as nothing lacks, or what still does after `PATIENCE_S`."""
-        deadline = time.monotonic() + PATIENCE_S
+        """Return as soon as nothing lacks, or what still does after `WAIT_MAX_S`."""
+        deadline = time.monotonic() + WAIT_MAX_S
         while True:
             found = await lacking()
             ended = [
-                f"{name} has ended" for name, it in self._producers.items() if not it.is_running
+                f"{name} has ended"
+                for name, producer in self._producers.items()
+                if not producer.is_running
             ]
             if deaths := [*self._nodes.deaths(), *ended]:
                 raise Failed(*deaths)
@@ -207,7 +213,9 @@ class Run:
         self._clients.stop_reading()
         self.problems += await self._clients.problems()
         for producer in self._producers.values():
-            await asyncio.to_thread(producer.finish, PATIENCE_S)
+            await asyncio.to_thread(producer.finish, WAIT_MAX_S)
         stored = await self._clients.admin.history(KAFKA, EVERYTHING)
-        self.problems += [what for it in self._producers.values() for what in it.problems(stored)]
+        self.problems += [
+            what for producer in self._producers.values() for what in producer.problems(stored)
+        ]
         self.problems += self._nodes.deaths()

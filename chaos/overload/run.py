@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from chaos.rolling.programs import Program
 
 PHASES: Final = ("steady", "restart", "decommission")
-PATIENCE_S: Final = 600
+WAIT_MAX_S: Final = 600
 AWAY_S: Final = 10.0
 """The time for which the restarted node misses writes."""
 SMALL: Final = "small"
@@ -60,7 +60,7 @@ class Run:
         """Run the writers, with a topic for this phase alone, so that the disk has room."""
         options = ("--partitions", str(self.partitions), "--max-message-size", "8MB")
         cluster.aegis("topic", "create", phase, *options)
-        self.problems += cluster.wait_whole(phase, seconds=PATIENCE_S)
+        self.problems += cluster.wait_whole(phase, seconds=WAIT_MAX_S)
         began, stop = time.monotonic(), self.directory / "stop"
         with writing(cluster.bootstrap, (phase, SMALL), self.message_bytes, stop) as results:
             yield
@@ -89,11 +89,11 @@ class Run:
             time.sleep(AWAY_S)
             began = time.monotonic()
             self.program.aegis(self.directory, "cluster", "restart", name)
-            self.problems += cluster.wait_whole("restart", seconds=PATIENCE_S)
+            self.problems += cluster.wait_whole("restart", seconds=WAIT_MAX_S)
             self.notify(f"restart: {name} has caught up after {time.monotonic() - began:.0f} s")
 
     def _decommission(self, cluster: RollingCluster) -> None:
-        name, wait = next(iter(cluster.nodes)), ("--wait", "--timeout", f"{PATIENCE_S}s")
+        name, wait = next(iter(cluster.nodes)), ("--wait", "--timeout", f"{WAIT_MAX_S}s")
         cluster.aegis("node", "add", *wait)
         with self._loaded(cluster, "decommission"):
             time.sleep(AWAY_S)
@@ -106,7 +106,7 @@ def _terms(cluster: RollingCluster) -> dict[int, int]:
     """The highest term of each log."""
     terms: dict[int, int] = {}
     for node in cluster.nodes.values():
-        status = asyncio.run(shard_status(node.config.endpoint, PATIENCE_S, keys=link_keys()))
+        status = asyncio.run(shard_status(node.config.endpoint, WAIT_MAX_S, keys=link_keys()))
         for replica in status["replicas"]:
             terms[replica["group"]] = max(replica["term"], terms.get(replica["group"], 0))
     return terms

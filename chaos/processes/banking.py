@@ -146,8 +146,8 @@ async def _fill(
         pending.append(await tx.send(row["topic"], message))
     if subscriber is not None:
         await tx.send_offsets(subscriber)
-    receipts = [await one for one in pending]
-    client.recorder.note("tx_stored", id=number, offsets=[one.offset for one in receipts])
+    receipts = [await future for future in pending]
+    client.recorder.note("tx_stored", id=number, offsets=[receipt.offset for receipt in receipts])
     if client.rng.random() < CHANGED_MIND:
         raise _ChangedMind
 
@@ -231,7 +231,7 @@ async def _handle_some(
             rows += transfer(number, order)
             rows.append(_row(RESULTS, 0, f"{number}/{order}/result", order=order))
         if await carry_out(client, producer, name, number, rows, subscriber):
-            ends = {one.partition: one.offset + 1 for one in messages}
+            ends = {message.partition: message.offset + 1 for message in messages}
             client.recorder.note("position", asked=-1, places=sorted(ends.items()))
     except ProducerFenced:
         return False
@@ -277,7 +277,9 @@ async def audit(client: Client) -> None:
                 except (Refused, OutcomeUnknown):
                     await asyncio.sleep(PAUSE_S)
                     continue
-                rows = [(one.partition, one.offset, one.payload) for one in messages]
+                rows = [
+                    (message.partition, message.offset, message.payload) for message in messages
+                ]
                 client.recorder.note("seen", reader=reader, topic=topic, rows=rows)
                 positions[topic] = {p: max(o for q, o, _ in rows if q == p) + 1 for p, _, _ in rows}
                 client.recorder.note("round", reader=reader, topic=topic, at=positions[topic])

@@ -73,7 +73,7 @@ class Ending:
         except AegisError as error:
             self.complain(f"the ends of the partitions are unknown: {error}")
             return None
-        return {partition: one.high_watermark for partition, one in found.items()}
+        return {partition: bounds.high_watermark for partition, bounds in found.items()}
 
     async def _read_to_end(self, ends: dict[int, int]) -> None:
         final: dict[int, list[tuple[int, str]]] = {partition: [] for partition in ends}
@@ -86,9 +86,9 @@ class Ending:
                 engine.subscribe(TOPIC, config) as subscriber,
             ):
                 while any(positions[partition] < end for partition, end in ends.items()):
-                    for one in await subscriber.poll(timeout=TIMEOUT_S):
-                        final[one.partition].append((one.offset, one.payload))
-                        positions[one.partition] = one.offset + 1
+                    for message in await subscriber.poll(timeout=TIMEOUT_S):
+                        final[message.partition].append((message.offset, message.payload))
+                        positions[message.partition] = message.offset + 1
         except (AegisError, TimeoutError) as error:
             self.complain(f"the last read ended at {positions} of {ends}: {error!r}")
             return
@@ -106,15 +106,21 @@ class Ending:
             ):
                 while True:
                     found = await engine.offsets(topic)
-                    if all(one.last_stable_offset == one.high_watermark for one in found.values()):
+                    if all(
+                        bounds.last_stable_offset == bounds.high_watermark
+                        for bounds in found.values()
+                    ):
                         break
                     await asyncio.sleep(_POLL_S)
-                ends = {partition: one.high_watermark for partition, one in found.items()}
+                ends = {partition: bounds.high_watermark for partition, bounds in found.items()}
                 config = SubscribeConfig(start=Offset.EARLIEST, max_poll_records=5_000)
                 async with engine.subscribe(topic, config) as subscriber:
                     while any(subscriber.positions.get(p, 0) < end for p, end in ends.items()):
                         messages = await subscriber.poll(timeout=_POLL_S)
-                        rows += [(one.partition, one.offset, one.payload) for one in messages]
+                        rows += [
+                            (message.partition, message.offset, message.payload)
+                            for message in messages
+                        ]
         except (AegisError, TimeoutError) as error:
             self.complain(f"{topic} has open transactions or cannot be read: {error!r}")
             return

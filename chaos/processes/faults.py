@@ -161,9 +161,9 @@ class Adversary:
         return mend
 
     def _damage(self, fault: Fault, name: str) -> Mend:
-        troubles = self.cluster.wait_whole(TOPIC, seconds=WHOLE_BEFORE_S)
-        if troubles:
-            self.notify(f"skipped, since the cluster is not whole: {troubles[0]}")
+        unhealthy = self.cluster.wait_whole(TOPIC, seconds=WHOLE_BEFORE_S)
+        if unhealthy:
+            self.notify(f"skipped, since the cluster is not whole: {unhealthy[0]}")
             return lambda: None
         self.cluster.kill(name)
         rng = random.Random(fault.number)
@@ -176,11 +176,11 @@ class Adversary:
 
     def _require_whole(self) -> None:
         begun = time.monotonic()
-        troubles = self.cluster.wait_whole(TOPIC, seconds=WHOLE_AFTER_S, notify=self.notify)
-        if not troubles:
+        unhealthy = self.cluster.wait_whole(TOPIC, seconds=WHOLE_AFTER_S, notify=self.notify)
+        if not unhealthy:
             self.notify(f"whole again after {time.monotonic() - begun:.1f} s more")
         else:
-            self.complain(f"{WHOLE_AFTER_S:.0f} s after a disk was damaged: {'; '.join(troubles)}")
+            self.complain(f"{WHOLE_AFTER_S:.0f} s after a disk was damaged: {'; '.join(unhealthy)}")
 
     def _spoil(self, kind: str, data: Path, rng: random.Random) -> None:
         files = sorted(file for file in (data / "partitions").rglob("*") if file.is_file())

@@ -20,23 +20,26 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from aegis_cluster.testing.verdicts.history import History, Outcome, Read, Watermark, Write
+    from aegis_cluster.testing.verdicts.history import (
+        History,
+        Outcome,
+        RecordRead,
+        Watermark,
+        Write,
+    )
     from aegis_cluster.testing.verdicts.transaction_history import (
         Append,
-        Position,
+        CommittedPosition,
+        RecordedTransaction,
         Round,
-        Seen,
-        Transaction,
+        SeenRecord,
         TransactionHistory,
     )
 else:  # Paths that release 0.1.0 has, too: its clients write histories with this file.
-    from aegis_cluster.testing.history import History, Outcome, Read, Watermark, Write
+    from aegis_cluster.testing.history import History, Outcome, Watermark, Write
     from aegis_cluster.testing.transactions.history import (
         Append,
-        Position,
         Round,
-        Seen,
-        Transaction,
         TransactionHistory,
     )
 
@@ -132,7 +135,7 @@ class _Reader:
         self._recorded = Recorded()
         self._open: dict[str, Write] = {}
         self._numbers: dict[str, int] = {}
-        self._transactions: dict[str, Transaction] = {}
+        self._transactions: dict[str, RecordedTransaction] = {}
 
     def read(self, notes: list[dict[str, Any]]) -> Recorded:
         for note in notes:
@@ -168,7 +171,7 @@ class _Reader:
             case {"kind": "polled"}:
                 reader = self._number(note["reader"])
                 history.reads += [
-                    Read(reader, partition, offset, value.encode(), note["t"])
+                    RecordRead(reader, partition, offset, value.encode(), note["t"])
                     for partition, offset, value in note["records"]
                 ]
             case {"kind": "handled"}:
@@ -201,7 +204,7 @@ class _Reader:
         history = self._recorded.transactions
         match note:
             case {"kind": "tx"}:
-                made = Transaction(
+                recorded = RecordedTransaction(
                     len(history.transactions),
                     note["name"],
                     self._number(note["client"]),
@@ -211,22 +214,24 @@ class _Reader:
                 )
                 if note["id"] in self._transactions:
                     raise ValueError(f"two transactions have the name {note['id']}")
-                self._transactions[note["id"]] = made
-                history.transactions.append(made)
+                self._transactions[note["id"]] = recorded
+                history.transactions.append(recorded)
             case {"kind": "tx_stored"}:
-                made = self._transactions[note["id"]]
-                for one, offset in zip(made.appends, note["offsets"], strict=True):
-                    one.offset = offset
+                recorded = self._transactions[note["id"]]
+                for append, offset in zip(recorded.appends, note["offsets"], strict=True):
+                    append.offset = offset
             case {"kind": "tx_commit"}:
                 self._transactions[note["id"]].commit_us = note["t"]
             case {"kind": "tx_end"}:
-                made = self._transactions[note["id"]]
-                made.outcome, made.ended_us = Outcome(note["outcome"]), note["t"]
-                made.reason = note["reason"]
+                recorded = self._transactions[note["id"]]
+                recorded.outcome, recorded.ended_us = Outcome(note["outcome"]), note["t"]
+                recorded.reason = note["reason"]
             case {"kind": "seen"}:
                 reader = self._number(note["reader"])
                 history.seen += [
-                    Seen(reader, TopicPartition(note["topic"], p), offset, None, value.encode())
+                    SeenRecord(
+                        reader, TopicPartition(note["topic"], p), offset, None, value.encode()
+                    )
                     for p, offset, value in note["rows"]
                 ]
             case {"kind": "round"}:
@@ -236,7 +241,9 @@ class _Reader:
                 # The requests for positions do not wait for open transactions that may still change
                 # them.
                 history.positions += [
-                    Position(TopicPartition(TOPIC, p), offset, note["asked"], note["t"], False)
+                    CommittedPosition(
+                        TopicPartition(TOPIC, p), offset, note["asked"], note["t"], False
+                    )
                     for p, offset in note["places"]
                 ]
             case {"kind": "committed"}:

@@ -68,7 +68,9 @@ class Requests:
         api = request.api
         if api == Api.HELLO and not self._hello:
             self._hello = message
-        is_plain = api == Api.PRODUCE and not any(isinstance(one, str) for one in request.fields)
+        is_plain = api == Api.PRODUCE and not any(
+            isinstance(field, str) for field in request.fields
+        )
         if not self._hello or api in DULL or is_plain:
             return None
         return Repeatable(self._hello, message)
@@ -106,7 +108,7 @@ class Tape:
             if not flags & MORE:
                 found.append(self._requests.take(self._message))
                 self._message = []
-        return [one for one in found if one is not None]
+        return [candidate for candidate in found if candidate is not None]
 
     def _next_frame(self) -> tuple[int, bytes] | None:
         data = self._waiting

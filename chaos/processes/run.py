@@ -155,9 +155,9 @@ class _Stage:
         cluster.format()
         for name in cluster.nodes:
             cluster.start(name)
-        troubles = cluster.wait_whole(seconds=READY_S) or asyncio.run(self._create_topic())
-        if troubles:
-            self._not_healed(f"{NEVER_STARTED}: {'; '.join(troubles)}")
+        unhealthy = cluster.wait_whole(seconds=READY_S) or asyncio.run(self._create_topic())
+        if unhealthy:
+            self._not_healed(f"{NEVER_STARTED}: {'; '.join(unhealthy)}")
             return False
         self._recorder.note("topic", partitions=self._plan.partitions)
         for client in self._clients.values():
@@ -203,9 +203,9 @@ class _Stage:
             client.resume()
             client.start()
         self._notify("healed")
-        troubles = self._cluster.wait_whole(TOPIC, seconds=HEAL_S, notify=self._notify)
-        if troubles:
-            self._not_healed(f"{HEAL_S:.0f} s after healing: {'; '.join(troubles)}")
+        unhealthy = self._cluster.wait_whole(TOPIC, seconds=HEAL_S, notify=self._notify)
+        if unhealthy:
+            self._not_healed(f"{HEAL_S:.0f} s after healing: {'; '.join(unhealthy)}")
 
     def _end(self) -> None:
         """Let all writes end, then all readers, then read everything."""
@@ -261,9 +261,9 @@ def recheck(directory: Path) -> list[Judgement]:
 def write_verdicts(directory: Path, judgements: list[Judgement]) -> None:
     """Write the verdicts to `verdicts.txt`."""
     lines = [f"{overall(judgements).value}\n"]
-    for one in judgements:
-        lines.append(f"{one.verdict.value:8} {one.check}\n")
-        lines += [f"    {sentence}\n" for sentence in one.found]
+    for judgement in judgements:
+        lines.append(f"{judgement.verdict.value:8} {judgement.check}\n")
+        lines += [f"    {sentence}\n" for sentence in judgement.found]
     with contextlib.suppress(OSError):  # the directory may be read-only
         (directory / "verdicts.txt").write_text("".join(lines), encoding="utf-8")
 
@@ -271,8 +271,8 @@ def write_verdicts(directory: Path, judgements: list[Judgement]) -> None:
 def describe(judgements: list[Judgement]) -> str:
     """Describe everything that is not valid."""
     lines = []
-    for one in judgements:
-        if one.verdict is not Verdict.VALID:
-            lines.append(f"{one.verdict.value}: {one.check}")
-            lines += [f"  {sentence}" for sentence in one.found]
+    for judgement in judgements:
+        if judgement.verdict is not Verdict.VALID:
+            lines.append(f"{judgement.verdict.value}: {judgement.check}")
+            lines += [f"  {sentence}" for sentence in judgement.found]
     return "\n".join(lines) or "valid"

@@ -184,9 +184,9 @@ def _damage(rng: random.Random) -> Fault:
 
 
 def _between(
-    one: Sequence[str], other: Sequence[str], *, back: bool = True
+    side: Sequence[str], other: Sequence[str], *, back: bool = True
 ) -> tuple[tuple[str, str], ...]:
-    there = [(a, b) for a in one for b in other if not {a, b} <= set(CLIENTS)]
+    there = [(a, b) for a in side for b in other if not {a, b} <= set(CLIENTS)]
     return tuple(there + [(b, a) for a, b in there] if back else there)
 
 
@@ -222,5 +222,5 @@ def _clients_only(rng: random.Random) -> tuple[tuple[str, str], ...]:
 
 def _bridge(rng: random.Random) -> tuple[tuple[str, str], ...]:
     """Two nodes, while the third one still reaches both."""
-    one, other = sorted(rng.sample(NODES, 2))
-    return _between([one], [other])
+    first, other = sorted(rng.sample(NODES, 2))
+    return _between([first], [other])

@@ -36,7 +36,7 @@ LATE: Final = frozenset({"progress", "unseen", "group_unseen", "transactions_pro
 
 def outcome(judgements: Sequence[Judgement]) -> Outcome:
     """The exit code of a run."""
-    invalid = {one.check for one in judgements if one.verdict is Verdict.INVALID}
+    invalid = {judgement.check for judgement in judgements if judgement.verdict is Verdict.INVALID}
     if invalid - LATE - {"crash"}:
         return Outcome.SAFETY
     if invalid & LATE:
@@ -75,9 +75,9 @@ def run_seed(
 def judge_again(directory: Path) -> Outcome:
     """Judge a kept history again, and print the verdicts."""
     judgements = recheck(directory)
-    for one in judgements:
-        print(f"{one.verdict.value:8} {one.check}")
-        for sentence in one.found:
+    for judgement in judgements:
+        print(f"{judgement.verdict.value:8} {judgement.check}")
+        for sentence in judgement.found:
             print(f"    {sentence}")
     return outcome(judgements)
 
@@ -131,23 +131,29 @@ class Soak:
 
 def parser() -> argparse.ArgumentParser:
     """The command line of `tools/soak` for real processes."""
-    made = argparse.ArgumentParser(prog="tools/soak", description=__doc__)
-    made.add_argument("--minutes", type=float, help="time limit for all runs")
-    made.add_argument("--processes", action="store_true", help="run only real processes")
-    made.add_argument("--runs", type=int, default=1, help="number of runs, without --minutes")
-    made.add_argument("--seed", type=int, help="run only the schedule of this seed")
-    made.add_argument("--start", type=int, help="the first seed; default: from the clock")
-    made.add_argument(
+    argument_parser = argparse.ArgumentParser(prog="tools/soak", description=__doc__)
+    argument_parser.add_argument("--minutes", type=float, help="time limit for all runs")
+    argument_parser.add_argument("--processes", action="store_true", help="run only real processes")
+    argument_parser.add_argument(
+        "--runs", type=int, default=1, help="number of runs, without --minutes"
+    )
+    argument_parser.add_argument("--seed", type=int, help="run only the schedule of this seed")
+    argument_parser.add_argument(
+        "--start", type=int, help="the first seed; default: from the clock"
+    )
+    argument_parser.add_argument(
         "--seconds", type=float, default=SECONDS, help="duration of the faults in each run"
     )
-    made.add_argument("--keep", action="store_true", help="keep valid runs, too")
-    made.add_argument("--keep-going", action="store_true", help="do not stop at a failure")
-    made.add_argument(
+    argument_parser.add_argument("--keep", action="store_true", help="keep valid runs, too")
+    argument_parser.add_argument(
+        "--keep-going", action="store_true", help="do not stop at a failure"
+    )
+    argument_parser.add_argument(
         "--recheck", type=Path, metavar="DIR", help="judge the history in this directory again"
     )
-    add_keys_option(made)
-    made.add_argument("--mistake", default="", help=argparse.SUPPRESS)
-    return made
+    add_keys_option(argument_parser)
+    argument_parser.add_argument("--mistake", default="", help=argparse.SUPPRESS)
+    return argument_parser
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

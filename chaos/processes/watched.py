@@ -54,7 +54,7 @@ class Watched:
             return None if leader is None else str(leader)
         return None
 
-    def troubles(self, topic: str | None = None) -> list[str]:
+    def unhealthy(self, topic: str | None = None) -> list[str]:
         """Sentences about dead or damaged nodes, and about partitions without a leader or with late
         replicas.
 
@@ -68,9 +68,9 @@ class Watched:
             found.append("not all nodes are registered")
         for node in view["nodes"]:
             for shard in node["shards"]:
-                found += [f"{node['name']}: {one['why']}" for one in shard.get("damaged", ())]
-        for one in _topics(view, topic):
-            found += _partition_troubles(one)
+                found += [f"{node['name']}: {damage['why']}" for damage in shard.get("damaged", ())]
+        for described in _topics(view, topic):
+            found += _partition_problems(described)
         return found or asyncio.run(self._strangers())
 
     async def _strangers(self) -> list[str]:
@@ -107,19 +107,19 @@ class Watched:
 
         notify: called with the first problem whenever it changes.
         """
-        return wait_for(lambda: self.troubles(topic), seconds, notify)
+        return wait_for(lambda: self.unhealthy(topic), seconds, notify)
 
 
 def wait_for(
-    troubles: Callable[[], list[str]], seconds: float, notify: Callable[[str], None] | None = None
+    unhealthy: Callable[[], list[str]], seconds: float, notify: Callable[[str], None] | None = None
 ) -> list[str]:
-    """Call `troubles` until it returns nothing or the deadline passes; return its last answer."""
+    """Call `unhealthy` until it returns nothing or the deadline passes; return its last answer."""
     deadline = time.monotonic() + seconds
-    told = ""
-    while (found := troubles()) and time.monotonic() < deadline:
-        if notify is not None and found[0] != told:
-            told = found[0]
-            notify(f"not whole: {told}")
+    reported = ""
+    while (found := unhealthy()) and time.monotonic() < deadline:
+        if notify is not None and found[0] != reported:
+            reported = found[0]
+            notify(f"not whole: {reported}")
         time.sleep(POLL_S)
     return found
 
@@ -129,15 +129,21 @@ def _are_enough(voters: Sequence[str], members: set[str]) -> bool:
 
 
 def _topics(view: dict[str, Any] | None, topic: str | None) -> list[dict[str, Any]]:
-    return [] if view is None else [one for one in view["topics"] if one["name"] == topic]
+    return (
+        []
+        if view is None
+        else [described for described in view["topics"] if described["name"] == topic]
+    )
 
 
-def _partition_troubles(topic: dict[str, Any]) -> list[str]:
+def _partition_problems(topic: dict[str, Any]) -> list[str]:
     found = []
-    for one in topic["partitions"]:
-        place = f"{topic['name']}/{one['partition']}"
-        if one["leader"] is None:
+    for partition in topic["partitions"]:
+        place = f"{topic['name']}/{partition['partition']}"
+        if partition["leader"] is None:
             found.append(f"{place} has no leader")
-        elif set(one["in_sync"]) != set(one["replicas"]):
-            found.append(f"{place}: of {one['replicas']} only {one['in_sync']} are in sync")
+        elif set(partition["in_sync"]) != set(partition["replicas"]):
+            found.append(
+                f"{place}: of {partition['replicas']} only {partition['in_sync']} are in sync"
+            )
     return found

@@ -214,19 +214,19 @@ async def _post_some(client: Client, engine: StreamingEngine, pause_s: float) ->
 async def _send_some(client: Client, engine: StreamingEngine, pause_s: float) -> None:
     producer = engine.producer(ProducerConfig(request_timeout=f"{TIMEOUT_S:.0f}s"))
     name = client.producer_name()
-    room = asyncio.Semaphore(UNACKNOWLEDGED_MAX)
+    capacity = asyncio.Semaphore(UNACKNOWLEDGED_MAX)
 
     async def settle(write: str, pending: Awaitable[object]) -> None:
         try:
             await client.settle(write, pending)
         finally:
-            room.release()
+            capacity.release()
 
     async with asyncio.TaskGroup() as tasks:
         for _ in range(SENDS_PER_PRODUCER):
             if client.stopping.is_set():
                 break
-            await room.acquire()
+            await capacity.acquire()
             partition, value = client.rng.randrange(client.partitions), client.value()
             write = client.recorder.send(name, partition, value)
             message = Message(key=key_of(partition, client.partitions), payload=value)
@@ -234,7 +234,7 @@ async def _send_some(client: Client, engine: StreamingEngine, pause_s: float) ->
                 pending = await producer.send(TOPIC, message)
             except Refused as error:
                 client.recorder.note("sent", id=write, outcome="refused", reason=repr(error))
-                room.release()
+                capacity.release()
                 await asyncio.sleep(PAUSE_S)
             else:
                 tasks.create_task(settle(write, pending))
@@ -327,7 +327,7 @@ async def watch(client: Client) -> None:
         except (Refused, OutcomeUnknown):
             pass
         else:
-            ends = {partition: one.high_watermark for partition, one in found.items()}
+            ends = {partition: bounds.high_watermark for partition, bounds in found.items()}
             client.recorder.note("offsets", asked=asked, ends=ends)
         await asyncio.sleep(client.rng.uniform(0, 2 * POLL_S))
     await engine.close()

@@ -27,7 +27,7 @@ from aegis_cluster.errors import InvariantBroken
 from aegis_cluster.ids import METADATA_LOG
 from aegis_cluster.limits import MOVE_RATE_MIN
 from aegis_cluster.testing import simulated
-from aegis_cluster.testing.load.clients import Topic
+from aegis_cluster.testing.load.clients import LoadTopic
 from aegis_cluster.testing.simulator.disk import SimulatedCrash
 from aegis_cluster.testing.simulator.node import bootstrap_of
 from aegis_cluster.testing.simulator.operations import Operations
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from aegis_cluster.testing.simulator.node import SimulatedNode
     from aegis_cluster.testing.world import World
 
-PATIENCE_S: Final = 30
+WAIT_MAX_S: Final = 30
 
 
 class Case(NamedTuple):
@@ -134,7 +134,7 @@ class _Run:
             before = set(clients.stored)
             await self.recover()
             if case.moves:  # the limit was only to make the moves last
-                await engine.cluster.ask_controller(LimitMoves(0), engine.deadline(PATIENCE_S))
+                await engine.cluster.ask_controller(LimitMoves(0), engine.deadline(WAIT_MAX_S))
             first = clients.next_number()
             await self.progress("after the recovery", first)
             if twice := taken & await _new_ids(engine, "after"):
@@ -148,7 +148,7 @@ class _Run:
         return min(len(shard.table.nodes) for node in self.world.nodes for shard in node.running())
 
     async def until(self, what: str, is_true: Callable[[], object]) -> None:
-        deadline = self.world.now + PATIENCE_S
+        deadline = self.world.now + WAIT_MAX_S
         while not is_true():
             if self.world.now > deadline or self.clients.ended:
                 raise TimeoutError(f"waited in vain until {what}")
@@ -170,7 +170,7 @@ class _Run:
         leaver = self.world.nodes[rng.choice(self.first) - 1]
         rate = rng.choice([0, MOVE_RATE_MIN]) if self.case.moves == "during" else 0
         request = ChangeNode(leaver.name, "decommission", False, rate=rate)
-        await admin_moves.ask(cluster, request, cluster.deadline(PATIENCE_S))
+        await admin_moves.ask(cluster, request, cluster.deadline(WAIT_MAX_S))
         if self.case.moves == "during":
             await asyncio.sleep(rng.random())
         else:
@@ -295,7 +295,7 @@ class _Run:
                         )
         gives_up = any(plan.start and plan.start.given_up for plan in self.plans)
         if self.case.fate != "stay" and not gives_up:
-            operations = Operations(world.nodes, Topic(ORDERS))
+            operations = Operations(world.nodes, LoadTopic(ORDERS))
             await self.until("all replicas are back", operations.is_whole)
         await self.progress("at the end", max(first, clients.next_number()))
 
@@ -336,7 +336,7 @@ class _Run:
         await self.until("the members of each log agree", self._all_agree)
 
     def _all_agree(self) -> bool:
-        operations = Operations(self.world.nodes, Topic(ORDERS))
+        operations = Operations(self.world.nodes, LoadTopic(ORDERS))
         for log_id in operations.log_ids:
             members = operations.members(log_id)
             if len({(each.applied, each.log.last_chain) for each in members}) != 1:

@@ -121,8 +121,8 @@ class Run:
         return read(directory)
 
     def _check_end(self, cluster: RollingCluster, stage: Stage, shop: Shop) -> None:
-        for trouble in cluster.wait_whole(TOPIC, seconds=HEAL_S, notify=stage.notify):
-            stage.not_healed(trouble)
+        for problem in cluster.wait_whole(TOPIC, seconds=HEAL_S, notify=stage.notify):
+            stage.not_healed(problem)
         try:
             numbers, last = shop.numbers_in_feed(cluster.bootstrap)
         except (AegisError, TimeoutError) as error:

@@ -192,7 +192,7 @@ def start_from(world: World, disk: SimulatedDisk, after_us: int = MONTH_US) -> N
     world.scheduler.skip(after_us)
     files = disk.files()
     for node in world.nodes:
-        source, own = f"{DIRECTORY}/{DATA_DIRECTORY}/{node.name}", new_disk()
+        source, node_disk = f"{DIRECTORY}/{DATA_DIRECTORY}/{node.name}", new_disk()
         try:
             identity = read_identity(disk, source)
         except AegisError as error:
@@ -201,15 +201,15 @@ def start_from(world: World, disk: SimulatedDisk, after_us: int = MONTH_US) -> N
             raise Broken(f"{node.name} has no identity")
         directories = [NODE_DIR + path.removeprefix(source) for path in disk.directories(source)]
         for directory in directories:
-            own.make_dir(directory)
+            node_disk.make_dir(directory)
         for path, content in files.items():
             if path.startswith(f"{source}/"):
-                file = own.open(NODE_DIR + path.removeprefix(source), create=True)
+                file = node_disk.open(NODE_DIR + path.removeprefix(source), create=True)
                 file.pwrite(content, 0)
                 file.fdatasync()
         for directory in (NODE_DIR, *directories):
-            own.sync_dir(directory)
-        node.give_back(own, identity.member)
+            node_disk.sync_dir(directory)
+        node.give_back(node_disk, identity.member)
         node.cluster_id = identity.cluster_id
     for node in world.nodes:
         node.start()
@@ -247,8 +247,8 @@ def _restore_topic(world: World, saved: SavedCluster, rng: random.Random) -> Non
             node.start()
     count = ask(world, command)
     world.run(asyncio.sleep(5 if source == "prices" else 0))  # for compaction
-    again = _facts(ask(world, lambda engine: records(engine, "again")))
-    first = _facts(ask(world, lambda engine: records(engine, source)))
+    again = _rows(ask(world, lambda engine: records(engine, "again")))
+    first = _rows(ask(world, lambda engine: records(engine, source)))
     ends = [saved.log(p.log_id).end.offset for p in saved.table.topics[source].partitions]
     wanted = [record for record in first if record[1] < ends[record[0]]]
     if source == "clicks":  # both lose their oldest records, by other segments
@@ -259,12 +259,12 @@ def _restore_topic(world: World, saved: SavedCluster, rng: random.Random) -> Non
     require(again == wanted and count == len(again), f"{source} is not restored as it was")
 
 
-def _table(facts: list[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
+def _table(rows: list[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
     """Return what compaction leaves in the end."""
-    return sorted(last for last in {fact[2]: fact for fact in facts}.values() if last[3])
+    return sorted(last for last in {row[2]: row for row in rows}.values() if last[3])
 
 
-def _facts(read: Iterable[Any]) -> list[tuple[Any, ...]]:
+def _rows(read: Iterable[Any]) -> list[tuple[Any, ...]]:
     return [(r.partition, r.offset, r.key, r.payload, r.headers, r.timestamp) for r in read]
 
 

@@ -193,7 +193,7 @@ def judge_all(directory: Path) -> tuple[Rolled, list[Judgement]]:
     """Judge both histories of a directory, those of `chaos.processes` first, and store the verdicts
     there."""
     rolled = read(directory)
-    own = [judge_one(check.__name__, partial(check, rolled)) for check in CHECKS]
-    judgements = [*judge(rolled.recorded), *own]
+    of_upgrade = [judge_one(check.__name__, partial(check, rolled)) for check in CHECKS]
+    judgements = [*judge(rolled.recorded), *of_upgrade]
     write_verdicts(directory, judgements)
     return rolled, judgements

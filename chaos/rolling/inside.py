@@ -67,7 +67,7 @@ def _require_all(source: Path, module: ModuleType) -> None:
     """Raise `RuntimeError` if a shared module lacks a class or function that it had in that
     release."""
     defined = (ast.ClassDef, ast.FunctionDef)
-    names = {one.name for one in ast.parse(source.read_text()).body if isinstance(one, defined)}
+    names = {node.name for node in ast.parse(source.read_text()).body if isinstance(node, defined)}
     if gone := sorted(name for name in names if not hasattr(module, name)):
         raise RuntimeError(f"{module.__name__} has no {gone} any more, so it cannot be shared.")
 

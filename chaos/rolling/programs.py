@@ -35,7 +35,9 @@ COMMITS: Final = {
     "0.5.0": "08ccb338fd5a720655bba75c7d82e07fdf22524c",
 }
 """The commit of each release."""
-PREVIOUS: Final = max(one for one in COMMITS if versions.release_of(one) == versions.PREVIOUS)
+PREVIOUS: Final = max(
+    release for release in COMMITS if versions.release_of(release) == versions.PREVIOUS
+)
 """The release from which a cluster is upgraded one node at a time."""
 
 

@@ -110,13 +110,13 @@ class _Operator:
     def _greet(self) -> None:
         """Greet as nodes of two incompatible releases, the previous one and a later one, and check
         that both are refused."""
-        one, other, *_ = self._cluster.nodes.values()
-        identity = read_identity(ReadOnlyDisk(), str(one.config.data))
+        first, other, *_ = self._cluster.nodes.values()
+        identity = read_identity(ReadOnlyDisk(), str(first.config.data))
         assert identity is not None
         previous = versions.FIRST, versions.PREVIOUS, self._run.old.version
         for oldest, newest, program in (previous, (98, 99, "9.9.0")):
             fields = greeting_of(identity.cluster_id, other.config.node_id, oldest, newest, program)
-            answer = answer_to(one, fields, by=other.name)
+            answer = answer_to(first, fields, by=other.name)
             if isinstance(answer, UnsupportedVersion):
                 self._stage.notify(f"{program} is told: {answer}")
             else:

@@ -81,7 +81,7 @@ class RolledProcess(SimulatedProcess):
         )
         context = node.context(self.number, self.boot)
         kind = module(release, "broker.context").ShardContext
-        shared = {one.name for one in fields(kind)} & {one.name for one in fields(context)}
+        shared = {field.name for field in fields(kind)} & {field.name for field in fields(context)}
         self.shard = module(release, "broker.shard").Shard(
             context=kind(**{name: getattr(context, name) for name in shared}),
             store=self._store,
@@ -149,7 +149,7 @@ class RolledSimulation(Simulation):
         command = decide(table, running, *more)
         if command is not None and command.release == versions.NEWEST:
             for node in self.nodes:
-                seen = {one and one.newest for one in running.get(node.number, ())}
+                seen = {program and program.newest for program in running.get(node.number, ())}
                 node.is_counted_on |= seen == {versions.NEWEST}
         return command
 
@@ -188,7 +188,9 @@ class RolledSimulation(Simulation):
     def _is_decided(self) -> bool:
         """Whether the cluster is finalized, or the command for it may be in its log."""
         shards = [shard for node in self.nodes for shard in node.running()]
-        known = [shard.table.release for shard in shards] + [one.finalized for one in self.nodes]
+        known = [shard.table.release for shard in shards] + [
+            each_node.finalized for each_node in self.nodes
+        ]
         return versions.NEWEST in known or any(node.is_counted_on for node in self.nodes)
 
     def _ask_to_finalize(self) -> None:
@@ -232,5 +234,5 @@ def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
 def _old_config(plan: Plan) -> Any:
     """What makes the settings of Raft, in the class that the older program has for them."""
     kind = module(OLD, "raft.config").RaftConfig
-    config = kind(**{one.name: getattr(plan.raft, one.name) for one in fields(kind)})
+    config = kind(**{field.name: getattr(plan.raft, field.name) for field in fields(kind)})
     return lambda **chosen: replace(config, **chosen)

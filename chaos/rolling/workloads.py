@@ -36,7 +36,7 @@ COUNTS: Final = "counts"
 COMMIT_INTERVAL: Final = timedelta(seconds=1)
 """Longer than a commit takes; otherwise a processor of 0.1.0 would handle only one record per
 commit."""
-PATIENCE_S: Final = 60.0
+WAIT_MAX_S: Final = 60.0
 """The timeout of the crew and the processor, which would end at the first call that fails."""
 HANDED: Final = 50
 """The number of messages that a consumer takes at a time."""
@@ -98,7 +98,7 @@ async def race(client: Client, notes: Recorder, pause_s: float) -> None:
 async def compete(client: Client, notes: Recorder) -> None:
     """Consume messages as a member of the crew; note each delivery and each acknowledgement."""
     engine = await client.engine()
-    engine.request_timeout = PATIENCE_S
+    engine.request_timeout = WAIT_MAX_S
     config = PersistentConfig(ack_timeout="10s", max_deliveries=None, max_in_flight=4 * HANDED)
 
     async def settle(message: LeasedMessage) -> None:
@@ -120,10 +120,12 @@ async def compete(client: Client, notes: Recorder) -> None:
                 await asyncio.sleep(PAUSE_S)
                 continue
             if messages:
-                notes.note("got", places=[(one.partition, one.offset) for one in messages])
+                notes.note(
+                    "got", places=[(message.partition, message.offset) for message in messages]
+                )
                 # If a message was delivered twice, only the later delivery is valid. If both are
                 # acknowledged at once, 0.1.0 refuses both.
-                latest = {(one.partition, one.offset): one for one in messages}
+                latest = {(message.partition, message.offset): message for message in messages}
                 await asyncio.gather(*map(settle, latest.values()))
     await engine.close()
 
@@ -131,7 +133,7 @@ async def compete(client: Client, notes: Recorder) -> None:
 async def count(client: Client, state: Path) -> None:
     """Run an instance of a processor that counts the messages of each key."""
     engine = await client.engine()
-    engine.request_timeout = PATIENCE_S
+    engine.request_timeout = WAIT_MAX_S
     processor = StreamProcessor(engine, COUNTER, state_dir=state, commit_interval=COMMIT_INTERVAL)
     processor.source(TOPIC).aggregate(Count()).sink(COUNTS)
     async with await processor.start():  # its end raises the error that stopped it, if any

@@ -82,7 +82,9 @@ def _joined(rng: Random, left: Query, right: Query) -> Query:
 
 def money(tables: Tables) -> Query:
     """Return the total of all accounts, through a join and two groupings."""
-    joined = tables("accounts").join(tables("banks"), lambda one, bank: bank | one, on="bank_id")
+    joined = tables("accounts").join(
+        tables("banks"), lambda account, bank: bank | account, on="bank_id"
+    )
     regions = joined.group_by("region").aggregate({"a": Count(), "b": Sum("balance")})
     total = regions.group_by(lambda _: 0).aggregate({"a": Sum("a"), "b": Sum("b")})
     return Query(total, "SELECT 0, count(*), sum(balance) FROM accounts")

@@ -36,7 +36,7 @@ class Schema:
     """The layouts of one trial. partitions: of its feed."""
 
     def __init__(self, rng: Random, partitions: int) -> None:
-        layouts = [it for it in LAYOUTS if it != INDEXED or partitions == 1]
+        layouts = [layout for layout in LAYOUTS if layout != INDEXED or partitions == 1]
         names = "users", "orders", "banks", "accounts", "desks"
         self._rng, self._levels = rng, ["low", "high", "extreme"]
         self.layouts = dict(zip(names, rng.sample(layouts, len(names)), strict=True))
@@ -45,16 +45,16 @@ class Schema:
 
     def created(self, statements: list[str]) -> list[str]:
         """Return the statements that create and fill all tables, for those of plain ones."""
-        made = [*_TYPES]
+        created = [*_TYPES]
         for statement in statements:
             if statement.startswith("CREATE TABLE"):
                 name, _, columns = statement.removeprefix("CREATE TABLE ")[:-1].partition(" (")
                 columns = columns.replace(" PRIMARY KEY", "").replace("numeric(10, 2)", "amount")
-                made += self._table(name, columns, "id")
+                created += self._table(name, columns, "id")
             else:
-                made.append(statement)
+                created.append(statement)
         return [
-            *made,
+            *created,
             *self._table("desks", "id int, site code, floor int", ", ".join(self._desk_key)),
             f"CREATE TABLE tickets ({_TICKETS}, PRIMARY KEY (site, id)) PARTITION BY RANGE (id)",
             f"CREATE TABLE tickets_0 PARTITION OF tickets FOR VALUES FROM (0) TO ({SPLIT})",
@@ -97,7 +97,10 @@ class Schema:
 
     def _ticket(self, table: str, key: int) -> str:
         rng = self._rng
-        values = [rng.randrange(3), *(f"'{rng.choice(it)}'" for it in (self._levels, INTERVALS))]
+        values = [
+            rng.randrange(3),
+            *(f"'{rng.choice(choices)}'" for choices in (self._levels, INTERVALS)),
+        ]
         listed = ", ".join("NULL" if rng.random() < 0.15 else str(value) for value in values)
         return f"INSERT INTO {table} VALUES ({key}, '{rng.choice(SITES)}', {listed})"
 
@@ -147,7 +150,7 @@ class Schema:
         how: Any = rng.choice(("inner", "left"))
         rows = tables("tickets").join(
             tables("desks"),
-            lambda one, desk: one | {"floor": desk and desk["floor"]},
+            lambda row, desk: row | {"floor": desk and desk["floor"]},
             on=on,
             how=how,
         )

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster import ReceivedMessage
 
-FEED, PIPELINES, REVISIONS, PATIENCE_S = "shop", 3, 3, 120
+FEED, PIPELINES, REVISIONS, WAIT_MAX_S = "shop", 3, 3, 120
 CONFIG: Final = StreamingConfig(
     consumer=ConsumerSettings(session_timeout_ms=3_000), cdc=CdcSettings(buffer_size=20)
 )
@@ -132,7 +132,9 @@ class Trial:
                     raise
 
     def is_rebuilding(self) -> bool:
-        return any(task.rebuild.is_active for it in self.workers for task in it._tasks.values())
+        return any(
+            task.rebuild.is_active for worker in self.workers for task in worker._tasks.values()
+        )
 
     async def reset(self, engine: StreamingEngine) -> None:
         """Reset the application, once the sessions of its killed workers have ended."""
@@ -200,7 +202,7 @@ class Trial:
             positions = await Application(engine, "live").positions()
             read = {source: at.offset for source, at in positions.items() if source.topic == FEED}
             if read != before:
-                deadline, before = engine.cluster.now() + PATIENCE_S, read
+                deadline, before = engine.cluster.now() + WAIT_MAX_S, read
             assert engine.cluster.now() < deadline, behind
             await asyncio.sleep(0.5)
 

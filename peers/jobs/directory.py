@@ -54,8 +54,10 @@ async def broker(directory: Path, seconds: float) -> Work:
             await engine.create_topic(TOPIC)
             producer = engine.producer(batch_size="1KB")  # as they were sent, one by one
             async with producer:
-                for one in sent:
-                    await producer.send(TOPIC, Message(payload=one.payload, headers=one.headers))
+                for sent_task in sent:
+                    await producer.send(
+                        TOPIC, Message(payload=sent_task.payload, headers=sent_task.headers)
+                    )
         commands = celery_programs.workers(pool)
         return await workers.work_off(directory.parent, commands, variables, count, is_empty)
 

@@ -10,7 +10,7 @@ from aegis_cluster.cli.app import run
 from aegis_cluster.client.subscriptions.handlers import Interrupted
 from aegis_cluster.client.tasks.values import Values
 from aegis_cluster.sync.engine import parts
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 
 def double(job):
@@ -99,7 +99,7 @@ def test_a_cancellation_interrupts_a_handler_in_a_thread(engine):
 
     with sync.Background(engine, sync.Worker("jobs", "workers", spin)):
         task = engine.channel("jobs").enqueue(1)
-        assert begun.wait(PATIENCE_S)
+        assert begun.wait(WAIT_MAX_S)
         assert task.cancel()
     assert ended == [True]
     with pytest.raises(TaskCancelled):
@@ -120,10 +120,10 @@ def test_a_cancelled_handler_in_a_blocking_call_only_keeps_its_slot(engine, monk
     worker = sync.Worker("jobs", "workers", block, concurrency=2)
     with sync.Background(engine, worker) as background, blocker:
         task = engine.enqueue("jobs", "blocks")
-        assert begun.wait(PATIENCE_S)
+        assert begun.wait(WAIT_MAX_S)
         assert task.cancel()
-        engine.enqueue("jobs", "passes").result(PATIENCE_S)
-        assert background.healthy(timeout=PATIENCE_S)
+        engine.enqueue("jobs", "passes").result(WAIT_MAX_S)
+        assert background.healthy(timeout=WAIT_MAX_S)
         assert engine.persistent_subscription("jobs", "workers").describe().held >= 1
     assert "does not end" not in caplog.text
 

@@ -30,7 +30,7 @@ from aegis_cluster.testing.simulator.machine import new_disk
 from chaos.restore.run import restore
 from tests.backup.s3_server import environment_for, use
 from tests.backup.test_upkeep import with_shelf
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 # ---- the requests of the real obstore
 
@@ -114,7 +114,7 @@ def test_a_mistyped_url_is_no_folder(url):
 
 
 def test_reads_run_in_parallel_and_come_in_order():
-    together = threading.Barrier(3, timeout=PATIENCE_S)
+    together = threading.Barrier(3, timeout=WAIT_MAX_S)
     source = Mock(read=lambda name: (together.wait(), name)[1])
     assert "".join(map(ReadAhead(source, "abcdef", 3).read, "abcdef")) == "abcdef"
 

@@ -28,7 +28,7 @@ from aegis_cluster.security.handshakes import connect_with
 from aegis_cluster.security.keys import KeyList, NodeKeys, new_pair, write_public
 from chaos.age.memory import held_bytes
 from chaos.hostile import greet
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -103,7 +103,7 @@ def test_a_client_that_is_too_far_ahead_does_no_harm(shard: Sockets, chunk: byte
     told: list[str] = []
     taken = 0
     try:
-        until = time.monotonic() + PATIENCE_S
+        until = time.monotonic() + WAIT_MAX_S
         while not told and time.monotonic() < until and taken < 200_000:
             found, told = turn(shard, limit=64)
             taken += len(found)

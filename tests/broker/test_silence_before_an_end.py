@@ -11,7 +11,7 @@ import pytest
 import zmq
 
 from aegis_cluster.network.flood_guard import ReadAhead
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -31,7 +31,7 @@ class Line:
 
     def say(self) -> None:
         self.client.send(b"x")
-        assert self._router.poll(round(PATIENCE_S * 1_000))
+        assert self._router.poll(round(WAIT_MAX_S * 1_000))
         self.read_ahead.heard(self._router.recv_multipart(copy=False))
 
     def look(self, *times_s: float) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from aegis_cluster.broker.network.workers import Workers
 from aegis_cluster.errors import CorruptLog, InvariantBroken, invariant
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,7 +23,7 @@ def workers() -> Iterator[Workers]:
 
 
 def drain(workers: Workers) -> None:
-    assert select.select([workers.fd], [], [], PATIENCE_S)[0], "a result comes"
+    assert select.select([workers.fd], [], [], WAIT_MAX_S)[0], "a result comes"
     workers.drain()
 
 

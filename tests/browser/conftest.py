@@ -10,7 +10,7 @@ import pytest
 from tests.browser.samples import fill
 from tests.gateway_nodes import gateway_nodes
 from tests.needs import CHROMIUM
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 QUIET = ["background-networking", "component-update", "sync", "quic"]
 
@@ -49,7 +49,7 @@ def page(browser, cluster):
 
     url = f"http://{cluster.addresses[0]}/ui/"
     with browser.new_context(base_url=url, timezone_id="Asia/Tokyo") as context:
-        context.set_default_timeout(PATIENCE_S * 1000)
+        context.set_default_timeout(WAIT_MAX_S * 1000)
         page = context.new_page()
         page.on("request", asked)
         page.on("console", logged)

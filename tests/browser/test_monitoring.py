@@ -23,7 +23,7 @@ from tests.browser.test_dashboard import faults_of
 from tests.monitoring.shop import NAMES, SECRET, Shop
 from tests.monitoring.test_alerts import RULES
 from tests.needs import AXE, PROMTOOL, needs_browser, needs_prometheus
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = [
     needs_browser,
@@ -59,7 +59,7 @@ class Scene:
         self.run(self._open(inner, folder, monkeypatch))
 
     async def _open(self, ends, folder, monkeypatch):
-        engine = StreamingEngine.open(folder / "data", request_timeout=PATIENCE_S)
+        engine = StreamingEngine.open(folder / "data", request_timeout=WAIT_MAX_S)
         self.engine = await ends.enter_async_context(engine)
         self.shop = await ends.enter_async_context(Shop(engine, folder, monkeypatch))
         pages, metrics = (socket.create_server(("127.0.0.1", 0)) for _ in range(2))
@@ -117,7 +117,7 @@ def test_consumers_are_stopped_starved_and_broken(kinds, browser, tmp_path, monk
     for module, name in ((states, "STUCK_S"), (lookup, "STUCK_S_MIN")):
         monkeypatch.setattr(module, name, 2)
     for module, name in ((consumer_collector, "STEP_S"), (groups, "GROUPS_S")):
-        monkeypatch.setattr(module, name, PATIENCE_S)
+        monkeypatch.setattr(module, name, WAIT_MAX_S)
     monkeypatch.setattr(routes, "SHARE", 0.5)
 
     def explains(kind, words):
@@ -146,7 +146,7 @@ def test_consumers_are_stopped_starved_and_broken(kinds, browser, tmp_path, monk
         scene = Scene(ends, tmp_path, monkeypatch)
         shop, firing = scene.shop, prometheus(ends, tmp_path, scene.target)
         page = ends.enter_context(browser.new_context()).new_page()
-        page.set_default_timeout(PATIENCE_S * 1000)
+        page.set_default_timeout(WAIT_MAX_S * 1000)
         page.goto(scene.link.replace("/ui/", "/ui/consumers"))
         eventually(are_well, True)
 

@@ -19,7 +19,7 @@ from tests.http.test_dashboard import begin_group
 from tests.http.visitors import Site
 from tests.needs import AXE, NGINX, needs_browser
 from tests.ports import free_ports
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = needs_browser
 
@@ -106,7 +106,7 @@ def page(browser, site, tmp_path, request):
             base_url=site.url, ignore_https_errors=True, http_credentials=login
         ) as context,
     ):
-        context.set_default_timeout(PATIENCE_S * 1000)
+        context.set_default_timeout(WAIT_MAX_S * 1000)
         page = context.new_page()
         page.on("pageerror", lambda error: faults.append(error.stack))
         yield page

@@ -23,7 +23,7 @@ from aegis_cluster.client.message import from_record
 from aegis_cluster.ids import LogId
 from aegis_cluster.wire.batch import decode_batch
 from aegis_cluster.wire.descriptions import PartitionInfo, TopicInfo, TopicSettings
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 if TYPE_CHECKING:
     import random
@@ -154,7 +154,7 @@ class Runner:
     async def drain(self) -> None:
         """Continue without crashes until there is nothing more."""
         self.crashes = 0.0
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_MAX_S):
             while (await self.step()).more:
                 pass
 

@@ -9,8 +9,8 @@ import pytest
 
 from aegis_cluster.cdc import MySQLSource
 from aegis_cluster.cdc.mysql.settings import log_end
-from chaos.cdc.fold import Fold, counted, difference
-from tests.cdc.model import Runner, exactly, folded
+from chaos.cdc.feed_tables import FeedTables, counted, difference
+from tests.cdc.model import Runner, exactly, tables_of
 from tests.cdc.mysql_servers import captured
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ def without_waste(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def rows_of(server: MySQLServer, table: str) -> list[Any]:
-    """Return the rows in the form of `folded`."""
+    """Return the rows in the form of `tables_of`."""
     connection = server.connect()
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT * FROM {table}")
@@ -80,19 +80,19 @@ class Feed:
 
     def differences(self, *tables: str) -> list[str]:
         """Compare the feed with these tables, which should be all that it has rows of."""
-        fold = Fold()
+        feed_tables = FeedTables()
         for change in self.runner.feed.changes():
-            fold.add(change)
+            feed_tables.add(change)
         rows = {
             table: [
                 {n: value for n, (_, value) in row.items()} for row in rows_of(self.server, table)
             ]
             for table in tables
         }
-        return fold.problems + difference(fold.tables(), counted(rows, {}))
+        return feed_tables.problems + difference(feed_tables.tables(), counted(rows, {}))
 
     def rows(self, table: str) -> list[Any]:
-        return folded(self.runner.feed.changes()).get(table, [])
+        return tables_of(self.runner.feed.changes()).get(table, [])
 
 
 def told(changes: list[ChangeEvent]) -> list[tuple[str, Any]]:

@@ -27,7 +27,7 @@ from aegis_cluster.testing.postgres_server import postgres
 from chaos.servers import mariadb_server
 from tests.cdc.test_debezium_types import fits
 from tests.needs import needs_mariadb, needs_postgres
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 if TYPE_CHECKING:
     import sqlite3
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 def run(path: Path, work: Callable[[StreamingEngine], Awaitable[Any]]) -> Any:
     async def opened() -> Any:
-        async with asyncio.timeout(PATIENCE_S), StreamingEngine.open(path / "data") as engine:
+        async with asyncio.timeout(WAIT_MAX_S), StreamingEngine.open(path / "data") as engine:
             return await work(engine)
 
     return asyncio.run(opened())
@@ -194,7 +194,7 @@ def test_debezium_schemas_and_truncates_include_tables_without_a_key(
 @pytest.mark.slow
 def test_the_blocking_api_works_without_asyncio(tmp_path: Path, shop: Path) -> None:
     with (
-        sync.StreamingEngine.open(tmp_path / "data", request_timeout=PATIENCE_S) as engine,
+        sync.StreamingEngine.open(tmp_path / "data", request_timeout=WAIT_MAX_S) as engine,
         sync.CDCEngine(engine, SQLiteSource(shop)) as capture,
         capture.debezium(DebeziumConfig(prefix="s")) as publisher,
     ):

@@ -16,7 +16,7 @@ from aegis_cluster.cdc import CDCEngine, DebeziumConfig, MySQLSource, PostgresSo
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.servers import mysql_server
 from tests.needs import needs_mysql, needs_postgres
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -64,7 +64,7 @@ async def ours(
     rows = sum(bool(one) and one["op"] == "r" for records in theirs.values() for _, one in records)
     config = DebeziumConfig(prefix=next(iter(theirs)).split(".")[0], schemas=True, truncates=True)
     async with (
-        asyncio.timeout(PATIENCE_S),
+        asyncio.timeout(WAIT_MAX_S),
         StreamingEngine.open(path) as engine,
         CDCEngine(engine, source) as cdc,
         cdc.debezium(config) as publisher,

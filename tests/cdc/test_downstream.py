@@ -48,7 +48,7 @@ from aegis_cluster.errors import (
     TransactionAborted,
 )
 from aegis_cluster.wire.partitioner import partition_for
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -59,7 +59,7 @@ OUTBOX = "CREATE TABLE outbox (id INTEGER PRIMARY KEY, aggregatetype, aggregatei
 
 def run(path: Path, work: Callable[[StreamingEngine], Awaitable[Any]]) -> Any:
     async def opened() -> Any:
-        async with asyncio.timeout(PATIENCE_S), StreamingEngine.open(path / "data") as engine:
+        async with asyncio.timeout(WAIT_MAX_S), StreamingEngine.open(path / "data") as engine:
             return await work(engine)
 
     return asyncio.run(opened())

@@ -40,7 +40,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.limits import BATCH_BYTES_MAX
 from tests.cdc.model import MemoryFeed
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -55,7 +55,7 @@ ROOT = Path(__file__).parents[2]
 def run(path: Path, work: Callable[[StreamingEngine], Awaitable[Any]], **more: Any) -> Any:
     async def opened() -> Any:
         async with (
-            asyncio.timeout(PATIENCE_S),
+            asyncio.timeout(WAIT_MAX_S),
             StreamingEngine.open(path / "data", **more) as engine,
         ):
             return await work(engine)

@@ -18,7 +18,7 @@ import pytest
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cdc import MySQLSource
 from aegis_cluster.errors import SourceError, SourceUnavailable
-from chaos.cdc.fold import Fold, difference, row_text
+from chaos.cdc.feed_tables import FeedTables, difference, row_text
 from chaos.servers.mariadb_server import MariaDBServer
 from tests.cdc.model import Runner
 from tests.cdc.mysql_servers import SERVERS
@@ -26,7 +26,7 @@ from tests.cdc.mysql_servers import SERVERS
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from chaos.cdc.fold import Rows
+    from chaos.cdc.feed_tables import Rows
     from chaos.servers.mysql_server import MySQLServer
 
 TABLES = {
@@ -213,11 +213,11 @@ async def play(server: MySQLServer, seed: int) -> None:
         while found and time.monotonic() < deadline:
             while await step(runner):
                 pass
-            fold = Fold()
+            feed_tables = FeedTables()
             for change in runner.feed.changes():
-                fold.add(change)
-            found = difference(fold.tables(), wanted)
-        assert not fold.problems, f"SEED {seed}"
+                feed_tables.add(change)
+            found = difference(feed_tables.tables(), wanted)
+        assert not feed_tables.problems, f"SEED {seed}"
         assert not found, f"SEED {seed}"
     finally:
         await runner.die()

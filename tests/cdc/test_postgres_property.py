@@ -19,7 +19,7 @@ import pytest
 from aegis_cluster.cdc import PostgresSource
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.testing.postgres_server import postgres
-from chaos.cdc.fold import Fold, difference, row_text
+from chaos.cdc.feed_tables import FeedTables, difference, row_text
 from tests.cdc.model import Runner
 from tests.needs import needs_postgres
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from aegis_cluster.testing.postgres_server import PostgresServer
-    from chaos.cdc.fold import Rows
+    from chaos.cdc.feed_tables import Rows
 
 TABLES = {
     "plain": "(id int PRIMARY KEY, x text, n numeric)",
@@ -216,11 +216,11 @@ async def play(server: PostgresServer, seed: int) -> None:
         while found and time.monotonic() < deadline:
             while await step(runner):
                 pass
-            fold = Fold()
+            feed_tables = FeedTables()
             for change in runner.feed.changes():
-                fold.add(change)
-            found = difference(fold.tables(), wanted)
-        assert not fold.problems, f"SEED {seed}"
+                feed_tables.add(change)
+            found = difference(feed_tables.tables(), wanted)
+        assert not feed_tables.problems, f"SEED {seed}"
         assert not found, f"SEED {seed}"
     finally:
         await runner.die()

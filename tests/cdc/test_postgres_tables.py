@@ -23,7 +23,7 @@ from aegis_cluster.cdc.postgres.basis import Basis, CapturedTable
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.cdc import application
-from chaos.cdc.fold import Fold, difference, row_text
+from chaos.cdc.feed_tables import FeedTables, difference, row_text
 from tests.cdc.model import Runner
 from tests.needs import needs_postgres
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.cdc import ChangeEvent
     from aegis_cluster.testing.postgres_server import PostgresServer
-    from chaos.cdc.fold import Columns
+    from chaos.cdc.feed_tables import Columns
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(60), needs_postgres()]
 
@@ -108,11 +108,11 @@ class Captured:
         while found:
             assert time.monotonic() < deadline, found
             await self.step()
-            fold = Fold()
+            feed_tables = FeedTables()
             for change in self.changes:
-                fold.add(change)
-            found = difference(fold.tables(columns), wanted)
-        assert not fold.problems
+                feed_tables.add(change)
+            found = difference(feed_tables.tables(columns), wanted)
+        assert not feed_tables.problems
 
     def tables(self) -> dict[str, Counter[str]]:
         found = {}

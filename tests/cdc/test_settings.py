@@ -13,7 +13,7 @@ from aegis_cluster.cdc import CDCConfig, CDCEngine, ChangeSource, Insert, Operat
 from aegis_cluster.cdc.names import Tables
 from aegis_cluster.cdc.table_settings import TableSettings
 from aegis_cluster.errors import ConfigError
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     import sqlite3
@@ -225,7 +225,7 @@ def test_a_subscription_suggests_the_right_name(
 
     async def work() -> None:
         async with (
-            asyncio.timeout(PATIENCE_S),
+            asyncio.timeout(WAIT_MAX_S),
             StreamingEngine.open(tmp_path / "data") as engine,
             CDCEngine(engine, SQLiteSource(shop)) as cdc,
         ):

@@ -28,7 +28,7 @@ from aegis_cluster.cli.app import run as aegis
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.errors import ConfigError, Misuse, SourceError
 from chaos.age.memory import UNIT_BYTES, held_bytes
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -49,7 +49,7 @@ def _quick(monkeypatch):
 
 def run(path: Path, work):
     async def opened():
-        async with asyncio.timeout(PATIENCE_S), StreamingEngine.open(path / "data") as engine:
+        async with asyncio.timeout(WAIT_MAX_S), StreamingEngine.open(path / "data") as engine:
             return await work(engine)
 
     return asyncio.run(opened())
@@ -406,7 +406,7 @@ def test_pieces_keep_to_the_rate(monkeypatch):
 
     monkeypatch.setattr(probe.asyncio, "sleep", pause)
     asyncio.run(work())
-    assert [100 - PATIENCE_S < seconds <= 100 for seconds in pauses] == [True] * 3
+    assert [100 - WAIT_MAX_S < seconds <= 100 for seconds in pauses] == [True] * 3
 
 
 def test_rows_that_a_mirror_has_of_a_table_with_the_same_name_are_not_extra(tmp_path, shop):

@@ -237,7 +237,7 @@ class Kafkas(Reader):
 
     async def _fetch_over(self, line, home):
         await line.ask("versions", ApiVersionsRequest(self.name, "1"))
-        session, epoch, told, turn = 0, 0, {}, 0
+        session, epoch, reported, turn = 0, 0, {}, 0
         limits_in_bytes = self.rng.choice((1, 1, 300, 10_000)), self.rng.choice((1, 400, 2**20))
         while True:
             self.stir()
@@ -250,14 +250,14 @@ class Kafkas(Reader):
             request = FetchRequest(-1, 500, *limits_in_bytes, isolation_level=1)
             if self.name == "sessions":
                 request.session_id, request.session_epoch = session, epoch
-            told = told if epoch else {}
-            request.topics = [FetchTopic(TOPIC, _rows(asked, told))]
+            reported = reported if epoch else {}
+            request.topics = [FetchTopic(TOPIC, _rows(asked, reported))]
             request.forgotten_topics_data = [
-                ForgottenTopic(TOPIC, partitions=[*{*told} - {*asked}])
+                ForgottenTopic(TOPIC, partitions=[*{*reported} - {*asked}])
             ]
             line.send(request, 12)
             response = await line.receive_any()
-            session, told = response.session_id, asked
+            session, reported = response.session_id, asked
             epoch = epoch + 1 if session else 0
             if response.error_code not in (0, ErrorCode.FETCH_SESSION_ID_NOT_FOUND):
                 self.run.problems.append(f"{self.name}: error {response.error_code}")
@@ -297,9 +297,9 @@ class Kafkas(Reader):
             self.positions[partition] = last + 1
 
 
-def _rows(asked, told):
+def _rows(asked, reported):
     return [
         FetchPartition(partition, fetch_offset=offset, partition_max_bytes=1_000)
         for partition, offset in asked.items()
-        if told.get(partition) != offset
+        if reported.get(partition) != offset
     ]

@@ -28,8 +28,8 @@ def the_first_address_of_a_node_counts_for_ever(patch):
 def a_repeated_command_gets_another_id(patch):
     admitted = joining.admitted
 
-    def anew(table, wanted, **facts):
-        info = admitted(table, wanted, **facts)
+    def anew(table, wanted, **details):
+        info = admitted(table, wanted, **details)
         return replace(info, node=max(table.nodes) + 1)
 
     patch.setattr(joining, "admitted", anew)

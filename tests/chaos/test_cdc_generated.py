@@ -9,7 +9,7 @@ import pytest
 from aegis_cluster.cdc import Delete, Insert, SQLiteSource
 from aegis_cluster.cdc.events import ChangeSource, Position
 from aegis_cluster.errors import SourceError
-from chaos.cdc.fold import Fold
+from chaos.cdc.feed_tables import FeedTables
 from chaos.cdc.generated.comparison import differences
 from chaos.cdc.generated.servers import Servers
 from chaos.cdc.generated.story import Contents
@@ -20,20 +20,24 @@ from tests.needs import needs_mariadb, needs_mysql, needs_postgres
 pytestmark = pytest.mark.timeout(300)
 
 
-def fold_of(*changes):
-    fold = Fold(with_schemas=True)
+def feed_tables_of(*changes):
+    feed_tables = FeedTables(with_schemas=True)
     for number, (kind, row) in enumerate(changes):
         half = {"new_row" if kind is Insert else "old_row": row}
         source, now = ChangeSource("store", "public", "t"), datetime.now(UTC)
         key = {"id": row["id"]}
-        fold.add(kind(source=source, position=Position(number, 0), timestamp=now, key=key, **half))
-    return fold
+        feed_tables.add(
+            kind(source=source, position=Position(number, 0), timestamp=now, key=key, **half)
+        )
+    return feed_tables
 
 
 def test_the_keys_of_changed_missing_and_extra_rows_are_named():
-    fold = fold_of(*((Insert, {"id": n, "v": 1}) for n in (1, 2, 3, 5)), (Delete, {"id": 5}))
+    feed_tables = feed_tables_of(
+        *((Insert, {"id": n, "v": 1}) for n in (1, 2, 3, 5)), (Delete, {"id": 5})
+    )
     rows = [{"id": 1, "v": 1}, {"id": 2, "v": 1.0}, {"id": 4, "v": 1}]
-    assert differences(fold, {"public.t": Contents(["id", "v"], rows)}) == {
+    assert differences(feed_tables, {"public.t": Contents(["id", "v"], rows)}) == {
         "public.t": [
             "key id=2: only the feed has id=2, v=1",
             "key id=3: only the feed has id=3, v=1",
@@ -44,11 +48,11 @@ def test_the_keys_of_changed_missing_and_extra_rows_are_named():
 
 
 def test_rows_of_a_dropped_table_and_values_of_a_dropped_column_differ():
-    fold = fold_of((Insert, {"id": 1, "gone": 1}))
+    feed_tables = feed_tables_of((Insert, {"id": 1, "gone": 1}))
     table = Contents(["id", "new"], [{"id": 1, "new": None}])
-    assert differences(fold, {})
-    assert not differences(fold, {"public.t": table})
-    assert differences(fold, {"public.t": table._replace(has_exact_columns=True)})
+    assert differences(feed_tables, {})
+    assert not differences(feed_tables, {"public.t": table})
+    assert differences(feed_tables, {"public.t": table._replace(has_exact_columns=True)})
 
 
 @pytest.mark.parametrize(

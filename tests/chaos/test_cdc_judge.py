@@ -59,8 +59,8 @@ def captured(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, list[Any]]
 def judged(path: Path, changes: list[ChangeEvent]) -> list[str]:
     judge = Judge(read_tables(f"sqlite:{path / 'shop.db'}"))
     for change in changes:
-        judge.fold.add(change)
-    return [*judge.fold.problems, *judge.feed_differs()]
+        judge.feed_tables.add(change)
+    return [*judge.feed_tables.problems, *judge.feed_differs()]
 
 
 def test_a_complete_feed_is_valid(captured: tuple[Path, list[Any]]) -> None:

@@ -101,7 +101,7 @@ class Mistaken(Wire):
 def test_sessions_get_the_answers_of_apache_kafka_and_mistakes_are_found(kafka, monkeypatch):
     """One test, because Kafka takes long to start."""
     ours = kafka.bootstrap_servers
-    monkeypatch.setattr(pair, "LAG_S", pair.PATIENCE_S)
+    monkeypatch.setattr(pair, "LAG_S", pair.WAIT_MAX_S)
     with apache_kafka() as theirs:
         for session in SESSIONS:
             for seed in range(1 if session in ("compaction", "retention") else 4):

@@ -29,8 +29,8 @@ LOST_TO_ITS_GROUP: Final[dict[str, Any]] = {
     "inputs": 1,
     "timeout_ms": 6_000,
     "think_us": 1_500 * MS,
-    "troubles": ("freeze",),
-    "trouble_every_us": 800 * MS,
+    "fault_kinds": ("freeze",),
+    "fault_every_us": 800 * MS,
 }
 """Workers freeze for longer than their session, after they sent results and before they commit
 positions."""
@@ -38,8 +38,8 @@ positions."""
 CUT_OFF: Final[dict[str, Any]] = {
     "nodes": 5,
     "timeout_ms": 1_000,
-    "troubles": ("freeze",),
-    "trouble_every_us": 150_000,
+    "fault_kinds": ("freeze",),
+    "fault_every_us": 150_000,
     "tellers": 4,
 }
 """A coordinator reaches the leaders of other logs, but not the replicas of its own. Clients with an

@@ -16,7 +16,7 @@ from aegis_cluster.node.local_cluster.node_files import ClusterOptions, ensure_n
 from aegis_cluster.sync import StreamingEngine
 from aegis_cluster.testing.local_chaos.schedule import FAULT_KINDS, planned_faults
 from tests.cluster_directory import ENVIRONMENT, Directory
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 NODES = ["node-1", "node-2", "node-3"]
 SWITCH = "AEGIS_TEST_LOSES_RECORDS"
@@ -100,7 +100,7 @@ class TestOnRealNodes:
 
     def chaos(self, cluster, *options):
         with cluster.start("cluster", "chaos", "--for=0s", "--seed=7", *options) as process:
-            out, errors = process.communicate(timeout=3 * PATIENCE_S)
+            out, errors = process.communicate(timeout=3 * WAIT_MAX_S)
         assert b"Traceback" not in errors
         return process.returncode, out.decode()
 
@@ -142,7 +142,7 @@ class TestOnRealNodes:
         with cluster.start(*command, start_new_session=True) as process:
             wait_until(paused, "a pause")
             os.killpg(process.pid, number)
-            out, _ = process.communicate(timeout=PATIENCE_S)  # also waits for the injector
+            out, _ = process.communicate(timeout=WAIT_MAX_S)  # also waits for the injector
         assert not paused()
         if number == signal.SIGINT:
             assert process.returncode == 130

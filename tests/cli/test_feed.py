@@ -12,7 +12,7 @@ import pytest
 from aegis_cluster import limits
 from aegis_cluster.cli.records import BadInput, Row
 from aegis_cluster.cli.topics.row_reader import RowFeed
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -74,7 +74,7 @@ def test_a_row_is_returned_before_the_next_one_exists() -> None:
 
     def slow() -> Iterator[Row]:
         yield Row(1, "first")
-        more.wait(PATIENCE_S)
+        more.wait(WAIT_MAX_S)
         yield Row(2, "second")
 
     async def read() -> list[list[Row]]:

@@ -8,7 +8,7 @@ import pytest
 
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from tests.cluster_directory import Directory
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -44,7 +44,7 @@ def test_a_worker_can_wait_for_its_cluster(cluster):
             read_until(worker.stderr, b"app:jobs is running")
         finally:
             worker.terminate()
-        assert worker.wait(PATIENCE_S) == 0
+        assert worker.wait(WAIT_MAX_S) == 0
 
 
 def test_a_grown_cluster_names_its_single_replicas_and_one_command_adds_more(cluster):
@@ -52,7 +52,7 @@ def test_a_grown_cluster_names_its_single_replicas_and_one_command_adds_more(clu
     assert "aegis node add" in cluster.run("cluster", "replicate", code=1)
     for is_enough in (False, True):
         with cluster.start("node", "add") as adding:
-            _, notes = adding.communicate(timeout=PATIENCE_S)
+            _, notes = adding.communicate(timeout=WAIT_MAX_S)
         assert adding.returncode == 0, notes
         assert (b"aegis cluster replicate" in notes) == is_enough
     assert "orders cannot survive the loss of a node" in cluster.run("cluster", "status")

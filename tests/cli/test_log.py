@@ -148,12 +148,12 @@ def assert_right(messages: list[dict[str, Any]]) -> None:
         assert (message["topic"], message["partition"]) == ("orders", 0)
 
 
-def assert_accounted_for(messages: list[dict[str, Any]], told: dict[str, Any]) -> None:
+def assert_accounted_for(messages: list[dict[str, Any]], reported: dict[str, Any]) -> None:
     """Check that every offset was either saved or reported as lost."""
     assert_right(messages)
-    assert told["records"] == len(messages)
+    assert reported["records"] == len(messages)
     lost: set[int] = set()
-    for loss in told["lost"]:
+    for loss in reported["lost"]:
         start = loss["start_offset"] or 0
         end = RECORDS if loss["end_offset"] is None else loss["end_offset"]
         assert not lost & set(range(start, end))
@@ -173,9 +173,9 @@ def test_an_intact_log_is_reported_and_saved_whole(tool: Tool) -> None:
     assert [f["base_offset"] for f in frames if f["kind"] == "data"] == list(range(RECORDS))
     assert {segment["index"]["state"] for segment in found["segments"]} == {"ok"}
     assert found["checkpoint"]["durable_offset"] == RECORDS
-    messages, told = tool.salvage()
+    messages, reported = tool.salvage()
     assert len(messages) == RECORDS
-    assert_accounted_for(messages, told)
+    assert_accounted_for(messages, reported)
 
 
 def test_inspect_reports_on_a_whole_node(tool: Tool, capsys: pytest.CaptureFixture[str]) -> None:
@@ -202,29 +202,29 @@ def test_a_flipped_byte_loses_one_batch(tool: Tool) -> None:
     assert found["state"] == "damaged"
     (problem,) = found["segments"][0]["problems"]
     assert 0 < problem["bytes"] < 300
-    messages, told = tool.salvage()
+    messages, reported = tool.salvage()
     assert len(messages) == RECORDS - 1
-    assert_accounted_for(messages, told)
+    assert_accounted_for(messages, reported)
 
 
 def test_a_truncated_segment_loses_only_its_missing_part(tool: Tool) -> None:
     file = segments(tool.data)[0]
     file.write_bytes(file.read_bytes()[: file.stat().st_size // 2])
     assert tool.inspect()["state"] == "damaged"
-    messages, told = tool.salvage()
+    messages, reported = tool.salvage()
     assert 0 < len(messages) < RECORDS - 1
     assert messages[-1]["offset"] == RECORDS - 1
-    assert_accounted_for(messages, told)
+    assert_accounted_for(messages, reported)
 
 
 def test_a_truncated_end_is_detected_by_the_durable_offset_in_the_checkpoint(tool: Tool) -> None:
     file = segments(tool.data)[-1]
     file.write_bytes(file.read_bytes()[:-200])
     assert tool.inspect()["state"] == "damaged"
-    messages, told = tool.salvage()
+    messages, reported = tool.salvage()
     assert len(messages) < RECORDS
-    assert told["lost"][-1]["end_offset"] == RECORDS
-    assert_accounted_for(messages, told)
+    assert reported["lost"][-1]["end_offset"] == RECORDS
+    assert_accounted_for(messages, reported)
 
 
 def test_a_missing_segment_is_reported(tool: Tool) -> None:
@@ -232,16 +232,16 @@ def test_a_missing_segment_is_reported(tool: Tool) -> None:
     found = tool.inspect()
     assert found["state"] == "damaged"
     assert "are missing" in found["problems"][0]
-    messages, told = tool.salvage()
-    assert_accounted_for(messages, told)
+    messages, reported = tool.salvage()
+    assert_accounted_for(messages, reported)
 
 
 def test_a_damaged_segment_header_loses_no_record(tool: Tool) -> None:
     flip(segments(tool.data)[1], 20)
     assert tool.inspect()["state"] == "damaged"
-    messages, told = tool.salvage()
+    messages, reported = tool.salvage()
     assert len(messages) == RECORDS
-    assert told["lost"] == []
+    assert reported["lost"] == []
 
 
 @pytest.mark.parametrize("how", ["wiped", "gone", "flipped"])
@@ -257,8 +257,8 @@ def test_a_missing_or_damaged_sparse_index_loses_no_record(tool: Tool, how: str)
     assert found["state"] == "ok"
     state = found["segments"][0]["index"]["state"]
     assert state == ("missing" if how == "gone" else "damaged")
-    messages, told = tool.salvage()
-    assert (len(messages), told["lost"]) == (RECORDS, [])
+    messages, reported = tool.salvage()
+    assert (len(messages), reported["lost"]) == (RECORDS, [])
 
 
 @pytest.mark.parametrize("lost", ["manifest", "shards", "identity"])
@@ -272,8 +272,8 @@ def test_missing_or_damaged_files_outside_the_log_lose_no_record(tool: Tool, los
     else:
         (tool.data / "identity").unlink()
     tool.inspect()
-    messages, told = tool.salvage()
-    assert (len(messages), told["lost"]) == (RECORDS, [])
+    messages, reported = tool.salvage()
+    assert (len(messages), reported["lost"]) == (RECORDS, [])
 
 
 def test_records_that_only_the_journal_holds_are_saved(
@@ -285,8 +285,8 @@ def test_records_that_only_the_journal_holds_are_saved(
     last = segments(tool.data)[-1]
     last.write_bytes(last.read_bytes()[:70])
     assert tool.inspect()["state"] == "mendable"
-    messages, told = tool.salvage()
-    assert_accounted_for(messages, told)
+    messages, reported = tool.salvage()
+    assert_accounted_for(messages, reported)
     assert len(messages) == RECORDS
 
 
@@ -303,10 +303,10 @@ def test_after_random_damage_every_record_is_saved_or_reported_as_lost(
         if rng.random() < 0.2:
             del content[rng.randrange(len(content)) :]
         file.write_bytes(content)
-    messages, told = tool.salvage()
-    assert_accounted_for(messages, told)
+    messages, reported = tool.salvage()
+    assert_accounted_for(messages, reported)
     found = tool.inspect("--frames")
-    if told["lost"]:
+    if reported["lost"]:
         assert found["state"] == "damaged"
 
 
@@ -398,5 +398,5 @@ def test_a_segment_of_another_log_is_reported_as_damage(tool: Tool) -> None:
     segments(tool.data)[0].write_bytes(next(other.glob("*.log")).read_bytes())
     found = tool.inspect()
     assert found["state"] == "damaged"
-    messages, told = tool.salvage()
-    assert_accounted_for(messages, told)
+    messages, reported = tool.salvage()
+    assert_accounted_for(messages, reported)

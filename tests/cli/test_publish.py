@@ -302,8 +302,8 @@ def test_losses_in_values_are_reported(
 ) -> None:
     (tmp_path / "a.jsonl").write_text('{"id": 1}\n{"id": 1, "id": 0.1234567890123456789}\n')
     assert run(["publish", "flights", "a.jsonl"]) == 0
-    told = capsys.readouterr().err.splitlines()
-    assert [line.partition(": ")[2] for line in told] == ["1, the first on line 2"]
+    reported = capsys.readouterr().err.splitlines()
+    assert [line.partition(": ")[2] for line in reported] == ["1, the first on line 2"]
     assert run(["publish", "flights", "a.jsonl", "--json"]) == 0
     result = json.loads(capsys.readouterr().out)
     assert result["read_as"] == "JSON Lines"

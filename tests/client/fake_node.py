@@ -38,7 +38,7 @@ from aegis_cluster.wire.protocol import (
 )
 from tests.client.listeners import RealListeners, SimulatedListeners
 from tests.places import run_simulated
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
@@ -204,7 +204,7 @@ def no_leader(_: Request) -> None:
     raise NotLeader("nobody leads")
 
 
-async def until(condition: Callable[[], bool], seconds: float = PATIENCE_S) -> None:
+async def until(condition: Callable[[], bool], seconds: float = WAIT_MAX_S) -> None:
     """Wait in the event loop for a condition that has no event of its own."""
     async with asyncio.timeout(seconds):
         while not condition():  # noqa: ASYNC110
@@ -237,7 +237,7 @@ def _watch(test: Coroutine[Any, Any, None], runner: Callable[[Any], None]) -> No
         asyncio.get_running_loop().set_exception_handler(
             lambda _, context: complaints.append(str(context))
         )
-        await asyncio.wait_for(test, 2 * PATIENCE_S)
+        await asyncio.wait_for(test, 2 * WAIT_MAX_S)
 
     runner(watched())
     assert not complaints, "\n".join(complaints)

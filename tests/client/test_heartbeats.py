@@ -11,7 +11,7 @@ from aegis_cluster.client.read.heartbeats import GroupSession, MemberConfig
 from aegis_cluster.errors import MemberFenced
 from aegis_cluster.wire.protocol import Api
 from tests.client.fake_node import fake_node, run_on_sockets, topic_info, until
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     import pytest
@@ -60,7 +60,7 @@ def test_a_refusal_of_an_earlier_session_does_not_affect_the_new_one(
             await until(lambda: not node._waiting)
             node.answers[Api.GROUP_BEAT] = lambda _: None
             goes_on.set()
-            assert told.wait(PATIENCE_S)
+            assert told.wait(WAIT_MAX_S)
             session.join()
             await until(lambda: node.count(Api.GROUP_BEAT) == 2)
             assert news == []

@@ -30,7 +30,7 @@ from aegis_cluster.wire.protocol import Api, Request, encode_reply
 from tests.client.fake_node import FakeNode, fake_node, mute, run_on_sockets, until
 from tests.client.slow_wire import slow_wire, stopped_later, unless_frozen
 from tests.ports import free_endpoints
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -320,7 +320,7 @@ def test_a_request_cancelled_while_the_link_closes_leaves_no_unretrieved_error(
             node.answers[Api.FETCH] = mute
             await link.ready(far())
             if is_patient:
-                asking = link.request_while_receiving(Api.FETCH, [], wait_s=5, answer_s=PATIENCE_S)
+                asking = link.request_while_receiving(Api.FETCH, [], wait_s=5, answer_s=WAIT_MAX_S)
             else:
                 asking = link.request(Api.FETCH, [], deadline=far())
             task = asyncio.create_task(asking)
@@ -348,7 +348,7 @@ def test_an_answer_is_released_without_a_garbage_collection(is_patient: bool) ->
             try:
                 if is_patient:
                     reply = await link.request_while_receiving(
-                        Api.FETCH, [], wait_s=5, answer_s=PATIENCE_S
+                        Api.FETCH, [], wait_s=5, answer_s=WAIT_MAX_S
                     )
                 else:
                     reply = await link.request(Api.FETCH, [], deadline=far())

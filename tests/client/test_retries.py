@@ -13,7 +13,7 @@ from aegis_cluster.wire.codes import error_to_reply
 from aegis_cluster.wire.messages.records import LeaseState, ListOffsets
 from aegis_cluster.wire.protocol import Api
 from tests.client.fake_node import fake_node, run, run_on_sockets, topic_info
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 BUSY = Throttled("Busy.", retry_after_ms=2_000)
 
@@ -91,7 +91,7 @@ def test_a_lease_is_asked_for_again_after_the_delay():
                 return list(LeaseState("granted", 1))
 
             node.answers[Api.LEASE] = answer
-            await Leases(engine.cluster).acquire("job", timeout=PATIENCE_S)
+            await Leases(engine.cluster).acquire("job", timeout=WAIT_MAX_S)
             assert times[1] - times[0] >= 0.19
 
     run_on_sockets(test())

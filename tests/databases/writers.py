@@ -11,7 +11,7 @@ from aegis_cluster.databases.address import Address
 from aegis_cluster.event import Event, EventStore, Projection, ProjectionRunner
 from aegis_cluster.stream import DatabaseSink, StreamProcessor, TableSink
 from aegis_cluster.wire.partitioner import partition_for
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 KEYS = {partition_for(key.encode(), 2): key for key in "abcdefgh"}
 """A key for each of two partitions."""
@@ -35,7 +35,7 @@ class Writer:
 
     async def until(self, condition):
         """Wait for a condition, or raise what stops the writer meanwhile."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_MAX_S):
             while not await condition():
                 await asyncio.wait([self.ended], timeout=0.02)
                 if self.ended.done():

@@ -6,7 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import Offset, SubscribeConfig, TopicConfig
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -19,14 +19,14 @@ def member(group: str, **more: Any) -> SubscribeConfig:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_MAX_S):
         while not condition():  # noqa: ASYNC110 - these conditions have no event
             await asyncio.sleep(0.01)
 
 
 async def read(subscriber: Subscriber, count: int, *, ack: bool = True) -> list[Any]:
     found: list[Any] = []
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_MAX_S):
         while len(found) < count:
             for message in await subscriber.poll(count - len(found)):
                 found.append(message.payload)

@@ -19,7 +19,7 @@ from aegis_cluster import StreamingEngine
 from aegis_cluster.client.admin.status import cluster_status
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.storage.files.disk import RealLock
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 IMPORTED_LATER = (
     "engine.shared_directory",
@@ -38,13 +38,13 @@ class User:
 
     async def open(self):
         self.stack = AsyncExitStack()
-        engine = StreamingEngine.open(self.path, shared=True, request_timeout=PATIENCE_S)
+        engine = StreamingEngine.open(self.path, shared=True, request_timeout=WAIT_MAX_S)
         self.engine = await self.stack.enter_async_context(engine)
         await self.engine.create_topic("t", partitions=1, exist_ok=True)
 
     async def begin(self, name):
         engine, enter = self.engine, self.stack.enter_async_context
-        lease = await Leases(engine.cluster).acquire(name, ttl=300, timeout=PATIENCE_S)
+        lease = await Leases(engine.cluster).acquire(name, ttl=300, timeout=WAIT_MAX_S)
         await enter(lease)
         await enter(engine.subscribe("t", group_id=name, session_timeout="1h"))
         producer = await enter(engine.producer(transactional_id=name, transaction_timeout="15m"))
@@ -65,7 +65,7 @@ class User:
     async def look(self, groups):
         engine = self.engine
         transactions = await engine.list_transactions()
-        status = await cluster_status(self.path, PATIENCE_S, client=engine.cluster)
+        status = await cluster_status(self.path, WAIT_MAX_S, client=engine.cluster)
         return {
             "leases": {held["name"]: held["token"] for held in status["view"]["leases"]},
             "members": {group: await self.members(group) for group in groups},

@@ -22,7 +22,7 @@ from aegis_cluster import (
 from aegis_cluster.errors import RequestTimeout
 from tests.engine.members import fill, member, read, until
 from tests.places import everywhere
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 async def polled(subscriber: Subscriber) -> list[Any]:
-    return [message.payload for message in await subscriber.poll(timeout=PATIENCE_S)]
+    return [message.payload for message in await subscriber.poll(timeout=WAIT_MAX_S)]
 
 
 async def polled_in_a_task(subscriber: Subscriber) -> list[Any]:
@@ -57,7 +57,7 @@ async def batched(subscriber: Subscriber) -> list[Any]:
 
 
 async def polled_batch(subscriber: Subscriber) -> list[Any]:
-    batch = await subscriber.poll_batch(timeout=PATIENCE_S)
+    batch = await subscriber.poll_batch(timeout=WAIT_MAX_S)
     return [] if batch is None else batch.values
 
 
@@ -217,7 +217,7 @@ def test_a_returned_message_is_not_committed(engine_run: Run, topic: str, group:
         await fill(engine, topic, 4)
         async with engine.subscribe(topic, member(group, ack_mode=AckMode.AUTO)) as one:
             messages = await one.poll(3)
-            await messages[1].nack(delay=PATIENCE_S)
+            await messages[1].nack(delay=WAIT_MAX_S)
             await one.commit()
             assert await engine.group(group).positions() == {TopicPartition(topic, 0): 1}
         assert await rest(engine, topic, group) == [1, 2, 3]
@@ -236,13 +236,13 @@ def test_commit_works_with_a_pattern_a_seek_and_a_pause(
             one.pause([c])
             found: list[Any] = []
             while len(found) < 8:
-                found += await one.poll(timeout=PATIENCE_S)
+                found += await one.poll(timeout=WAIT_MAX_S)
             await one.seek(a, 1)
             await one.commit()
             assert await engine.group(group).positions() == {a: 1, b: 4, c: 0}
             one.resume()
             while len(found) < 15:
-                found += await one.poll(timeout=PATIENCE_S)
+                found += await one.poll(timeout=WAIT_MAX_S)
             await one.commit()
             assert await engine.group(group).positions() == {a: 4, b: 4, c: 4}
 
@@ -287,7 +287,7 @@ def test_a_commit_in_a_callback_leaves_out_messages_in_hand(
 
             await until(lambda: len(one.assignment) == 2)
             one.pause([TopicPartition(f"{topic}.more", 0)])
-            messages = await one.poll(timeout=PATIENCE_S)
+            messages = await one.poll(timeout=WAIT_MAX_S)
             assert len(messages) == 3
             one.on_revoked = commit
             await engine.delete_topic(f"{topic}.more")
@@ -351,7 +351,7 @@ def test_other_programs_get_no_warning_about_acknowledgements(
         await fill(engine, topic, 3)
         with suppress(ZeroDivisionError):
             async with engine.subscribe(topic, member(group, **more)) as one:
-                messages = await one.poll(timeout=PATIENCE_S)
+                messages = await one.poll(timeout=WAIT_MAX_S)
                 if not more:
                     await messages[2].ack()
                 raise ZeroDivisionError
@@ -386,7 +386,7 @@ def test_a_failed_last_commit_logs_which_messages_are_delivered_again(
         await fill(engine, topic, 5)
         config = SubscribeConfig(group_id=group, start=Offset.EARLIEST)
         async with engine.subscribe(topic, config) as one:
-            messages = await one.poll(timeout=PATIENCE_S)
+            messages = await one.poll(timeout=WAIT_MAX_S)
             await messages[0].ack()
             await one.commit()
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import AckMode, Offset, SubscribeConfig, TopicPartition, sync
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -20,14 +20,14 @@ FIRST = TopicPartition("t", 0)
 
 @pytest.fixture
 def engine(tmp_path: Any) -> Iterator[sync.StreamingEngine]:
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t")
         engine.publish_many("t", range(3))
         yield engine
 
 
 def polled(subscriber: sync.Subscriber) -> list[Any]:
-    return [message.payload for message in subscriber.poll(timeout=PATIENCE_S)]
+    return [message.payload for message in subscriber.poll(timeout=WAIT_MAX_S)]
 
 
 def stepped(subscriber: sync.Subscriber) -> list[Any]:
@@ -80,7 +80,7 @@ def test_messages_in_hand_of_another_thread_are_not_committed(engine: sync.Strea
     with engine.subscribe("t", AUTO) as one:
         thread = threading.Thread(target=work, args=(one,))
         thread.start()
-        assert has_one.wait(PATIENCE_S)
+        assert has_one.wait(WAIT_MAX_S)
     goes_on.set()
     thread.join()
     assert engine.group("g").positions() == {FIRST: 1}
@@ -100,7 +100,7 @@ def test_messages_of_an_interrupted_call_are_not_committed(
         with monkeypatch.context() as patch:
             patch.setattr(one._portal, "run", interrupted)
             with pytest.raises(KeyboardInterrupt):
-                one.poll(timeout=PATIENCE_S)
+                one.poll(timeout=WAIT_MAX_S)
         one.commit()
         assert engine.group("g").positions() == {FIRST: 0}
     assert engine.group("g").positions() == {FIRST: 0}

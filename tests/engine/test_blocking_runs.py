@@ -16,7 +16,7 @@ from aegis_cluster.client.publish import posting
 from aegis_cluster.errors import CorruptRecord, Misuse
 from aegis_cluster.wire.payload import IS_JSON, EncodedPayload
 from tests.engine.endings import forked
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 pytestmark = pytest.mark.slow
 COUNT = 3_000
@@ -25,7 +25,7 @@ COUNT = 3_000
 @pytest.fixture(scope="module")
 def engine(tmp_path_factory):
     place = tmp_path_factory.mktemp("data")
-    with sync.StreamingEngine.open(place, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(place, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t", partitions=1)
         engine.publish_many("t", range(COUNT))
         yield engine

@@ -9,7 +9,7 @@ import pytest
 
 from aegis_cluster import Message, Offset, StreamingEngine, SubscribeConfig, TopicConfig
 from aegis_cluster.errors import ConfigError, InvalidTopic, KeyRequired
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -36,7 +36,7 @@ def test_compaction_keeps_the_latest_message_of_each_key_and_readers_skip_gaps(
             before = await engine.history("state", COUNT)
             assert len(before) == COUNT
             found = before
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 while len(found) >= COUNT // 2:
                     await asyncio.sleep(0.1)
                     found = await engine.history("state", COUNT)
@@ -49,13 +49,13 @@ def test_compaction_keeps_the_latest_message_of_each_key_and_readers_skip_gaps(
 
             start = SubscribeConfig(start=Offset.at(1))
             async with engine.subscribe("state", start) as subscriber:
-                (first,) = await subscriber.poll(1, timeout=PATIENCE_S)
+                (first,) = await subscriber.poll(1, timeout=WAIT_MAX_S)
                 assert first.offset == min(kept), "offset 1 is gone, and the next one follows"
             group = SubscribeConfig(group_id="g", start=Offset.EARLIEST)
             async with engine.subscribe("state", group) as subscriber:
                 seen: list[int] = []
                 while len(seen) < len(found):
-                    for message in await subscriber.poll(1_000, timeout=PATIENCE_S):
+                    for message in await subscriber.poll(1_000, timeout=WAIT_MAX_S):
                         seen.append(message.offset)
                         await message.ack()
                 assert seen == sorted(kept)

@@ -13,7 +13,7 @@ from aegis_cluster import Message, Offset, StreamingEngine, SubscribeConfig, Top
 from aegis_cluster.errors import OutcomeUnknown, Refused
 from aegis_cluster.testing import simulated
 from tests.integration.cluster import cluster
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -58,7 +58,7 @@ class SimulatedNodes:
 
 
 class RealNodes:
-    limit_s = PATIENCE_S
+    limit_s = WAIT_MAX_S
     """Only a call that ignores its own deadline takes this long, because the engine's is longer."""
 
     def __init__(self, running: Directory) -> None:
@@ -86,7 +86,7 @@ async def ends_in_time(name: str, call: Awaitable[Any], limit_s: float) -> None:
 
 
 async def stop_and_kill(nodes: SimulatedNodes | RealNodes) -> None:
-    async with StreamingEngine.connect(nodes.address, request_timeout=2 * PATIENCE_S) as engine:
+    async with StreamingEngine.connect(nodes.address, request_timeout=2 * WAIT_MAX_S) as engine:
         for name in ("t", "u"):
             await engine.create_topic(name, TopicConfig(partitions=2))
         await engine.publish("t", Message(payload="before"))

@@ -13,7 +13,7 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.limits import MIB
 from tests.needs import needs_root
 from tests.small_disk import small_disk
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -58,7 +58,7 @@ def test_a_full_disk_still_accepts_deletions_and_commits(tmp_path: Path, way_out
                 await engine.delete_topic("large")
             else:
                 await engine.alter_topic("large", retention="1s")
-            await engine.publish("small", 2, timeout=PATIENCE_S)
+            await engine.publish("small", 2, timeout=WAIT_MAX_S)
             assert [message.payload for message in await engine.history("small", 9)] == [1, 2]
 
     with small_disk(tmp_path / "small", 64 * MIB):

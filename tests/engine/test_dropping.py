@@ -8,19 +8,19 @@ import pytest
 
 from aegis_cluster import StreamingEngine, sync
 from aegis_cluster.errors import NotReady
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = pytest.mark.slow
 
 
 def started(path):
-    engine = sync.StreamingEngine.open(path, request_timeout=PATIENCE_S).start()
+    engine = sync.StreamingEngine.open(path, request_timeout=WAIT_MAX_S).start()
     engine.create_topic("t", exist_ok=True)
     return engine
 
 
 def stored(path):
-    with sync.StreamingEngine.open(path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(path, request_timeout=WAIT_MAX_S) as engine:
         return [one.payload for one in engine.history("t", 100)]
 
 
@@ -40,7 +40,7 @@ def test_a_dropped_engine_stores_its_messages_and_frees_its_directory(tmp_path, 
 def test_a_dropped_engine_of_asyncio_frees_its_directory(tmp_path):
     async def notebook():
         for offset in range(2):
-            engine = await StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S).start()
+            engine = await StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S).start()
             await engine.create_topic("t", exist_ok=True)
             assert (await engine.publish("t", 0)).offset == offset
             if not offset:
@@ -55,7 +55,7 @@ def test_a_dropped_engine_of_asyncio_stores_its_messages_whenever_its_loop_ends(
     tmp_path, caplog, turns
 ):
     async def program():
-        engine = await StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S).start()
+        engine = await StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S).start()
         await engine.create_topic("t")
         engine.producer().post("t", 1)
         del engine
@@ -84,7 +84,7 @@ def test_an_engine_stays_open_for_its_objects_and_their_messages(tmp_path):
 
 
 def test_a_dropped_subscriber_leaves_its_group_and_its_last_message_to_others(tmp_path):
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t")
         engine.publish_many("t", range(3))
         subscriber = engine.subscribe("t", group="g", start="earliest").__enter__()
@@ -102,9 +102,9 @@ def break_a_loop(subscriber):
             break
 
 
-@pytest.mark.parametrize("read", [break_a_loop, lambda it: it.poll(timeout=PATIENCE_S)])
+@pytest.mark.parametrize("read", [break_a_loop, lambda it: it.poll(timeout=WAIT_MAX_S)])
 def test_a_dropped_subscriber_leaves_its_group_however_it_has_read(tmp_path, read):
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t")
         engine.publish_many("t", range(3))
         read(engine.subscribe("t", group="g", start="earliest").__enter__())
@@ -115,13 +115,13 @@ def test_a_dropped_subscriber_leaves_its_group_however_it_has_read(tmp_path, rea
 @pytest.mark.parametrize("ack_mode", ["auto", "manual"])
 def test_a_cell_that_runs_again_gets_messages_or_a_warning(tmp_path, caplog, monkeypatch, ack_mode):
     monkeypatch.setattr("aegis_cluster.client.read.forgotten.IDLE_WARNING_S", 0.05)
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t")
         engine.publish_many("t", range(3))
         message = next(engine.subscribe("t", group="g", start="earliest", ack_mode=ack_mode))
         again = engine.subscribe("t", group="g")
         if ack_mode == "auto":
-            assert again.poll(timeout=PATIENCE_S)[0].payload == 0
+            assert again.poll(timeout=WAIT_MAX_S)[0].payload == 0
         else:
             wait_until(lambda: again.poll(timeout=0.1) or caplog.text, "it warns")
             assert "Group g: an earlier subscriber in this process" in caplog.text

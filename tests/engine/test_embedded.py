@@ -38,7 +38,7 @@ from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node_config import NodeConfig
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.storage.shard.rounds import Rounds
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -50,7 +50,7 @@ ENVIRONMENT = {**os.environ, "PYTHONPATH": str(ROOT)}
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-def run(work: Callable[[], Coroutine[Any, Any, Any]], seconds: float = PATIENCE_S) -> Any:
+def run(work: Callable[[], Coroutine[Any, Any, Any]], seconds: float = WAIT_MAX_S) -> Any:
     async def timed() -> Any:
         async with asyncio.timeout(seconds):
             return await work()
@@ -59,7 +59,7 @@ def run(work: Callable[[], Coroutine[Any, Any, Any]], seconds: float = PATIENCE_
 
 
 def opened(path: Path) -> StreamingEngine:
-    return StreamingEngine.open(path, request_timeout=PATIENCE_S)
+    return StreamingEngine.open(path, request_timeout=WAIT_MAX_S)
 
 
 def test_stored_messages_are_there_after_the_next_start(tmp_path: Path) -> None:
@@ -268,7 +268,7 @@ def test_closing_the_engine_ends_its_subscribers_and_producers(tmp_path: Path) -
             history = aiter(engine.history_after("t", EPOCH))
             assert (await anext(history)).payload == 1
             waiting = await engine.subscribe("t").__aenter__()
-            polling = asyncio.create_task(waiting.poll(timeout=PATIENCE_S))
+            polling = asyncio.create_task(waiting.poll(timeout=WAIT_MAX_S))
             await asyncio.sleep(0)  # lets the tasks start
         for task in reading:
             with pytest.raises(StopAsyncIteration):
@@ -277,7 +277,7 @@ def test_closing_the_engine_ends_its_subscribers_and_producers(tmp_path: Path) -
         with pytest.raises(Misuse):
             await producer.send("t", Message(payload=3))
         with pytest.raises(Misuse):
-            await waiting.poll(timeout=PATIENCE_S)
+            await waiting.poll(timeout=WAIT_MAX_S)
         with contextlib.suppress(Misuse):
             async for _ in history:
                 pass
@@ -308,7 +308,7 @@ def test_closing_the_engine_ends_a_subscriber_that_is_starting(
             stepping = asyncio.create_task(anext(engine.subscribe("t")))
             await asking.wait()
             asking.clear()
-            polling = asyncio.create_task(engine.subscribe("t").poll(timeout=PATIENCE_S))
+            polling = asyncio.create_task(engine.subscribe("t").poll(timeout=WAIT_MAX_S))
             await asking.wait()
         closed.set()
         with pytest.raises(StopAsyncIteration):
@@ -346,7 +346,7 @@ def test_an_engine_refuses_calls_from_another_event_loop(tmp_path: Path) -> None
 
                 await asyncio.to_thread(elsewhere)
                 await engine.publish("t", message)  # it still works in its own loop
-                assert len(await subscriber.poll(timeout=PATIENCE_S)) == 1
+                assert len(await subscriber.poll(timeout=WAIT_MAX_S)) == 1
 
     run(work)
 
@@ -474,7 +474,7 @@ def test_a_node_process_can_serve_the_directory_in_between(tmp_path: Path) -> No
             run(meanwhile)
         finally:
             node.send_signal(signal.SIGTERM)
-            _, said = node.communicate(timeout=PATIENCE_S)
+            _, said = node.communicate(timeout=WAIT_MAX_S)
     assert node.returncode == 0, said
     run(after)
 

@@ -9,7 +9,7 @@ import pytest
 
 from aegis_cluster import Offset, StreamingEngine, SubscribeConfig, Subscriber, TopicConfig
 from tests.places import everywhere
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from tests.places import Place, Run
@@ -88,7 +88,7 @@ def test_closing_ends_a_subscriber_that_joins_a_group(
         await fill(engine, topic)
         subscriber, entering = await _joining(engine, topic, config)
         await subscriber.close()
-        async with asyncio.timeout(PATIENCE_S / 2):
+        async with asyncio.timeout(WAIT_MAX_S / 2):
             await entering
             assert [message async for message in subscriber] == []
 
@@ -111,7 +111,7 @@ def test_a_callback_may_close_its_subscriber(
             await subscriber.close()
 
         setattr(subscriber, when, close)
-        async with asyncio.timeout(PATIENCE_S), subscriber:
+        async with asyncio.timeout(WAIT_MAX_S), subscriber:
             # The coordinator may not know the new topic yet when the member joins.
             while not told and len(subscriber.assignment) < 2:  # noqa: ASYNC110 - there is no event
                 await asyncio.sleep(0.01)
@@ -138,7 +138,7 @@ def test_a_callback_may_call_its_subscriber_while_it_joins(
             told.append(await subscriber.lag())
 
         subscriber.on_assigned = ask
-        async with asyncio.timeout(PATIENCE_S / 2), subscriber:
+        async with asyncio.timeout(WAIT_MAX_S / 2), subscriber:
             assert told == [{}], "nothing is read yet"
 
     engine_run(work)

@@ -42,7 +42,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.ids import INTERNAL_TOPICS
 from tests.engine.members import fill, member, read, until
 from tests.places import everywhere, in_simulated_time
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import Api, Reply
@@ -78,7 +78,7 @@ def test_a_group_that_has_read_everything_has_no_lag(
                     await tx.send(topic, Message(payload=number))
         async with engine.subscribe(topic, member(group)) as one:
             assert await read(one, 2) == [0, 1]
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 while await engine.group(group).lag() != {TopicPartition(topic, 0): 0}:
                     assert await one.poll(timeout=0.1) == []
 
@@ -136,7 +136,7 @@ def test_a_group_description_has_commit_times_and_unacknowledged_messages(
         described = engine.group(group).describe
         async with engine.subscribe(topic, member(group, session_timeout="9s")) as one:
             assert len(await one.poll(3)) == 3
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 while (await described()).members[0].unacknowledged != 3:  # noqa: ASYNC110 - as above
                     await asyncio.sleep(0.01)
             assert (await described()).members[0].session_timeout_ms == 9_000
@@ -235,7 +235,7 @@ def test_a_commit_tells_of_an_exclusion_also_after_the_member_has_joined_again(
 
 
 async def _until_it_is(engine: StreamingEngine, group: str, state: str) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_MAX_S):
         while (await engine.group(group).describe()).state != state:  # noqa: ASYNC110 - as above
             await asyncio.sleep(0.05)
 
@@ -319,7 +319,7 @@ def test_automatic_acknowledgement_leaves_out_returned_messages(
         await fill(engine, topic, 3)
         async with engine.subscribe(topic, member(group, ack_mode=AckMode.AUTO)) as one:
             await anext(one)
-            await (await anext(one)).nack(delay=PATIENCE_S)
+            await (await anext(one)).nack(delay=WAIT_MAX_S)
             assert await one.poll(timeout=0.1) == []
         async with engine.subscribe(topic, member(group)) as two:
             assert await read(two, 2) == [1, 2]
@@ -349,7 +349,7 @@ def test_batches_and_filters_move_the_position(engine_run: Run, topic: str, grou
 async def until_it_has_come_to(engine: StreamingEngine, group: str, offset: int) -> None:
     """Wait until the positions in all partitions add up to `offset`. The member commits in the
     background."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_MAX_S):
         while sum((await engine.group(group).positions()).values()) != offset:  # noqa: ASYNC110 - as above
             await asyncio.sleep(0.01)
 
@@ -561,7 +561,7 @@ def test_a_start_beyond_the_end_is_not_committed(
         beyond = member(group, start=Offset.at(99), delivery_mode=mode)
         async with engine.subscribe(topic, beyond) as one:
             with pytest.raises(OffsetOutOfRange):
-                await one.poll(timeout=PATIENCE_S)
+                await one.poll(timeout=WAIT_MAX_S)
         async with engine.subscribe(topic, member(group)) as two:
             assert await read(two, 3) == [0, 1, 2]
 

@@ -17,7 +17,7 @@ from aegis_cluster.limits import INTERNAL_PARTITIONS, MIB
 from aegis_cluster.wire.partitioner import partition_for
 from tests.needs import needs_root
 from tests.small_disk import small_disk
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 pytestmark = [needs_root, pytest.mark.timeout(300)]
 
@@ -138,12 +138,12 @@ def test_the_advice_brings_writes_back(kind, last_byte, tmp_path, caplog):
         await state.make_room()
         await state.engine.publish("small", 1)
         await state.check()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_MAX_S):
             while state_bytes(disk) > 8 * MIB:  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
 
     async def use(*steps):
-        async with StreamingEngine.open(disk / "data", request_timeout=PATIENCE_S) as state.engine:
+        async with StreamingEngine.open(disk / "data", request_timeout=WAIT_MAX_S) as state.engine:
             for step in steps:
                 await step()
 

@@ -9,7 +9,7 @@ from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.wire.payload import EncodedPayload
 from tests.places import in_simulated_time
 from tests.shop_models import AS_JSON, KINDS, MISFIT, NAMES_THE_FIELD, NOON, Line, Order, order
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 
 @in_simulated_time
@@ -124,7 +124,7 @@ def test_a_queue_puts_aside_what_it_cannot_decode(place, dead_letter, is_damaged
 
 
 def test_the_blocking_engine_has_the_same_types(tmp_path):
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t", partitions=1)
         channel = engine.channel("t", type=Order)
         channel.publish(order())
@@ -137,5 +137,5 @@ def test_the_blocking_engine_has_the_same_types(tmp_path):
         with engine.subscribe("t", type=Order, start="earliest") as reader:
             assert next(reader).payload == order()
         with channel.persistent_subscription("q") as jobs:
-            assert [job.payload for job in jobs.poll(timeout=PATIENCE_S)] == [order()]
+            assert [job.payload for job in jobs.poll(timeout=WAIT_MAX_S)] == [order()]
         assert [message.payload for message in channel.history(5, type=dict)] == [AS_JSON]

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster import StreamingEngine, TopicConfig
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -63,7 +63,7 @@ def test_an_engine_can_have_more_partitions_than_the_soft_limit_allows(
     """The engine raises the soft limit when it needs more files."""
 
     async def stored() -> int:
-        async with StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+        async with StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
             await engine.create_topic("t", TopicConfig(partitions=PARTITIONS))
             await engine.publish_many("t", list(range(600)))
             return sum(one.high_watermark for one in (await engine.offsets("t")).values())

@@ -10,7 +10,7 @@ from aegis_cluster import sync
 from aegis_cluster.errors import Misuse
 from aegis_cluster.event import Event
 from tests.engine.endings import forked
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 pytestmark = [
     pytest.mark.processes,
@@ -21,7 +21,7 @@ pytestmark = [
 
 @pytest.fixture
 def engine(cluster_address, topic):
-    with sync.StreamingEngine.connect(cluster_address, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.connect(cluster_address, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic(topic)
         yield engine
 
@@ -228,7 +228,7 @@ def test_every_end_stores_posted_messages_or_counts_them(
 ):
     (tmp_path / "program.py").write_text(PROGRAM)
     command = [sys.executable, "-Wignore", tmp_path / "program.py", cluster_address, topic, end]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=3 * PATIENCE_S)
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=3 * WAIT_MAX_S)
     assert ended.returncode == code, ended.stderr
     assert said in ended.stderr if said else not ended.stderr, ended.stderr
     assert payloads(engine, topic) == ([] if said else ALL)
@@ -260,5 +260,5 @@ threading.Thread(target=work).start()
 
 def test_a_thread_that_outlives_the_main_one_opens_a_directory(tmp_path):
     command = [sys.executable, "-c", LATE, tmp_path]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=3 * PATIENCE_S)
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=3 * WAIT_MAX_S)
     assert (ended.stdout, ended.stderr) == ("1\n1\n", "")

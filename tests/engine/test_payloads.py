@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from aegis_cluster import Message, StreamingEngine
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -52,7 +52,7 @@ def test_messages_are_read_exactly_as_they_were_written(
     tmp_path: Path, sent: list[Message]
 ) -> None:
     async def work() -> None:
-        async with StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+        async with StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
             await engine.create_topic("payloads", exist_ok=True)
             first = (await engine.offsets("payloads"))[0].high_watermark
             await engine.publish_many("payloads", sent)

@@ -36,7 +36,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.wire.partitioner import partition_for
 from tests.places import everywhere, in_simulated_time
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -51,7 +51,7 @@ SHORT = "1s"
 async def some(subscription: PersistentSubscription, count: int) -> list[LeasedMessage]:
     """Get `count` messages, and leave them unsettled."""
     found: list[LeasedMessage] = []
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_MAX_S):
         while len(found) < count:
             found += await subscription.poll(count - len(found))
     return found
@@ -64,7 +64,7 @@ def much_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def none_is_left(subscription: PersistentSubscription) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_MAX_S):
         while any((await subscription.lag()).values()):  # noqa: ASYNC110 - there is no event
             await asyncio.sleep(0.02)
 
@@ -111,7 +111,7 @@ def test_messages_fetched_ahead_go_to_another_consumer_after_closing(
         await fill(engine, topic, 10)
         for _ in range(3):
             async with engine.persistent_subscription(topic, "work", config) as one:
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(WAIT_MAX_S):
                     while (await one.describe()).held < 10:  # noqa: ASYNC110 - there is no event
                         await asyncio.sleep(0.02)
             assert not (await one.describe()).consumers
@@ -152,7 +152,7 @@ def test_messages_that_the_only_consumer_never_settles_are_delivered_again(
         async with engine.persistent_subscription(topic, "work", config) as one:
             found = await some(one, 6)
             assert max(message.delivery_count for message in found) > 1
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 while any((await one.lag()).values()):
                     for message in await one.poll(timeout=0.1):
                         await message.ack()
@@ -204,7 +204,7 @@ def test_settling_a_message_after_its_lock_has_ended_raises(engine_run: Run, top
         async with engine.persistent_subscription(topic, "work", config) as one:
             slow, patient = await some(one, 2)
             again: list[LeasedMessage] = []
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 while not again:
                     await patient.extend()
                     again = await one.poll(timeout=0.1)
@@ -313,7 +313,7 @@ def test_dead_letters_follow_the_current_rules(engine_run: Run, topic: str) -> N
                 rules = PersistentConfig(max_deliveries=1, dead_letter=dead_letter)
                 await engine.persistent_subscription(topic, "work").update(rules)
                 await message.nack()
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(WAIT_MAX_S):
                     while not await engine.history(dead_letter, 1):  # noqa: ASYNC110
                         await asyncio.sleep(0.02)
             assert await one.parked() == []
@@ -348,7 +348,7 @@ def test_the_locks_of_waiting_messages_follow_the_current_rules(
         await fill(engine, topic, 2)
         patient = PersistentConfig(ack_timeout="10m")
         async with engine.persistent_subscription(topic, "work", patient) as one:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 while (await one.describe()).held < 2:  # noqa: ASYNC110 - there is no event
                     await asyncio.sleep(0.02)
                 await one.update(PersistentConfig(ack_timeout=SHORT))
@@ -385,7 +385,7 @@ def test_a_consumer_lost_while_it_writes_dead_letters_leaves_all_or_none(
         await fill(engine, topic, 5)
         async with engine.persistent_subscription(topic, "work", config) as one:
             await one.nack(await some(one, 5))
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 await lost.wait()
             state = await one.describe()
             assert (state.unsettled, sum(state.lag.values())) == (5, 5)
@@ -467,7 +467,7 @@ def test_more_ordered_consumers_than_partitions_keep_the_order_of_keys(
                 for _ in range(4)
             ]
             tasks = [asyncio.create_task(consume(n, one)) for n, one in enumerate(four)]
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 while sum(by_consumer) < 60:
                     await asyncio.sleep(0.02)
                     assert not any(task.done() for task in tasks)
@@ -499,7 +499,7 @@ def test_a_new_partition_is_read_although_its_metadata_come_late(
             await (await some(one, 1))[0].ack()
             monkeypatch.setattr(cluster, "refresh", late)
             await engine.alter_topic(topic, partitions=3)
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 while len(calls) < 4:
                     assert await one.poll(timeout=0.1) == []
             await engine.publish_many(topic, range(20), keys=list(map(str, range(20))))
@@ -524,7 +524,7 @@ def test_messages_removed_by_retention_are_skipped_in_their_partition_only(
             pass  # the subscription starts at offset 0
         await engine.publish_many(topic, range(5), keys=[key[1]] * 5)
         monkeypatch.setattr(Retention, "_wanted_start", wanted_start)
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_MAX_S):
             while (await engine.offsets(topic))[1].log_start < 3:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
         config = PersistentConfig(lost="skip")
@@ -542,7 +542,7 @@ def test_tasks_that_poll_without_a_block_share_one_consumer(engine_run: Run, top
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 20)
         one = engine.persistent_subscription(topic, "work")
-        polls = await asyncio.gather(*(one.poll(5, timeout=PATIENCE_S) for _ in range(4)))
+        polls = await asyncio.gather(*(one.poll(5, timeout=WAIT_MAX_S) for _ in range(4)))
         assert sorted(message.payload for messages in polls for message in messages) == [*range(20)]
         assert len((await one.describe()).consumers) == 1
         await one.close()
@@ -571,7 +571,7 @@ def test_closing_the_engine_ends_a_subscription_that_is_starting(
             stepping = asyncio.create_task(anext(one))
             await asking.wait()
             asking.clear()
-            polling = asyncio.create_task(two.poll(timeout=PATIENCE_S))
+            polling = asyncio.create_task(two.poll(timeout=WAIT_MAX_S))
             await asking.wait()
         closed.set()
         with pytest.raises(StopAsyncIteration):
@@ -580,7 +580,7 @@ def test_closing_the_engine_ends_a_subscription_that_is_starting(
         with pytest.raises(Misuse, match="is closed"):
             await two.poll()
 
-    place.run(asyncio.wait_for(work(), 2 * PATIENCE_S))
+    place.run(asyncio.wait_for(work(), 2 * WAIT_MAX_S))
 
 
 @in_simulated_time
@@ -620,7 +620,7 @@ def test_invalid_calls_of_a_persistent_subscription_are_refused(
             assert names == ["work"]
             await one.delete()
             with pytest.raises(SubscriptionNotFound):
-                await one.poll(timeout=PATIENCE_S)
+                await one.poll(timeout=WAIT_MAX_S)
         assert await engine.list_subscriptions(topic) == []
 
     engine_run(work)

@@ -28,7 +28,7 @@ from aegis_cluster.wire.protocol import Api
 from tests.client.fake_node import fake_node, mute, run, run_on_sockets, topic_info, until
 from tests.engine.endings import forked, no_tasks_left
 from tests.places import everywhere
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -471,7 +471,7 @@ def test_many_threads_post_without_asyncio(
 ) -> None:
     """The event loop takes the queues again and again while the threads add to them."""
     monkeypatch.setattr(posting, "SHARE_S", share_s)
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t")
         with engine.producer(buffer_size="8MB") as producer:
 
@@ -521,7 +521,7 @@ def test_a_forked_child_cannot_post(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_the_blocking_post_waits_while_the_buffer_is_full(tmp_path: Path) -> None:
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t")
         with engine.producer(buffer_size="8MB") as producer:
             for _ in range(300):

@@ -34,7 +34,7 @@ from aegis_cluster.errors import (
     UnsupportedPayload,
 )
 from tests.places import everywhere
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from tests.places import Run
@@ -47,7 +47,7 @@ async def read(engine: StreamingEngine, topic: str, count: int) -> list[Any]:
     found: list[Any] = []
     async with engine.subscribe(topic, EARLIEST) as subscriber:
         while len(found) < count:
-            polled = await subscriber.poll(count - len(found), timeout=PATIENCE_S)
+            polled = await subscriber.poll(count - len(found), timeout=WAIT_MAX_S)
             assert polled, f"only {len(found)} of {count} came"
             found.extend(message.payload for message in polled)
     return found
@@ -302,7 +302,7 @@ def test_a_channel_is_the_engine_bound_to_a_topic(engine_run: Run, topic: str) -
         assert (await channel.describe()).name == topic
         assert [message.payload for message in await channel.history(2)] == [2, 3]
         async with channel.subscribe(EARLIEST) as subscriber:
-            assert (await subscriber.poll(1, timeout=PATIENCE_S))[0].payload == 1
+            assert (await subscriber.poll(1, timeout=WAIT_MAX_S))[0].payload == 1
         async with channel.persistent_subscription("work") as work_to_do:
             assert (await anext(work_to_do)).payload == 1
         await channel.delete()

@@ -35,7 +35,7 @@ from aegis_cluster.errors import (
     TopicNotFound,
 )
 from tests.places import everywhere
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.batch import Row
@@ -103,7 +103,7 @@ def test_reading_starts_at_the_given_offset_or_time(engine_run: Run, topic: str)
                 assert await nothing_comes(subscriber)
         async with engine.subscribe(topic, SubscribeConfig(start=Offset.at(99))) as subscriber:
             with pytest.raises(OffsetOutOfRange):
-                await subscriber.poll(timeout=PATIENCE_S)
+                await subscriber.poll(timeout=WAIT_MAX_S)
 
     engine_run(work)
 
@@ -252,7 +252,7 @@ def test_a_subscriber_can_seek_back_and_forth(engine_run: Run, topic: str) -> No
             assert await payloads(subscriber, 1) == [0]
             await subscriber.seek(0, 1_000)
             with pytest.raises(OffsetOutOfRange):
-                await subscriber.poll(timeout=PATIENCE_S)
+                await subscriber.poll(timeout=WAIT_MAX_S)
             await subscriber.seek(0, 99)
             assert await payloads(subscriber, 1) == [99]
             with pytest.raises(Misuse, match="not read here"):
@@ -269,7 +269,7 @@ def test_reading_stops_at_a_record_that_cannot_be_decoded(
 
     async def read(subscriber: Subscriber) -> list[Any]:
         if not batched:
-            return [message.payload for message in await subscriber.poll(timeout=PATIENCE_S)]
+            return [message.payload for message in await subscriber.poll(timeout=WAIT_MAX_S)]
         return (await anext(subscriber.batches())).values
 
     async def work(engine: StreamingEngine) -> None:

@@ -13,7 +13,7 @@ from aegis_cluster.errors import CorruptRecord, MemberInUse
 from aegis_cluster.wire.records import RecordColumns
 from tests.client.fake_node import until
 from tests.places import everywhere
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine, Subscriber
@@ -136,7 +136,7 @@ def test_a_loop_stops_at_a_record_that_cannot_be_decoded(
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)
         accumulator = Accumulator(engine.cluster, ProducerOptions())
-        deadline = engine.cluster.deadline(PATIENCE_S)
+        deadline = engine.cluster.deadline(WAIT_MAX_S)
         await accumulator.sender.start(deadline)
         info = await engine.cluster.topic(topic, deadline)
         for number in range(5):

@@ -19,7 +19,7 @@ from aegis_cluster.host import owners
 from aegis_cluster.stream import Count
 from tests.cluster_directory import ENVIRONMENT
 from tests.needs import needs_root
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -101,7 +101,7 @@ def test_a_process_that_takes_tasks_hands_over_and_loses_none(tmp_path):
     with user_of(tmp_path) as first, user_of(tmp_path) as web:
         assert server_of(tmp_path) == first.pid
         tell(first, "jobs = engine.persistent_subscription('jobs', 'a').__enter__()")
-        tell(first, f"job = jobs.poll(1, timeout={PATIENCE_S})[0]")
+        tell(first, f"job = jobs.poll(1, timeout={WAIT_MAX_S})[0]")
         serves(tmp_path, web)
         tell(first, "job.ack(); assert job.delivery_count == 1")
         web.kill()
@@ -180,7 +180,7 @@ engine.create_topic("t")
 @pytest.mark.parametrize("program", [FORKED_IN_C, AT_EXIT], ids=["forked in C", "atexit"])
 def test_a_lazy_engine_works_until_each_process_ends(tmp_path, program):
     with started("-c", program, tmp_path) as process:
-        assert process.communicate(timeout=PATIENCE_S)[0] == "1\n"
+        assert process.communicate(timeout=WAIT_MAX_S)[0] == "1\n"
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from aegis_cluster.errors import Unavailable
 from aegis_cluster.network.other_protocols import other_protocol
 from aegis_cluster.sync import StreamingEngine
 from aegis_cluster.testing.kafka_broker import kafka_broker
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 pytestmark = pytest.mark.processes
 
@@ -30,7 +30,7 @@ def test_an_engine_works_under_gevent(tmp_path, how):
     program = Path(__file__).with_name("under_gevent.py")
     ended = run(tmp_path, sys.executable, "-P", program, how, "./log")
     assert ended.returncode == -signal.SIGTERM, ended.stderr
-    with StreamingEngine.open(tmp_path / "log", request_timeout=PATIENCE_S) as engine:
+    with StreamingEngine.open(tmp_path / "log", request_timeout=WAIT_MAX_S) as engine:
         assert sorted(one.payload for one in engine.history("orders", 99)) == list(range(23))
 
 

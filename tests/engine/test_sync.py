@@ -27,7 +27,7 @@ from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.errors import LockLost, Misuse, NoOpenTransaction, NotReady, TopicNotFound
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.stream import Count, StreamProcessor
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -79,7 +79,7 @@ def test_blocking_classes_are_created_with_the_same_arguments(kind: type[Any]) -
 
 
 def test_a_persistent_subscription_works_without_asyncio(tmp_path: Path) -> None:
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t")
         engine.publish_many("t", [1, 2, 3])
         with engine.persistent_subscription("t", "work") as subscription:
@@ -101,7 +101,7 @@ def test_a_persistent_subscription_works_without_asyncio(tmp_path: Path) -> None
 
 def test_a_consumer_group_works_without_asyncio(tmp_path: Path) -> None:
     told: list[str] = []
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t")
         engine.publish_many("t", [1, 2, 3])
         config = SubscribeConfig(group_id="g", start=Offset.EARLIEST)
@@ -121,7 +121,7 @@ def test_a_consumer_group_works_without_asyncio(tmp_path: Path) -> None:
 
 
 def test_a_stream_processor_works_without_asyncio(tmp_path: Path) -> None:
-    with sync.StreamingEngine.open(tmp_path / "data", request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path / "data", request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("words")
         engine.create_topic("counts")
         processor = sync.StreamProcessor(engine, "count", state_dir=tmp_path / "state")
@@ -145,7 +145,7 @@ def test_an_engine_of_the_other_kind_is_refused(kind: Any) -> None:
 
 def test_a_blocking_engine_can_publish_and_read_messages(tmp_path: Path) -> None:
     before = set(threading.enumerate())
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t", TopicConfig(partitions=1))
         assert engine.publish("t", Message(payload=0)).offset == 0
         engine.publish_many("t", [1, 2])
@@ -191,7 +191,7 @@ def test_a_blocking_transaction_commits_messages_and_positions(tmp_path: Path) -
     once = SubscribeConfig(
         group_id="g", start=Offset.EARLIEST, delivery_mode=DeliveryMode.EXACTLY_ONCE
     )
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("in")
         engine.create_topic("out")
         engine.publish_many("in", range(4))
@@ -215,7 +215,7 @@ def test_a_blocking_transaction_commits_messages_and_positions(tmp_path: Path) -
 
 
 def test_several_threads_can_publish_with_one_engine(tmp_path: Path) -> None:
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t", TopicConfig(partitions=2))
 
         def publish(first: int) -> None:
@@ -231,7 +231,7 @@ def test_several_threads_can_publish_with_one_engine(tmp_path: Path) -> None:
 
 
 def test_closing_a_blocking_subscriber_ends_a_waiting_read(tmp_path: Path) -> None:
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t")
         subscriber = engine.subscribe("t")
         found: list[object] = []
@@ -239,7 +239,7 @@ def test_closing_a_blocking_subscriber_ends_a_waiting_read(tmp_path: Path) -> No
         thread.start()
         wait_until(lambda: bool(subscriber.assignment), "the subscriber starts")
         subscriber.close()
-        thread.join(PATIENCE_S)
+        thread.join(WAIT_MAX_S)
         assert not thread.is_alive()
         assert found == []
 
@@ -248,7 +248,7 @@ def test_an_interrupted_read_loses_no_message(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After Ctrl-C in a notebook, the next cell continues to read."""
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t")
         engine.publish_many("t", range(4))
         with engine.subscribe("t", EARLIEST) as subscriber:
@@ -267,7 +267,7 @@ def test_an_interrupted_read_loses_no_message(
 
 
 def test_an_engine_is_entered_once_at_a_time(tmp_path: Path) -> None:
-    engine = sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S)
+    engine = sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S)
     for _ in range(2):
         with engine:
             with pytest.raises(Misuse, match="open already"), engine:
@@ -278,7 +278,7 @@ def test_an_engine_is_entered_once_at_a_time(tmp_path: Path) -> None:
 def test_an_engine_can_be_started_and_closed_without_a_block(tmp_path: Path) -> None:
     """In a notebook, a block cannot contain several cells."""
     for offset in range(2):
-        engine = sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S).start()
+        engine = sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S).start()
         with pytest.raises(Misuse, match="open already"):
             engine.start()
         engine.create_topic("t", exist_ok=True)
@@ -288,7 +288,7 @@ def test_an_engine_can_be_started_and_closed_without_a_block(tmp_path: Path) -> 
 
 def test_every_blocking_call_ends_when_the_engine_closes(tmp_path: Path) -> None:
     """One thread makes new calls meanwhile, and another one waits in a call."""
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         portal, ended = engine._portal, threading.Event()
 
         def call_again_and_again() -> None:
@@ -307,7 +307,7 @@ def test_every_blocking_call_ends_when_the_engine_closes(tmp_path: Path) -> None
         for thread in threads:
             thread.start()
     for thread in threads:
-        thread.join(PATIENCE_S)
+        thread.join(WAIT_MAX_S)
         assert not thread.is_alive()
     assert ended.is_set()
 
@@ -320,10 +320,10 @@ def test_only_one_thread_at_a_time_may_read(tmp_path: Path) -> None:
         store.append("s-1", Event("Begun", 1))
         with engine.subscribe("t") as subscriber, store.subscribe("s-2") as events:
             reads: list[tuple[Any, Callable[[], Any]]] = [
-                (subscriber, lambda: subscriber.poll(timeout=PATIENCE_S)),
-                (subscriber, lambda: subscriber.poll_batch(timeout=PATIENCE_S)),
+                (subscriber, lambda: subscriber.poll(timeout=WAIT_MAX_S)),
+                (subscriber, lambda: subscriber.poll_batch(timeout=WAIT_MAX_S)),
                 (subscriber, lambda: next(subscriber.batches())),
-                (events, lambda: events.poll(timeout=PATIENCE_S)),
+                (events, lambda: events.poll(timeout=WAIT_MAX_S)),
             ]
             for one, read in reads:
                 waiting = threading.Thread(target=read)
@@ -335,5 +335,5 @@ def test_only_one_thread_at_a_time_may_read(tmp_path: Path) -> None:
                     engine.publish("t", Message(payload=1))
                 else:
                     store.append("s-2", Event("Begun", 1))
-                waiting.join(PATIENCE_S)
+                waiting.join(WAIT_MAX_S)
                 assert not waiting.is_alive()

@@ -34,7 +34,7 @@ from aegis_cluster.errors import (
     TransactionAborted,
 )
 from tests.places import everywhere, in_simulated_time
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from aegis_cluster import Subscriber
@@ -81,7 +81,7 @@ def test_a_transaction_publishes_all_of_its_messages_or_none(
         everything = SubscribeConfig(start=Offset.EARLIEST, isolation="read_uncommitted")
         async with engine.subscribe(topic, everything) as reader:
             found: list[Any] = []
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 while len(found) < 114:
                     found += [message.payload for message in await reader.poll()]
             assert found.count(99) == 101
@@ -160,7 +160,7 @@ def test_a_transaction_is_aborted_after_its_timeout(engine_run: Run, topic: str,
             late = producer.transaction()
             await late.__aenter__()
             await (await late.send(topic, Message(payload="late")))
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 while (await engine.offsets(topic))[0].last_stable_offset == 0:  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
             with pytest.raises(TransactionAborted, match="time-out"):
@@ -247,7 +247,7 @@ def test_a_group_does_not_lag_behind_offsets_without_a_message(
                 engine.producer(ProducerConfig(transactional_id=name)) as producer,
             ):
                 while True:
-                    if await reader.poll(timeout=PATIENCE_S):
+                    if await reader.poll(timeout=WAIT_MAX_S):
                         async with producer.transaction(reader) as tx:
                             await tx.send_offsets(reader)
 
@@ -257,7 +257,7 @@ def test_a_group_does_not_lag_behind_offsets_without_a_message(
             async with engine.producer(other) as producer, producer.transaction() as tx:
                 await (await tx.send(topic, 2))
                 raise ZeroDivisionError
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_MAX_S):
             while True:
                 with suppress(GroupNotFound):
                     if await engine.group(name).lag() == {TopicPartition(topic, 0): 0}:
@@ -287,7 +287,7 @@ async def until_committed(
     engine: StreamingEngine, reader: Subscriber, place: TopicPartition, offset: int
 ) -> None:
     """Read on, without a message, until the group has this position."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_MAX_S):
         while (await engine.group(reader.group_id).positions()).get(place) != offset:
             assert await reader.poll(timeout=0.02) == []
 
@@ -307,7 +307,7 @@ def test_a_seek_commits_nothing_before_the_transaction_does(
             engine.subscribe([topic, second.topic], exactly_once(name)) as reader,
             engine.producer(ProducerConfig(transactional_id=name)) as producer,
         ):
-            assert len(await reader.poll(1, timeout=PATIENCE_S)) == 1
+            assert len(await reader.poll(1, timeout=WAIT_MAX_S)) == 1
             await reader.seek(first, 2)
             await leave_no_message(engine, second.topic)
             await until_committed(engine, reader, second, 2)
@@ -332,7 +332,7 @@ def test_a_group_passes_the_markers_that_it_has_read_during_a_transaction(
             engine.subscribe([topic, second.topic], exactly_once(name)) as reader,
             engine.producer(ProducerConfig(transactional_id=name)) as producer,
         ):
-            assert len(await reader.poll(timeout=PATIENCE_S)) == 1
+            assert len(await reader.poll(timeout=WAIT_MAX_S)) == 1
             async with producer.transaction(reader) as tx:
                 await tx.send_offsets(reader)
                 await leave_no_message(engine, topic)
@@ -498,14 +498,14 @@ def test_an_abort_returns_all_messages_while_a_partition_is_assigned(
             engine.subscribe(topic, exactly_once(name)) as source,
         ):
             source.on_assigned = assigned
-            assert [message.payload for message in await source.poll(timeout=PATIENCE_S)] == [0]
+            assert [message.payload for message in await source.poll(timeout=WAIT_MAX_S)] == [0]
             await engine.alter_topic(topic, partitions=2)
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 await is_coming.wait()
             with suppress(ZeroDivisionError):
                 async with producer.transaction(source):
                     raise ZeroDivisionError
-            assert [message.payload for message in await source.poll(timeout=PATIENCE_S)] == [0]
+            assert [message.payload for message in await source.poll(timeout=WAIT_MAX_S)] == [0]
             may_come.set()
 
     engine_run(work)

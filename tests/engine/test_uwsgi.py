@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from tests.cluster_directory import ENVIRONMENT
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -50,7 +50,7 @@ def interpreted(statements, directory):
         env=ENVIRONMENT | {"PYTHON_BASIC_REPL": "1"},
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=WAIT_MAX_S,
         check=True,
     )
 

@@ -24,7 +24,7 @@ from aegis_cluster import (
     TopicConfig,
 )
 from aegis_cluster.errors import AegisError, ConfigError, Misuse, UnsupportedPayload
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -258,7 +258,7 @@ async def complaint(kind: type[AegisError], call: Callable[[], Any]) -> str | No
 
 def test_every_public_call_refuses_invalid_arguments(tmp_path: Path) -> None:
     async def work() -> None:
-        async with StreamingEngine.open(tmp_path / "data", request_timeout=PATIENCE_S) as engine:
+        async with StreamingEngine.open(tmp_path / "data", request_timeout=WAIT_MAX_S) as engine:
             await engine.create_topic("t")
             await engine.publish_many("t", [1, 2, 3])
             async with engine.producer() as producer, engine.subscribe("t") as subscriber:
@@ -271,7 +271,7 @@ def test_every_public_call_refuses_invalid_arguments(tmp_path: Path) -> None:
                 # The calls have sent nothing, and the shared objects still work.
                 assert await engine.list_topics() == ["t"]
                 assert await (await producer.send("t", one(payload=4), timeout=float("inf")))
-                assert [m.payload for m in await subscriber.poll(10, timeout=PATIENCE_S)] == [4]
+                assert [m.payload for m in await subscriber.poll(10, timeout=WAIT_MAX_S)] == [4]
                 assert [m.payload for m in await engine.history("t", 9)] == [1, 2, 3, 4]
 
     asyncio.run(work())
@@ -284,7 +284,7 @@ def test_a_misspelt_name_raises_an_attribute_error() -> None:
 
 def test_nack_refuses_a_delay_without_a_unit(tmp_path: Path) -> None:
     async def work() -> None:
-        async with StreamingEngine.open(tmp_path / "data", request_timeout=PATIENCE_S) as engine:
+        async with StreamingEngine.open(tmp_path / "data", request_timeout=WAIT_MAX_S) as engine:
             await engine.create_topic("t")
             await engine.publish("t", one())
             (message,) = await engine.subscribe("t", SubscribeConfig(start=Offset.EARLIEST)).poll(1)

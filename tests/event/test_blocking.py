@@ -10,7 +10,7 @@ from aegis_cluster import sync
 from aegis_cluster.client.subscriptions.persistent import PersistentConfig
 from aegis_cluster.errors import LockLost
 from aegis_cluster.event import Event, StateProjection
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -36,14 +36,14 @@ def test_a_blocking_consumer_can_extend_nack_ack_and_park_events(tmp_path: Path)
             assert (first.data, first.version, first.delivery_count) == ({"amount": 0}, 0, 1)
             first.extend()
             first.nack()
-            (again,) = consumer.poll(1, PATIENCE_S)
+            (again,) = consumer.poll(1, WAIT_MAX_S)
             assert (again.version, again.delivery_count) == (0, 2)
             again.ack()
             with pytest.raises(LockLost):
                 again.ack()
             next(consumer).park("not now")
             for version in (2, 3):  # events of one stream are delivered one at a time
-                (event,) = consumer.poll(timeout=PATIENCE_S)
+                (event,) = consumer.poll(timeout=WAIT_MAX_S)
                 assert event.version == version
                 consumer.ack([event])
             assert [parked.reason for parked in consumer.subscription.parked()] == ["not now"]
@@ -82,11 +82,11 @@ def test_an_interrupted_poll_loses_no_event(
             with monkeypatch.context() as patch:
                 patch.setattr(events._portal, "run", interrupted)
                 with pytest.raises(KeyboardInterrupt):
-                    events.poll(2, PATIENCE_S)
+                    events.poll(2, WAIT_MAX_S)
             found = [
                 next(events),
-                events.next(PATIENCE_S),
-                *events.poll(1, PATIENCE_S),
+                events.next(WAIT_MAX_S),
+                *events.poll(1, WAIT_MAX_S),
                 next(events),
             ]
             assert [event.version for event in found if event is not None] == [0, 1, 2, 3]

@@ -9,7 +9,7 @@ from aegis_cluster.client.subscriptions.persistent import PersistentConfig
 from aegis_cluster.errors import LockLost
 from aegis_cluster.event import Event, EventStore, LeasedEvent
 from tests.places import in_simulated_time
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -36,7 +36,7 @@ def test_acknowledged_events_are_not_delivered_again_after_a_restart(store_run: 
         chosen = store.persistent_subscription(
             "billing", "account-*", event_types=["Odd", "Even"], config=config
         )
-        async with asyncio.timeout(PATIENCE_S), chosen as consumer:
+        async with asyncio.timeout(WAIT_MAX_S), chosen as consumer:
             async for event in consumer:
                 assert event.data == {"n": (event.version or 0) // 2}
                 seen.setdefault(event.aggregate_id or "", []).append(event.version or 0)
@@ -66,7 +66,7 @@ def test_opening_a_subscription_without_a_config_keeps_its_config(store_run: Run
         async with store.persistent_subscription("billing", config=config):
             pass
         async with (
-            asyncio.timeout(PATIENCE_S),
+            asyncio.timeout(WAIT_MAX_S),
             store.persistent_subscription("billing") as consumer,
         ):
             assert await consumer.poll(1)
@@ -82,7 +82,7 @@ def test_many_events_are_settled_in_one_call(store_run: Run) -> None:
         await store.append("a", [Event("E") for _ in range(6)])
         config = PersistentConfig(ordered=False, max_deliveries=9)
         async with (
-            asyncio.timeout(PATIENCE_S),
+            asyncio.timeout(WAIT_MAX_S),
             store.persistent_subscription("all", config=config) as consumer,
         ):
             events: list[LeasedEvent] = []
@@ -124,7 +124,7 @@ def test_consumers_share_a_subscription_and_rejected_events_are_delivered_again(
                         handled.setdefault(event.aggregate_id or "", []).append(event.version or 0)
                         await consumer.ack([event])
 
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_MAX_S):
             await asyncio.gather(consume(), consume())
         assert handled == {stream: [0, 4] for stream in STREAMS}
         assert missed == 2
@@ -149,7 +149,7 @@ def test_an_event_that_was_scavenged_after_its_lease_is_settled(
 
         monkeypatch.setattr(store, "_scan", scan)
         versions: list[int | None] = []
-        async with asyncio.timeout(PATIENCE_S), store.persistent_subscription("all") as consumer:
+        async with asyncio.timeout(WAIT_MAX_S), store.persistent_subscription("all") as consumer:
             while len(versions) < 2:
                 for event in await consumer.poll(10):
                     versions.append(event.version)
@@ -212,7 +212,7 @@ def test_events_of_a_cancelled_poll_go_to_the_next_poll(
 
         # The locks outlast this test, so a consumer that waited for them to expire would fail it.
         config = PersistentConfig(ordered=True, ack_timeout="10m", max_deliveries=1)
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_MAX_S):
             async with store.persistent_subscription("all", config=config) as consumer:
                 await give_up(consumer.poll())
                 (event,) = await consumer.poll()
@@ -236,7 +236,7 @@ def test_a_lost_lock_on_a_filtered_event_does_not_stop_the_consumer(
 ) -> None:
     async def work(store: EventStore) -> None:
         await store.append("account-1", [Event("Noise"), Event("Paid")])
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_MAX_S):
             config = PersistentConfig(ack_timeout="10m")
             chosen = store.persistent_subscription("all", event_types=["Paid"], config=config)
             async with chosen as consumer:

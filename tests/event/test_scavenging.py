@@ -12,7 +12,7 @@ from aegis_cluster import StreamingEngine
 from aegis_cluster.broker.maintenance import compaction, scavenging
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.limits import KIB
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -75,7 +75,7 @@ def test_scavenging_removes_deleted_streams_from_disk(tmp_path: Path) -> None:
             assert [v for name, v in found_all if name == f"person-{number}"] == list(range(10))
 
     async def test() -> None:
-        engine = StreamingEngine.open(directory, request_timeout=PATIENCE_S)
+        engine = StreamingEngine.open(directory, request_timeout=WAIT_MAX_S)
         async with asyncio.timeout(200), engine:
             store = EventStore(engine, "events", partitions=1)
             await fill(store)
@@ -102,7 +102,7 @@ def test_scavenging_removes_deleted_streams_from_disk(tmp_path: Path) -> None:
             assert [event.version for event in first] == shown[:3]
             await store.configure("news", max_count=5)
             await store.delete("person-0")
-        again = StreamingEngine.open(directory, request_timeout=PATIENCE_S)
+        again = StreamingEngine.open(directory, request_timeout=WAIT_MAX_S)
         async with asyncio.timeout(60), again:
             await look(EventStore(again, "events", partitions=1))
 
@@ -114,7 +114,7 @@ def test_durable_consumers_continue_after_scavenging(tmp_path: Path) -> None:
     directory = tmp_path / "data"
 
     async def test() -> None:
-        engine = StreamingEngine.open(directory, request_timeout=PATIENCE_S)
+        engine = StreamingEngine.open(directory, request_timeout=WAIT_MAX_S)
         async with asyncio.timeout(200), engine:
             store = EventStore(engine, "events", partitions=1)
             for number in range(PEOPLE):
@@ -152,7 +152,7 @@ def test_scavenging_removes_events_past_max_age_from_disk(
     directory = tmp_path / "data"
 
     async def test() -> None:
-        engine = StreamingEngine.open(directory, request_timeout=PATIENCE_S)
+        engine = StreamingEngine.open(directory, request_timeout=WAIT_MAX_S)
         async with asyncio.timeout(200), engine:
             store = EventStore(engine, "events", partitions=1)
             for name in ("log", "kept") * 10:

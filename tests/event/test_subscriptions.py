@@ -15,7 +15,7 @@ from aegis_cluster.event import link as client_events
 from aegis_cluster.event.transactions import EventTransactions
 from aegis_cluster.ids import RecordOffset
 from tests.places import in_simulated_time
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -72,7 +72,7 @@ def test_subscriptions_catch_up_and_then_follow_live(store_run: Run) -> None:
         assert numbers(await take(odd, 10)) == list(range(41, 60, 2))
         assert await everything.next(timeout=0.1) is None
         await write(store, 60, 61)
-        event = await everything.next(timeout=PATIENCE_S)
+        event = await everything.next(timeout=WAIT_MAX_S)
         assert event is not None
         assert event.data == {"n": 60}
         for subscription in (everything, accounts, one, odd, late):
@@ -99,7 +99,7 @@ def test_closing_the_engine_ends_a_subscription_that_is_starting(
 
         monkeypatch.setattr(store, "info", slowly)
         stepping = asyncio.create_task(anext(store.subscribe()))
-        waiting = asyncio.create_task(store.subscribe("account-*").next(timeout=PATIENCE_S))
+        waiting = asyncio.create_task(store.subscribe("account-*").next(timeout=WAIT_MAX_S))
         await asking.wait()
         await store.engine.close()
         closed.set()
@@ -271,11 +271,11 @@ def test_events_before_an_unreadable_event_are_delivered(store_run: Run) -> None
             await store.append("a", Event(kind))
         careful = EventStore(store.engine, store.topic, upcasters={"Bad": refuse})
         async with careful.subscribe("a*") as follow:
-            found = await follow.poll(timeout=PATIENCE_S)
+            found = await follow.poll(timeout=WAIT_MAX_S)
             assert [event.version for event in found] == [0, 1]
             assert follow.position.as_dict() == {await store.partition_of("a"): 2}
             with pytest.raises(ValueError, match="nobody knows"):
-                await follow.poll(timeout=PATIENCE_S)
+                await follow.poll(timeout=WAIT_MAX_S)
 
     store_run(work)
 

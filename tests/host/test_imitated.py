@@ -16,7 +16,7 @@ from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from tests.host import imitations
 from tests.needs import CONDA_PYTHON, needs_conda_python
 from tests.pages.blocks import ROOT, environment
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -47,7 +47,7 @@ class Machine:
     def run(self, *words, given="", code=0):
         with self.start(*words) as process:
             try:
-                output, errors = process.communicate(given, timeout=3 * PATIENCE_S)
+                output, errors = process.communicate(given, timeout=3 * WAIT_MAX_S)
             finally:
                 process.kill()
         assert process.returncode == code, errors
@@ -177,7 +177,7 @@ def test_ctrl_c_stops_a_command_of_windows_in_order(tmp_path, workers):
             try:
                 said = [*takewhile(lambda line: "is running" not in line, command.stderr)]
                 command.send_signal(signal.SIGTERM)
-                assert command.wait(PATIENCE_S) == 0, said
+                assert command.wait(WAIT_MAX_S) == 0, said
                 assert "app has stopped" in command.stderr.read()
             finally:
                 command.kill()

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster.host.inbox import Inbox
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -78,4 +78,4 @@ def test_two_simultaneous_signals_are_both_received() -> None:
             assert process.stdout.readline()
             os.kill(process.pid, signal.SIGTERM)
             os.kill(process.pid, signal.SIGINT)
-            assert process.wait(PATIENCE_S) == 0
+            assert process.wait(WAIT_MAX_S) == 0

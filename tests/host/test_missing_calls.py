@@ -22,7 +22,7 @@ from aegis_cluster.network import tcp_info
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
 from tests.host import imitations
 from tests.test_architecture import system_names
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 SOURCE = ast.parse(Path(system.__file__).read_text())
 
@@ -80,7 +80,7 @@ def ends():
     with socket.create_server(("127.0.0.1", 0)) as server:
         near, far = socket.create_connection(server.getsockname()), server.accept()[0]
     with near, far:
-        far.settimeout(PATIENCE_S)
+        far.settimeout(WAIT_MAX_S)
         yield near, far
 
 
@@ -94,7 +94,7 @@ def use_what_clients_need(path, near, far):
     system.limit_unsent(near, 65_536)
     assert not system.is_readable(far)
     assert system.send_parts(near, [b"a", memoryview(b"bc")]) == 3
-    assert system.is_readable(far, PATIENCE_S)
+    assert system.is_readable(far, WAIT_MAX_S)
     assert far.recv(9) == b"abc"
     counts = system.tcp_counts(far)
     assert counts.received == 3 if system.counts_tcp_bytes() else counts is None
@@ -136,7 +136,7 @@ def use_what_nodes_need(path, near, far):
     assert system.write_parts(near.fileno(), [b"a", b"b"]) == 2
     poll, unit_ms = system.new_large_poll()
     poll.register(far, system.READABLE)
-    assert poll.poll(PATIENCE_S * 1_000 / unit_ms) == [(far.fileno(), system.READABLE)]
+    assert poll.poll(WAIT_MAX_S * 1_000 / unit_ms) == [(far.fileno(), system.READABLE)]
     system.new_poll()
 
 
@@ -160,7 +160,7 @@ def test_an_embedded_engine_needs_none_of_the_calls_that_have_a_substitute(tmp_p
         for name in set(NAMES) - ONLY_NODES_NEED - {"select.epoll"}:  # asyncio has chosen that
             take_away(name, patch)
         for count in (1, 2):
-            with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+            with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
                 engine.create_topic("t", exist_ok=True)
                 engine.publish("t", b"kept")
                 assert [one.payload for one in engine.history("t", 9)] == [b"kept"] * count
@@ -260,7 +260,7 @@ def test_a_thread_watches_sockets_for_a_loop_that_cannot(ends):
         return watcher
 
     with asyncio.Runner(loop_factory=imitations.Proactor) as runner:
-        watcher = runner.run(asyncio.wait_for(test(), PATIENCE_S))
+        watcher = runner.run(asyncio.wait_for(test(), WAIT_MAX_S))
         wait_until(lambda: watcher._wakeup is None, "the thread has ended")
 
 

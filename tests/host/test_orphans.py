@@ -9,7 +9,7 @@ from aegis_cluster.host.process_tree import runs
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.sync import StreamingEngine
 from tests.background.worker.processes import program
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -82,7 +82,7 @@ def test_any_module_ends_with_the_process_that_starts_it(tmp_path):
 @pytest.mark.sampled
 @pytest.mark.parametrize("command", ["worker app:jobs", "stream run app:processor"])
 def test_pools_and_the_programs_of_jobs_end_with_the_command(command, tmp_path):
-    with StreamingEngine.open(tmp_path / "data", request_timeout=PATIENCE_S) as engine:
+    with StreamingEngine.open(tmp_path / "data", request_timeout=WAIT_MAX_S) as engine:
         fill(engine)
     with program(tmp_path, AEGIS, *command.split(), "--bootstrap=data") as running:
         running.until_it_says("at work")
@@ -103,7 +103,7 @@ def test_a_node_and_the_workers_of_a_processor(tmp_path):
         assert formatting.code() == 0
     address = f"tcp://127.0.0.1:{port + 1}"
     with program(tmp_path, AEGIS, "node", "run", "--config=node.toml") as node:
-        with StreamingEngine.connect(address, request_timeout=PATIENCE_S) as engine:
+        with StreamingEngine.connect(address, request_timeout=WAIT_MAX_S) as engine:
             fill(engine)
         words = "stream", "run", "app:processor", "--workers=2"
         with program(tmp_path, AEGIS, *words, AEGIS_BOOTSTRAP=address) as running:

@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 
 from aegis_cluster.host import python_internals as internals
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 NAME = contextvars.ContextVar("name", default="")
 BEGINNING = "from aegis_cluster.host import python_internals as internals\n"
@@ -30,7 +30,7 @@ BEGINNING = "from aegis_cluster.host import python_internals as internals\n"
 
 def output_of(program):
     command = [sys.executable, "-c", BEGINNING + program]
-    return subprocess.check_output(command, text=True, timeout=PATIENCE_S).split()
+    return subprocess.check_output(command, text=True, timeout=WAIT_MAX_S).split()
 
 
 class Blocked:
@@ -43,7 +43,7 @@ class Blocked:
     def __call__(self):
         self.thread = threading.current_thread()
         self.has_begun.set()
-        self._ends.wait(PATIENCE_S)
+        self._ends.wait(WAIT_MAX_S)
 
     def __enter__(self):
         return self
@@ -52,7 +52,7 @@ class Blocked:
         self._ends.set()
 
     def top(self):
-        assert self.has_begun.wait(PATIENCE_S)
+        assert self.has_begun.wait(WAIT_MAX_S)
         return internals.thread_frames()[self.thread.ident]
 
 

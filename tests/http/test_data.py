@@ -265,8 +265,10 @@ def test_readers_and_engines_are_limited_and_leave_room_when_they_go(monkeypatch
         async with aclosing(ann.follow(MESSAGES)) as blocks:
             await anext(blocks)
             assert [(await who(f"GET {MESSAGES}")).status for who in (ann, bob)] == [429, 429]
-            (told,) = [block async for block in ann.follow(MESSAGES)]
-            assert (told["event"], told["retry"]) == ("problem", "1000"), "a browser tries again"
+            (reported,) = [block async for block in ann.follow(MESSAGES)]
+            assert (reported["event"], reported["retry"]) == ("problem", "1000"), (
+                "a browser tries again"
+            )
         await asyncio.sleep(0.1)
         for who in (ann, bob):
             assert (await who(f"GET {MESSAGES}")).status == 200

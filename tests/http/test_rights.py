@@ -150,8 +150,10 @@ def test_the_shard_audits_what_a_user_deletes_in_the_dashboard():
         await ann("DELETE /ui/api/topics/own")
         await asyncio.sleep(1)
         entries = [json.loads(it.payload) for it in await site.engine.history(AUDIT_TOPIC, 99)]
-        told = [(it["door"], it["request"], it["name"]) for it in entries if it["user"] == "ann"]
-        assert told == [("http", "DELETE_TOPIC", "own")]
+        reported = [
+            (it["door"], it["request"], it["name"]) for it in entries if it["user"] == "ann"
+        ]
+        assert reported == [("http", "DELETE_TOPIC", "own")]
 
     visit(test, serves_ui=True)
 

@@ -21,7 +21,7 @@ from aegis_cluster.http.sql import protocol, reading, route
 from aegis_cluster.stream import MaterializedView, StreamProcessor
 from tests.http.listening import listening
 from tests.http.visitors import Site
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 
@@ -66,7 +66,7 @@ def workers():
 
 
 async def until(condition):
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_MAX_S):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
@@ -76,7 +76,7 @@ async def test_a_view_is_read_by_its_name_by_those_who_may_read_its_topic(site, 
     app = StreamProcessor(None, "app")
     app.sql("SELECT n % 2 AS odd, count(*) AS n FROM t GROUP BY 1", name="counts")
     async with await app.start(site.engine):
-        await MaterializedView(site.engine, "counts").wait(timeout=PATIENCE_S)
+        await MaterializedView(site.engine, "counts").wait(timeout=WAIT_MAX_S)
     query = {"query": "FROM counts ORDER BY odd"}
     bob = await site.user("bob", "read topic app.counts.view")
     await site.enforce()
@@ -141,7 +141,7 @@ async def test_a_query_ends_with_its_client_and_others_wait_their_turn(site, ann
     await until(workers)
     assert "A_SECRET" not in workers()[0].environ()
     assert (await ann("POST /sql", ENDLESS)).status == 429
-    monkeypatch.setattr(route, "WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(route, "WAIT_S", WAIT_MAX_S)
     waiting = asyncio.create_task(ann("POST /sql", {"query": "SELECT 1"}))
     assert (await ann("GET /topics")).status == 200
     writer.close()

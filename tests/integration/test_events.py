@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 
 WRITERS, READERS, KILLS = 16, 2, 2
 STREAMS = [f"account-{number}" for number in range(3)]
-PATIENCE_S = 100.0
+WAIT_MAX_S = 100.0
 
 
 @pytest.fixture(scope="module")
@@ -56,14 +56,14 @@ class Race:
             count = rng.randrange(1, 4)
             events = [Event("Added", {"by": number}) for _ in range(count)]
             expected = known[stream] if rng.random() < 0.9 else int(ExpectedVersion.ANY)
-            told = await self.append(store, stream, events, expected)
-            self.histories[stream].appends.append(told)
-            if told.outcome is Outcome.OK:
-                known[stream] = told.version + count - 1
+            reported = await self.append(store, stream, events, expected)
+            self.histories[stream].appends.append(reported)
+            if reported.outcome is Outcome.OK:
+                known[stream] = reported.version + count - 1
                 self.acknowledged += 1
                 self.news.set()
-            elif told.outcome is Outcome.REFUSED:
-                known[stream] = told.version
+            elif reported.outcome is Outcome.REFUSED:
+                known[stream] = reported.version
                 self.conflicts += 1
 
     async def append(
@@ -93,7 +93,7 @@ class Race:
 
     async def grows(self, count: int) -> None:
         wanted = self.acknowledged + count
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_MAX_S):
             while self.acknowledged < wanted:
                 self.news.clear()
                 await self.news.wait()
@@ -192,7 +192,7 @@ def test_appends_to_several_partitions_are_atomic_while_leaders_are_killed(
             ]
             for number in range(2):
                 wanted = len(done) + 60
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(WAIT_MAX_S):
                     while len(done) < wanted:
                         news.clear()
                         await news.wait()

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 
-PATIENCE_S = 90.0
+WAIT_MAX_S = 90.0
 COUNT = 150
 PLAIN_STEPS = ("polled", "before handling", "handled", "acknowledged", "committed")
 TRANSACTION_STEPS = ("polled", "sent", "stored", "positions sent", "committed")
@@ -95,7 +95,7 @@ class Place:
         coordinator."""
 
         async def work() -> None:
-            async with StreamingEngine.connect(self.address) as engine, asyncio.timeout(PATIENCE_S):
+            async with StreamingEngine.connect(self.address) as engine, asyncio.timeout(WAIT_MAX_S):
                 while True:
                     with contextlib.suppress(NoOpenTransaction):
                         await engine.describe_transaction(transactional_id)
@@ -126,7 +126,7 @@ def die_at_every_step(place: Place, mode: str, steps: tuple[str, ...]) -> list[i
     printed = ""
     for step in (*steps, ""):
         worker = place.start(mode, mode, f"worker-of-{mode}", step)
-        out, errors = worker.communicate(timeout=PATIENCE_S)
+        out, errors = worker.communicate(timeout=WAIT_MAX_S)
         assert worker.returncode == (-9 if step else 0), f"{mode}, {step}: {errors}"
         printed += out
     return list(map(int, printed.split()))
@@ -169,6 +169,6 @@ def test_exactly_once_holds_while_workers_and_nodes_are_killed_at_random(place: 
             place.directory.run("cluster", "up")
         workers[name] = place.start("exactly_once", "pipeline", name)
     for worker in workers.values():
-        _, errors = worker.communicate(timeout=PATIENCE_S)
+        _, errors = worker.communicate(timeout=WAIT_MAX_S)
         assert worker.returncode == 0, errors
     assert place.out("pipeline") == Counter(range(1_000))

@@ -19,8 +19,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 async def explained(nodes: RunningCluster, *what: str) -> dict[str, Any]:
-    told = await asyncio.to_thread(nodes.run, "explain", *what, "--json")
-    found: dict[str, Any] = json.loads(told)
+    reported = await asyncio.to_thread(nodes.run, "explain", *what, "--json")
+    found: dict[str, Any] = json.loads(reported)
     return found
 
 

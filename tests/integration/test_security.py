@@ -119,16 +119,16 @@ def test_a_node_with_keys_accepts_only_known_clients(tmp_path: Path) -> None:
     code, said = in_namespace(place, script)
     assert code == 0, said
 
-    def told(name: str) -> str:
+    def reported(name: str) -> str:
         return (place / name).read_text()
 
-    lines = [json.loads(line)["payload"] for line in told("consumed").splitlines()]
+    lines = [json.loads(line)["payload"] for line in reported("consumed").splitlines()]
     assert lines == ["a", "b"]
-    assert told("listening").strip() == "3", "the control, data and peer sockets listen"
-    assert "does not accept this client's key" in told("eve")
-    assert "(eve)" in told("eve")
-    assert "is not on this machine, and this client has no keys" in told("nobody")
-    assert "does not take links without keys" in told("insecure")
+    assert reported("listening").strip() == "3", "the control, data and peer sockets listen"
+    assert "does not accept this client's key" in reported("eve")
+    assert "(eve)" in reported("eve")
+    assert "is not on this machine, and this client has no keys" in reported("nobody")
+    assert "does not take links without keys" in reported("insecure")
 
 
 @pytest.mark.usefixtures("namespaces")

@@ -18,7 +18,7 @@ from aegis_cluster.testing.postgres_server import postgres
 from tests.cluster_directory import ENVIRONMENT, ROOT, Directory
 from tests.needs import DJANGO6_PYTHON, needs_django6, needs_postgres
 from tests.pages.blocks import blocks
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = [pytest.mark.release, needs_django6, needs_postgres(), pytest.mark.timeout(900)]
 
@@ -96,7 +96,7 @@ class Project:
     def get(self, path):
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         url = f"http://127.0.0.1:{self.listener.getsockname()[1]}/{path}"
-        with direct.open(url, timeout=PATIENCE_S) as response:
+        with direct.open(url, timeout=WAIT_MAX_S) as response:
             return response.read().decode()
 
     def load(self):
@@ -158,4 +158,4 @@ def test_no_task_is_lost(project):
         assert {name for (name,) in cursor} == {*project.tasks, "owl"}
     project.until(project.get("enqueue/poison"), "FAILED")
     worker.terminate()
-    assert worker.wait(PATIENCE_S) == 0
+    assert worker.wait(WAIT_MAX_S) == 0

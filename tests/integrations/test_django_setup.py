@@ -7,7 +7,7 @@ import pytest
 
 from aegis_cluster import sync
 from tests.cluster_directory import ENVIRONMENT
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -51,6 +51,6 @@ def test_a_task_sees_manage_py_the_urlconf_and_the_tasks_of_each_app(tmp_path):
             wait_until(lambda: worker.poll() or (seen.exists() and seen.read_text()), "it has run")
         finally:
             worker.terminate()
-        said = worker.communicate(timeout=PATIENCE_S)[1].decode()
+        said = worker.communicate(timeout=WAIT_MAX_S)[1].decode()
     assert "for_celery.tasks cannot be imported" in said
     assert (seen.read_text(), (tmp_path / "ended").read_text()) == ("manage.py urls tasks", "once")

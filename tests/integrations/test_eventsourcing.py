@@ -26,7 +26,7 @@ from aegis_cluster.integrations.eventsourcing import (
     AegisProcessRecorder,
     AegisTrackingRecorder,
 )
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -251,6 +251,6 @@ class TestEventStoreSpecifics(OnAegis):
             recorder.insert_events([StoredEvent("a", 0, "t", b"s")])
             wait_until(lambda: len(found) == 1, "the notification is there")
             subscription.stop()
-            thread.join(timeout=PATIENCE_S)
+            thread.join(timeout=WAIT_MAX_S)
             assert not thread.is_alive()
         assert [one.id for one in found] == [1]

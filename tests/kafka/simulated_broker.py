@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import StreamingEngine
 from tests.kafka.wire import Wire
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -42,9 +42,9 @@ class SimulatedBroker:
         return self._loop.run_until_complete(called())
 
     def wait_until(self, condition: Callable[[], bool], what: str) -> None:
-        deadline = self.world.now + PATIENCE_S
+        deadline = self.world.now + WAIT_MAX_S
         while not condition():
-            assert self.world.now < deadline, f"waited {PATIENCE_S} s in vain: {what}"
+            assert self.world.now < deadline, f"waited {WAIT_MAX_S} s in vain: {what}"
             self.call(asyncio.sleep, 0.01)
 
     def wire(self, address: str | None = None) -> Wire:

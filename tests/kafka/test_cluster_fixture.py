@@ -11,7 +11,7 @@ from confluent_kafka import Consumer, Producer
 
 from aegis_cluster.errors import Misuse, TopicNotFound, Unavailable
 from aegis_cluster.node.processes import wait_for_end
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -39,7 +39,7 @@ def test_brokers_come_back_from_the_loss_of_all(kafka_cluster):
     second = kafka_cluster.leader("orders")
     assert second != first
     producer.produce("orders", b"1")
-    assert producer.flush(PATIENCE_S) == 0
+    assert producer.flush(WAIT_MAX_S) == 0
 
     for broker in kafka_cluster.brokers:
         broker.stop() if broker == second else broker.kill()
@@ -52,7 +52,7 @@ def test_brokers_come_back_from_the_loss_of_all(kafka_cluster):
 
     consumer = Consumer(quiet | {"group.id": "billing", "auto.offset.reset": "earliest"})
     consumer.subscribe(["orders"])
-    assert consumer.poll(PATIENCE_S).value() == b"1"
+    assert consumer.poll(WAIT_MAX_S).value() == b"1"
     assert kafka_cluster.group_coordinator("billing") in (first, second)
     consumer.close()
 
@@ -64,5 +64,5 @@ def test_no_process_and_no_file_outlives_a_killed_test(tmp_path):
         children = psutil.Process(test.pid).children(recursive=True)
         test.kill()
     assert len(children) >= 4
-    assert wait_for_end(children, int(PATIENCE_S * 1_000)) == []
+    assert wait_for_end(children, int(WAIT_MAX_S * 1_000)) == []
     wait_until(lambda: not any(tmp_path.iterdir()), "the files are gone")

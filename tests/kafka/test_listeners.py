@@ -43,8 +43,8 @@ def test_listeners_advertise_their_own_addresses_unless_they_say_others(tmp_path
         address = "0.0.0.0:2"
         advertised = "localhost:3"
     """
-    told = loaded(tmp_path, KAFKA + lines, "10.0.0.5").listeners_reached_at
-    assert told == {"all": ("10.0.0.5", 1), "mapped": ("127.0.0.1", 3)}
+    reported = loaded(tmp_path, KAFKA + lines, "10.0.0.5").listeners_reached_at
+    assert reported == {"all": ("10.0.0.5", 1), "mapped": ("127.0.0.1", 3)}
 
 
 def test_a_listener_of_ipv4_is_not_advertised_at_an_address_of_ipv6(tmp_path):

@@ -99,7 +99,7 @@ def test_a_gateway_serves_nothing_before_it_knows_the_rules(broker, caplog):
 
 def test_a_server_that_ends_closes_all_connections(broker, monkeypatch):
     servers = set()
-    monkeypatch.setattr(server.Server, "check_room", lambda self: servers.add(self))
+    monkeypatch.setattr(server.Server, "check_memory", lambda self: servers.add(self))
     wires = [broker.wire(), broker.wire()]
     assert all(map(is_open, wires))
     broker.call(servers.pop().close)

@@ -109,8 +109,8 @@ def test_a_node_accepts_its_settings_and_guards_its_listeners(values, tmp_path):
 def test_each_pod_advertises_its_own_service(tmp_path):
     (service,) = [it for it in rendered(ALL) if it["metadata"]["name"] == "shop-aegis-outside-4"]
     assert service["spec"]["selector"]["statefulset.kubernetes.io/pod-name"] == "shop-aegis-4"
-    told = node_of(rendered(ALL), 4, tmp_path).listeners_reached_at["outside"]
-    assert told == ("10.9.0.1", service["spec"]["ports"][0]["nodePort"])
+    reported = node_of(rendered(ALL), 4, tmp_path).listeners_reached_at["outside"]
+    assert reported == ("10.9.0.1", service["spec"]["ports"][0]["nodePort"])
     assert node_of(rendered(BALANCED), 2, tmp_path).listeners_reached_at["outside"] == (
         "k2.org",
         9094,
@@ -264,15 +264,15 @@ def test_each_rule_of_the_manual_fires_for_this_release_and_no_other(tmp_path):
         }
 
     (rules,) = of_kind(rendered(f"{ALL},backup.maxAgeHours=1"), "PrometheusRule")
-    troubles = {name: values for series in CASES.values() for name, values in series.items()}
+    problems = {name: values for series in CASES.values() for name, values in series.items()}
     late = {
         "kafka_brokers": "4x60",
         "aegis_nodes": "4x60",
         "aegis_last_backup_age_seconds": "4000x60",
     }
     tests = [
-        case(troubles, {}, *CASES.keys() - {"AegisUnreachable"}),
-        case({}, troubles, "AegisUnreachable", "AegisBackupMissing", at="61m"),
+        case(problems, {}, *CASES.keys() - {"AegisUnreachable"}),
+        case({}, problems, "AegisUnreachable", "AegisBackupMissing", at="61m"),
         case(late, {}, "AegisNodeDown", "AegisBackupOld"),
     ]
     (tmp_path / "rules.yaml").write_text(json.dumps(rules["spec"]))

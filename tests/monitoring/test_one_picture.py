@@ -125,8 +125,8 @@ class Interfaces:
 
     def agree_on(self, in_sync, **lags):
         asks = self.command_line, self.explain, self.metrics, self.dashboard, self.kafka
-        told = {ask.__name__: ask() for ask in asks}
-        assert told == dict.fromkeys(told, (in_sync, dict.fromkeys(GROUPS) | lags))
+        reported = {ask.__name__: ask() for ask in asks}
+        assert reported == dict.fromkeys(reported, (in_sync, dict.fromkeys(GROUPS) | lags))
 
 
 def lags_in(rows):

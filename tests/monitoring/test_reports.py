@@ -102,8 +102,8 @@ def test_the_log_gets_few_summaries_and_its_snapshot_has_the_last():
             count += 1
     assert count == 1 + 60_000 // STORE_MS
     copy = GroupTable()
-    for piece in table.slices():
-        copy.add(msgspec.msgpack.decode(msgspec.msgpack.encode(piece)))
+    for chunk in table.slices():
+        copy.add(msgspec.msgpack.decode(msgspec.msgpack.encode(chunk)))
     assert Reports(copy.reports, time, clients_are_gone=False).row(SUBJECT) == known.row(SUBJECT)
     assert Reports(copy.reports, time, clients_are_gone=True).row(SUBJECT).report.state == "stopped"
 

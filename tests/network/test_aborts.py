@@ -21,7 +21,7 @@ from aegis_cluster.network.zeromq import listen
 from aegis_cluster.security.handshakes import ROUNDS_BEFORE_REPORT, Handshakes, connect_with
 from aegis_cluster.security.keys import KeyList, LinkKeys, NodeKeys, new_pair, write_public
 from chaos.hostile import GREETING
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not tcp_info.IS_KNOWN, reason="no TCP_INFO")]
 
@@ -40,7 +40,7 @@ MESSAGE = b"\x00\x01x"
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch):
-    monkeypatch.setattr(closing, "END_S", PATIENCE_S)
+    monkeypatch.setattr(closing, "END_S", WAIT_MAX_S)
 
 
 def hear_pings(connection, count=5):
@@ -59,7 +59,7 @@ def test_a_listener_survives_an_old_connection_that_speaks_and_breaks_after_its_
         address = ("127.0.0.1", int(process.stdout.readline()))
 
         def connected():
-            connection = stack.enter_context(socket.create_connection(address, PATIENCE_S))
+            connection = stack.enter_context(socket.create_connection(address, WAIT_MAX_S))
             connection.sendall(GREETING + bytes([4, len(READY)]) + READY)
             hear_pings(connection)
             connection.sendall(MESSAGE)
@@ -95,7 +95,7 @@ def test_a_closed_listener_has_no_connection_while_its_handler_of_keys_is_not_se
         dealer.send(b"x")
         wait_until(lambda: shard.poll(10) or shard.receive(Listener.DATA), "it is connected")
         shard._close_listener(Listener.DATA)
-        assert monitor.poll(PATIENCE_S * 1_000)
+        assert monitor.poll(WAIT_MAX_S * 1_000)
 
 
 def test_a_handshake_that_gets_no_answer_is_not_blamed_on_keys(monkeypatch):
@@ -109,9 +109,9 @@ def test_a_handshake_that_gets_no_answer_is_not_blamed_on_keys(monkeypatch):
         for _ in range(ROUNDS_BEFORE_REPORT):
             link = LinkSocket(context, address, handshakes)
             try:
-                assert link.monitor.poll(PATIENCE_S * 1_000)
+                assert link.monitor.poll(WAIT_MAX_S * 1_000)
                 while not (events := list(link.events(0))):
-                    assert link.monitor.poll(PATIENCE_S * 1_000)
+                    assert link.monitor.poll(WAIT_MAX_S * 1_000)
             finally:
                 link.close()
             handshakes.failed(events[0])
@@ -135,5 +135,5 @@ def test_a_link_ends_its_connection_before_its_socket_and_sends_its_last_message
         link.socket.send(b"last")
         link.close()
         assert (zmq.EVENT_DISCONNECTED, descriptor, False) in before_closing
-        assert router.poll(PATIENCE_S * 1_000)
+        assert router.poll(WAIT_MAX_S * 1_000)
         assert router.recv_multipart()[1:] == [b"last"]

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from aegis_cluster.network.host_name import HostName
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 V4, V6 = socket.AF_INET, socket.AF_INET6
 
@@ -21,7 +21,7 @@ def names(monkeypatch):
     def getaddrinfo(host, port, **_):
         answer = known.get(host)
         if isinstance(answer, threading.Event):
-            answer.wait(PATIENCE_S)
+            answer.wait(WAIT_MAX_S)
             answer = None
         if not answer:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
@@ -72,7 +72,7 @@ def test_a_host_keeps_its_old_address_until_a_new_one_is_found(names) -> None:
     heard = threading.Event()
     names["node-1"] = ["10.0.0.1"]
     name = HostName("tcp://node-1:7101", on_resolved=heard.set)
-    assert heard.wait(PATIENCE_S)
+    assert heard.wait(WAIT_MAX_S)
     names["node-1"] = []
     name.look_up()
     wait_until(lambda: name.problem is not None, "a refusal")

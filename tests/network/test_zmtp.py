@@ -20,7 +20,7 @@ from aegis_cluster.network.zmtp import (
     command,
     encode,
 )
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 PART_BYTES_MAX = 4 * LARGE_BYTES
 READY = command(b"READY", b"\x0bSocket-Type\0\0\0\x06DEALER\x08Identity\0\0\0\0")
@@ -56,7 +56,7 @@ def heard_from(kind: int, message: list[bytes], size: int) -> bytes:
             one.connect(f"tcp://127.0.0.1:{server.getsockname()[1]}")
             raw, _ = server.accept()
             with raw:
-                raw.settimeout(PATIENCE_S)
+                raw.settimeout(WAIT_MAX_S)
                 raw.sendall(GREETING + command(b"READY", b"\x0bSocket-Type\0\0\0\x06ROUTER"))
                 one.send_multipart(message)
                 heard = b""

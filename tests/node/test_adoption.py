@@ -89,10 +89,10 @@ def test_only_a_whole_application_is_taken(tmp_path, up):
 
 
 def test_replication_waits_for_every_node_and_then_the_first_can_be_lost():
-    cluster, told = Cluster(), []
+    cluster, reported = Cluster(), []
 
     def replicate():
-        cluster.run(replicate_all(cluster.engine.cluster, 3, 10, lambda *now: told.append(now)))
+        cluster.run(replicate_all(cluster.engine.cluster, 3, 10, lambda *now: reported.append(now)))
 
     with cluster.running(seed=1, nodes=1):
         cluster.aegis("topic create orders")
@@ -104,7 +104,7 @@ def test_replication_waits_for_every_node_and_then_the_first_can_be_lost():
         cluster.nodes[2].kill()
         with pytest.raises(RequestTimeout, match="waits for node-3, which does not answer"):
             replicate()
-        assert 0 < told[-1][0] < told[-1][1]
+        assert 0 < reported[-1][0] < reported[-1][1]
         cluster.nodes[2].start()
         replicate()
         cluster.nodes[0].destroy("it is lost")

@@ -166,8 +166,8 @@ def test_options_about_new_topics_replace_their_settings(tmp_path: Path) -> None
     assert changes_for([node], ClusterOptions(kafka=True, kafka_create_topics=True)) == []
     (node,) = switch_on(tmp_path, ClusterOptions(kafka_create_topics=False, kafka_partitions=1))
     assert node.file.read_text() == before.replace("= 12", "= 1") + "kafka_create_topics = false\n"
-    told = arguments_of(node.config)
-    assert (told.create_topics, told.partitions) == (False, 1)
+    reported = arguments_of(node.config)
+    assert (reported.create_topics, reported.partitions) == (False, 1)
 
 
 def test_an_interrupted_addition_goes_on_with_its_ports(tmp_path: Path) -> None:

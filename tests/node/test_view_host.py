@@ -19,19 +19,19 @@ from aegis_cluster.node.view_lines import numbered, split
 from aegis_cluster.node.view_process import ViewProcess
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.protocol import Api, decode_reply, encode_request
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 (REQUEST,) = map(bytes, encode_request(Api.CLUSTER_VIEW, [], correlation=1, ms_left=1_000))
 
 
 @contextmanager
-def hosted(directory, told):
+def hosted(directory, reported):
     """Run a host in a thread, and yield the supervisor's end of its line."""
     (node,) = ensure_nodes(directory, ClusterOptions(nodes=1))
     ours, theirs = socket.socketpair()
     with ours, theirs, closing(ShardBoard.create(1)) as board:
         who = HostedNode(node.config, NodeId(1), "cluster", "boot", 0)
-        host = ViewHost(who, PacketLine(theirs), board, log=told.append)
+        host = ViewHost(who, PacketLine(theirs), board, log=reported.append)
         thread = threading.Thread(target=host.run)
         thread.start()
         try:
@@ -43,7 +43,7 @@ def hosted(directory, told):
 
 def asked(line, packet):
     packets = PacketLine(line)
-    line.settimeout(PATIENCE_S)
+    line.settimeout(WAIT_MAX_S)
     packets.send(packet)
     (answer,) = packets.receive()
     return answer
@@ -63,9 +63,9 @@ def test_requests_are_answered_with_an_error_if_the_view_cannot_be_opened(tmp_pa
         raise ImportError("no such library")
 
     monkeypatch.setattr(ViewHost, "_open_view", fail)
-    told = []
-    with hosted(tmp_path, told) as line:
-        wait_until(lambda: told != [], "it is in the log")
+    reported = []
+    with hosted(tmp_path, reported) as line:
+        wait_until(lambda: reported != [], "it is in the log")
         number, packet = split(asked(line, numbered(7, REQUEST)))
     assert number == 7
     assert "no such library" in refusal(packet)
@@ -100,15 +100,15 @@ while packets := line.receive():
 
 @pytest.mark.slow
 def test_a_view_that_dies_within_an_answer_does_not_spoil_the_line_of_a_shard(tmp_path):
-    told = []
+    reported = []
     command = [sys.executable, "-c", HALF_AN_ANSWER, str(tmp_path / "died")]
-    view = ViewProcess(command, [], notify=told.append)
-    view.start(told.append)
+    view = ViewProcess(command, [], notify=reported.append)
+    view.start(reported.append)
     try:
         with view.open_line() as line:
-            wait_until(lambda: "listens\n" in told, "the first one listens")
+            wait_until(lambda: "listens\n" in reported, "the first one listens")
             PacketLine(line).send(b"first")
-            wait_until(lambda: told.count("listens\n") == 2, "the second one listens")
+            wait_until(lambda: reported.count("listens\n") == 2, "the second one listens")
             assert asked(line, b"second") == b"second"
     finally:
         view.end()
@@ -133,8 +133,8 @@ class BrokenView:
 
 
 def test_a_view_that_breaks_an_invariant_is_logged_and_opened_again(tmp_path, monkeypatch):
-    closed, told = [], []
+    closed, reported = [], []
     monkeypatch.setattr(ViewHost, "_open_view", lambda _: BrokenView(closed))
-    with hosted(tmp_path, told):
+    with hosted(tmp_path, reported):
         wait_until(lambda: len(closed) > 1, "another one was opened")
-    assert told == ["the cluster view has failed: InvariantBroken: a view of two leaders"]
+    assert reported == ["the cluster view has failed: InvariantBroken: a view of two leaders"]

@@ -82,9 +82,9 @@ def test_a_missing_program_or_client_is_named(monkeypatch):
     monkeypatch.setenv("PATH", "")
     monkeypatch.delitem(sys.modules, "peers.nats", raising=False)
     monkeypatch.setitem(sys.modules, "nats", None)
-    told = []
-    assert [*available(ROWS["read"], ("ours", "kafka", "nats"), told.append)] == ["ours"]
-    assert told == [
+    reported = []
+    assert [*available(ROWS["read"], ("ours", "kafka", "nats"), reported.append)] == ["ours"]
+    assert reported == [
         "kafka is left out: java cannot be found on PATH.",
         "nats is left out: Python's module nats is not installed.",
     ]

@@ -17,7 +17,7 @@ from celery.contrib.testing.worker import start_worker
 
 from aegis_cluster.sync.lazy_engine import disconnect_all
 from tests.released.dates import SOON, STORED, booted_at
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 app = Celery("released")
 app.conf.update(
@@ -48,7 +48,7 @@ def fail():
 
 
 def worker(*queues: str):
-    return start_worker(app, queues=queues, perform_ping_check=False, shutdown_timeout=PATIENCE_S)
+    return start_worker(app, queues=queues, perform_ping_check=False, shutdown_timeout=WAIT_MAX_S)
 
 
 def outcomes(ids: dict[str, str]) -> dict[str, list[str]]:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from aegis_cluster.sync import StreamingEngine
 from tests.released.dates import STORED, booted_at
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 RESULT = {"total": Decimal("1.50"), "at": STORED, "text": "ü"}
 LARGE_RESULT = "x" * 300_000
@@ -57,7 +57,7 @@ def callers(engine: StreamingEngine):
 
 
 def take(queue):
-    (job,) = queue.poll(1, timeout=PATIENCE_S)
+    (job,) = queue.poll(1, timeout=WAIT_MAX_S)
     return job
 
 

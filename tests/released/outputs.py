@@ -28,7 +28,7 @@ from aegis_cluster.errors import ProducerFenced, TransactionAborted
 from chaos.rolling.programs import Program
 from tests.released.describe import by_lines
 from tests.released.secret_cluster import SecretCluster
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 PASSWORD = "a password"
 OUTBOX_COLUMNS = "id INTEGER PRIMARY KEY, aggregatetype, aggregateid, type, payload"
@@ -316,7 +316,7 @@ def http(port: str, method: str, path: str, body: str = "", **headers: str) -> t
     url = f"http://127.0.0.1:{port}{path}"
     request = Request(url, body.encode() or None, headers, method=method)
     try:
-        answer = urlopen(request, timeout=PATIENCE_S)
+        answer = urlopen(request, timeout=WAIT_MAX_S)
     except HTTPError as error:
         answer = error
     with answer:
@@ -336,12 +336,12 @@ def program():
         with engine.persistent_subscription("jobs", "workers", dead_letter="dead") as jobs:
             for _ in range(2):
                 engine.publish("jobs", {"n": 1}, key="k")
-            jobs.poll(1, timeout=PATIENCE_S)[0].park("for a person")
-            jobs.poll(1, timeout=PATIENCE_S)[0].nack(retry=False, reason=ValueError("wrong"))
+            jobs.poll(1, timeout=WAIT_MAX_S)[0].park("for a person")
+            jobs.poll(1, timeout=WAIT_MAX_S)[0].nack(retry=False, reason=ValueError("wrong"))
             wait_until(jobs.dead_letters, "the dead letter is written")
         with engine.persistent_subscription("builds", "builders") as builds:
             engine.enqueue("builds", {"n": 1}, key="k", id="first")
-            builds.poll(1, timeout=PATIENCE_S)[0].ack(result={"n": 1})
+            builds.poll(1, timeout=WAIT_MAX_S)[0].ack(result={"n": 1})
         views = sync.StreamProcessor(engine, "views", state_dir="state")
         views.sql("SELECT count(*) AS users FROM shop.users", name="signups")
         with sync.Scheduler(engine, Schedule("reports", "nightly", "full", cron="* * * * * *")):
@@ -378,8 +378,8 @@ def play(lines: str, values: dict[str, str]):
             values["TOKEN"] = output["id"]
         if line.endswith("/reset?to=earliest"):
             values["MOVES"] = json.dumps(output["moves"], separators=(",", ":"))
-        told = None if output is None else shape(output)
-        yield line, {"code": None if line == OF_THE_MACHINE else code, "json": told}
+        reported = None if output is None else shape(output)
+        yield line, {"code": None if line == OF_THE_MACHINE else code, "json": reported}
 
 
 def one_node(values: dict[str, str]):

@@ -32,7 +32,7 @@ from aegis_cluster.stream import (
 from aegis_cluster.testing.postgres_server import postgres
 from tests.released import program
 from tests.released.dates import STORED, booted_at
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 TOPICS = ("revenue", "items", "abandoned", "calls", "callbacks", "hours", "nights")
 
@@ -45,7 +45,7 @@ class Database:
 
     def connect(self):
         if isinstance(self.address, Path):
-            return sqlite3.connect(self.address, timeout=PATIENCE_S, check_same_thread=False)
+            return sqlite3.connect(self.address, timeout=WAIT_MAX_S, check_same_thread=False)
         import psycopg2
 
         return psycopg2.connect(self.address)
@@ -62,7 +62,7 @@ class Database:
             return cursor.fetchall() if cursor.description else []
 
     async def until(self, query: str, rows: list[tuple]) -> None:
-        end = asyncio.get_running_loop().time() + PATIENCE_S
+        end = asyncio.get_running_loop().time() + WAIT_MAX_S
         while (found := await asyncio.to_thread(self.run, query)) != rows:
             assert asyncio.get_running_loop().time() < end, found
             await asyncio.sleep(0.02)

@@ -22,7 +22,7 @@ from tests.kafka.wire import Wire, ask_until
 from tests.released import doors, program
 from tests.released.dates import STORED, booted_at
 from tests.released.outputs import aegis
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 TOPICS = (
     *("ledger", "reminders", "mails", "mails.dead", "parcels"),
@@ -64,7 +64,7 @@ def mails_of(engine: StreamingEngine):
 
 async def take(queue, count: int) -> list:
     taken = []
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_MAX_S):
         while len(taken) < count:
             taken += await queue.poll(count - len(taken), timeout=1)
     return taken

@@ -36,8 +36,8 @@ async def read_until_same(engine, path):
             assert messages, judge.feed_differs()
             for change in filter(None, map(change_from, messages)):
                 found.append(change)
-                judge.fold.add(change)
-    assert not judge.fold.problems
+                judge.feed_tables.add(change)
+    assert not judge.feed_tables.problems
     return found, judge
 
 

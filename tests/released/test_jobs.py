@@ -15,7 +15,7 @@ from tests.integration.golden import unpack
 from tests.released import every, jobs, outputs, record
 from tests.released.dates import SOON, booted_at
 from tests.released.embedded import finalize, release_of
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -36,7 +36,7 @@ def check_outcomes(engine, folder) -> None:
     assert {name for name in stored if found[name] != stored[name]} <= DUE
 
     def result(name: str):
-        return engine.task(jobs.task_id(name)).result(PATIENCE_S)
+        return engine.task(jobs.task_id(name)).result(WAIT_MAX_S)
 
     assert result("old result") == [1, None]
     assert result("result") == jobs.RESULT
@@ -70,7 +70,7 @@ def run_the_waiting_tasks(engine, queue, due: set[str]) -> None:
     assert set(order) == waiting
     assert order.index("high") < order.index("normal") < order.index("low")
     for name in waiting:
-        assert engine.task(jobs.task_id(name)).result(PATIENCE_S) == name.upper()
+        assert engine.task(jobs.task_id(name)).result(WAIT_MAX_S) == name.upper()
     retried = engine.task(jobs.task_id("retried")).status()
     expected = ("succeeded", 2) if "retried" in due else ("retrying", 1)
     assert (retried.state, retried.attempts) == expected
@@ -80,7 +80,7 @@ def run_the_waiting_tasks(engine, queue, due: set[str]) -> None:
 def replay_the_dead_letter(engine, queue) -> None:
     queue.replay_dead_letters()
     jobs.take(queue).ack(result="repaired")
-    assert engine.task(jobs.task_id("dead")).result(PATIENCE_S) == "repaired"
+    assert engine.task(jobs.task_id("dead")).result(WAIT_MAX_S) == "repaired"
 
 
 def check_limits(engine) -> None:

@@ -114,10 +114,10 @@ def broken_commands(then: dict[str, Any], now: dict[str, Any]) -> list[str]:
 @every_release
 def test_every_public_name_accepts_its_earlier_calls(release: Path) -> None:
     within = {
-        f"aegis_cluster.{room}{owner}.{name} is gone"
+        f"aegis_cluster.{prefix}{owner}.{name} is gone"
         for owner, names in WITHIN_THE_PACKAGE.items()
         for name in names
-        for room in ("", "engine.")
+        for prefix in ("", "engine.")
     }
     found = broken_names(promised(release, commands=False), describe_names())
     within |= {

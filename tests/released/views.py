@@ -17,7 +17,7 @@ from aegis_cluster.event import Event, EventStore
 from aegis_cluster.stream import MaterializedView, StreamProcessor, TableSink
 from tests.released.dates import STORED, booted_at
 from tests.released.reports import Database
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 VIEWS = {
     "over_feed": {
@@ -61,7 +61,7 @@ async def running(engine: StreamingEngine, folder: Path):
 async def catch_up(engine: StreamingEngine) -> None:
     for views in VIEWS.values():
         for name in views:
-            await MaterializedView(engine, name).wait(timeout=PATIENCE_S)
+            await MaterializedView(engine, name).wait(timeout=WAIT_MAX_S)
 
 
 async def click(engine: StreamingEngine, visitor: str, page: str, price: str) -> None:

@@ -15,7 +15,7 @@ from aegis_cluster import Schedule, sync
 from aegis_cluster.errors import ProcessingFailed
 from aegis_cluster.event import Event, Projection
 from aegis_cluster.stream import TableSink
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 PROCESSOR = """
 from aegis_cluster.stream import Count, DatabaseSink, TableSink
@@ -177,11 +177,11 @@ def test_views(engine, database, aegis, state):
         with started("SELECT sum(n) AS n FROM orders") as views:
             try:
                 assert any("is running" in line for line in views.stderr)
-                aegis(f"view wait total --timeout {PATIENCE_S}")
+                aegis(f"view wait total --timeout {WAIT_MAX_S}")
                 assert "running" in aegis(f"view remove {arguments} --yes", code=1)
             finally:
                 views.send_signal(signal.SIGTERM)
-                views.communicate(timeout=PATIENCE_S)
+                views.communicate(timeout=WAIT_MAX_S)
         return report.ask("SELECT n FROM total")
 
     shop, report = database("shop"), database("report")
@@ -193,7 +193,7 @@ def test_views(engine, database, aegis, state):
     before = state(shop, report)
     report.ask("CREATE TABLE total (n integer)", "INSERT INTO total VALUES (1)")
     with started("SELECT sum(n) AS n FROM orders") as views:
-        assert "has rows" in views.communicate(timeout=PATIENCE_S)[1]
+        assert "has rows" in views.communicate(timeout=WAIT_MAX_S)[1]
     report.ask("DROP TABLE total")
     assert state(shop, report) | {"consumers": ""} == before | {"consumers": ""}
 

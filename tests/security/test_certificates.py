@@ -17,7 +17,7 @@ from aegis_cluster.errors import ConfigError
 from aegis_cluster.security import certificates
 from aegis_cluster.security.certificates import RenewedContext, TlsFiles
 from peers.certificates import certify
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 
 @pytest.fixture
@@ -86,7 +86,7 @@ def test_a_link_is_swapped_under_a_server_whose_connections_go_on(tmp_path, pair
                     assert await reader.read() == b"hello\n"
             renewing.cancel()
 
-    asyncio.run(asyncio.wait_for(run(), PATIENCE_S))
+    asyncio.run(asyncio.wait_for(run(), WAIT_MAX_S))
 
 
 @pytest.mark.parametrize("fault", ["key", "half", "chain", "first line", "empty", "missing"])

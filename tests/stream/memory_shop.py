@@ -18,7 +18,7 @@ from aegis_cluster.stream.deployments.plan import Comparison
 from aegis_cluster.stream.runtime.commit_cycle import Cycle
 from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.stores.state import MemoryStore
-from aegis_cluster.testing.topology import TopologyTestDriver, _Batch
+from aegis_cluster.testing.topology import TopologyTestDriver, _InputBatch
 
 
 class MemoryShop:
@@ -90,7 +90,7 @@ class Worker(TopologyTestDriver):
         for left in (range(half), range(half, len(messages))):
             task = self._task(topic, 0, partial(FillTask, range(left.start, len(messages))))
             keys, values = ([getattr(messages[n], f) for n in left] for f in ("key", "payload"))
-            batch = _Batch([*left], [0] * len(left), keys, values)
+            batch = _InputBatch([*left], [0] * len(left), keys, values)
             self._drive(task.process(batch, 0))
             self._collect(task, batch)
             self._drive(task.fill([], range(left.stop, len(messages)), Cycle(self._layout, None)))

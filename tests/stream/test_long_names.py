@@ -11,7 +11,7 @@ from aegis_cluster import Message, Offset, StreamingEngine, SubscribeConfig, Top
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
 from aegis_cluster.stream import Count, StreamProcessor
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -44,7 +44,7 @@ def test_the_longest_names_leave_room_for_derived_topics_and_files(tmp_path: Pat
                         found += [(m.key, m.payload) for m in await results.poll(10)]
                 async with engine.subscribe(app.dead_letter_topic, ALL) as dead:
                     letters = [
-                        message.payload for message in await dead.poll(10, timeout=PATIENCE_S)
+                        message.payload for message in await dead.poll(10, timeout=WAIT_MAX_S)
                     ]
             return found, letters
 

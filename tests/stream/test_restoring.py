@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.timeout(300)
 
-PATIENCE_S = 60.0
+WAIT_MAX_S = 60.0
 KEYS = 60
 VALUE_BYTES = 300_000
 """Values of this size need several responses, and a part is written after each."""
@@ -50,7 +50,7 @@ async def check(engine: StreamingEngine, name: str, path: Path) -> None:
 
         store.load = load  # type: ignore[method-assign]
         try:
-            await restore(engine.cluster, place, store, lambda _: None, PATIENCE_S)
+            await restore(engine.cluster, place, store, lambda _: None, WAIT_MAX_S)
             break
         except Died:
             deaths += 1

@@ -39,7 +39,7 @@ from aegis_cluster.stream.stores.state_files import StateFiles
 from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.values import pack
 from tests.places import place_for
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -68,7 +68,7 @@ def run(place: Place) -> Run:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_MAX_S):
         while not condition():  # noqa: ASYNC110 - conditions of code that knows no event
             await asyncio.sleep(0.01)
 
@@ -77,7 +77,7 @@ async def read(engine: StreamingEngine, topic: str, count: int) -> list[Any]:
     """Return the first messages of a topic."""
     found: list[Any] = []
     config = SubscribeConfig(start=Offset.EARLIEST)
-    async with asyncio.timeout(PATIENCE_S), engine.subscribe(topic, config) as subscriber:
+    async with asyncio.timeout(WAIT_MAX_S), engine.subscribe(topic, config) as subscriber:
         while len(found) < count:
             found += await subscriber.poll(timeout=1)
     return found
@@ -597,7 +597,7 @@ def test_a_local_copy_that_may_have_missed_deletions_is_rebuilt(run: Run, tmp_pa
         async def restored(known_ms: int) -> list[bytes]:
             store.load({b"deleted and forgotten": b""}, 1, known_ms, store.fingerprint)
             place = TopicPartition("log", 0)
-            await restore(engine.cluster, place, store, lambda _: None, PATIENCE_S)
+            await restore(engine.cluster, place, store, lambda _: None, WAIT_MAX_S)
             return [key for key, _ in store.scan(b"", b"\xff")]
 
         assert await restored(now_ms() - 3_600_000) == [b"kept"]
@@ -616,7 +616,7 @@ def test_a_cancelled_restore_releases_its_file_first(
 
     def slowly(*_: Any) -> None:
         begun.set()
-        may_end.wait(PATIENCE_S)
+        may_end.wait(WAIT_MAX_S)
         ended.set()
 
     async def work(engine: StreamingEngine) -> None:
@@ -626,7 +626,7 @@ def test_a_cancelled_restore_releases_its_file_first(
         monkeypatch.setattr(store, "load", slowly)
         place = TopicPartition("log", 0)
         restoring = asyncio.create_task(
-            restore(engine.cluster, place, store, lambda _: None, PATIENCE_S)
+            restore(engine.cluster, place, store, lambda _: None, WAIT_MAX_S)
         )
         await until(begun.is_set)
         restoring.cancel()
@@ -649,7 +649,7 @@ def test_a_processor_with_state_stops_when_its_topic_gets_more_partitions(
         running = await counts.sink(print).start()
         await engine.alter_topic("in", partitions=2)
         with pytest.raises(ConfigError, match=r"had 1 partitions .* and has 2 now"):
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 await running.wait()
 
     run(work)
@@ -685,8 +685,8 @@ def test_a_worker_without_tasks_can_query_large_state(run: Run, tmp_path: Path) 
         async with await begun("one") as one, await begun("two") as two:
             await until(lambda: one.stats.processed == 4)
             assert not two.stats.tasks
-            assert await two.query("k0", timeout=PATIENCE_S) == {"t": rows["k0"]}
-            assert await two.range(timeout=PATIENCE_S) == {"t": rows}
+            assert await two.query("k0", timeout=WAIT_MAX_S) == {"t": rows["k0"]}
+            assert await two.range(timeout=WAIT_MAX_S) == {"t": rows}
 
     run(work)
 
@@ -830,7 +830,7 @@ def test_a_damaged_local_copy_is_rebuilt(run: Run, tmp_path: Path) -> None:
         with path.open("r+b") as file:
             file.seek(3 * 4096)
             file.write(b"\xff" * (path.stat().st_size - 4 * 4096))
-        async with asyncio.timeout(PATIENCE_S), await begun() as running:
+        async with asyncio.timeout(WAIT_MAX_S), await begun() as running:
             assert await running.range() == {"t": rows}
 
     run(work)

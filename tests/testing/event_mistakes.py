@@ -113,8 +113,8 @@ def what_came_behind_the_index_is_skipped(patch: pytest.MonkeyPatch) -> None:
     right = EventSubscription._stream_so_far
 
     async def so_far(self: EventSubscription, name: str, partition: int) -> Any:
-        async for piece in right(self, name, partition):
-            yield piece
+        async for chunk in right(self, name, partition):
+            yield chunk
         await asyncio.sleep(0.1)
         yield EventChunk([], {partition: [Span.before(Point(await self._store.end_of(partition)))]})
 

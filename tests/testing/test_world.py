@@ -240,17 +240,17 @@ def test_each_program_has_its_own_wall_clock() -> None:
 
 
 def test_other_threads_have_the_real_clock() -> None:
-    asked, told = threading.Event(), threading.Event()
+    asked, reported = threading.Event(), threading.Event()
     found: list[float] = []
 
     def ask() -> None:
         asked.wait()
         found.append(time.time())
-        told.set()
+        reported.set()
 
     async def main() -> float:
         asked.set()
-        told.wait()
+        reported.wait()
         return time.time()
 
     thread = threading.Thread(target=ask)

@@ -7,7 +7,7 @@ from itertools import count
 
 import aegis_cluster
 from aegis_cluster import cdc, event, stream, sync
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 _numbers = count()
 
@@ -45,7 +45,7 @@ class Form:
     def poll(self, reader, wanted):
         messages = []
         while len(messages) < wanted:
-            polled = self.call(reader.poll, wanted - len(messages), PATIENCE_S)
+            polled = self.call(reader.poll, wanted - len(messages), WAIT_MAX_S)
             assert polled
             messages += polled
         return messages
@@ -81,7 +81,7 @@ class Async(Form):
 
     def until(self, condition):
         async def wait():
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_MAX_S):
                 while not condition():  # noqa: ASYNC110 - threads may fulfil it
                     await asyncio.sleep(0.002)
 

@@ -46,7 +46,7 @@ def test_all_gateways_name_all_brokers_while_the_cluster_is_upgraded(old, tmp_pa
                 ask_until(
                     wire,
                     MetadataRequest([]),
-                    lambda told: {row.node_id: row.port for row in told.brokers} == ports,
+                    lambda reported: {row.node_id: row.port for row in reported.brokers} == ports,
                 )
 
     async def registered() -> list[tuple[Listener, ...] | None]:

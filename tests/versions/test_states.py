@@ -21,7 +21,7 @@ from aegis_cluster.errors import UnsupportedPayload, UnsupportedVersion
 from aegis_cluster.event import AggregateRoot, Event, EventStore, ProjectionRunner, StateProjection
 from aegis_cluster.stream import Aggregator, StreamProcessor
 from tests.shop_models import Line
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 BERLIN = datetime(2024, 7, 1, 12, tzinfo=ZoneInfo("Europe/Berlin"))
 
@@ -131,7 +131,7 @@ async def kept_model(upgraded, value=None):
         await engine.publish("in", value or Line("tea"), key="k")
         processor = StreamProcessor(engine, "a", state_dir=upgraded.folder / "s", on_error="skip")
         processor.table("in", type=None if value else Line)
-        async with await processor.start() as running, asyncio.timeout(PATIENCE_S):
+        async with await processor.start() as running, asyncio.timeout(WAIT_MAX_S):
             while not running.totals.read:
                 with suppress(TimeoutError):
                     await asyncio.wait_for(running.wait(), 0.02)

@@ -1,7 +1,7 @@
 """Reads the records of a file (Parquet; CSV, JSON or plain lines, also gzipped) one at a time.
 
-The input is an open `InputSource` and the name of its format, or "auto". The output is rows, each
-of which becomes a message; `InputSource.read_as` describes the format that was found. Only the
+The input is an open `Source` and the name of its format, or "auto". The output is rows, each
+of which becomes a message; `Source.read_as` describes the format that was found. Only the
 present rows are in memory, so a file may have any size. Progress is counted in bytes of the file on
 disk.
 
@@ -22,7 +22,7 @@ from aegis_cluster.cli.records.row import BadInput, Row
 from aegis_cluster.cli.records.source import (
     LINE_BYTES_MAX,
     STANDARD_INPUT,
-    InputSource,
+    Source,
     open_source,
 )
 from aegis_cluster.cli.records.table import CsvInput
@@ -35,7 +35,7 @@ __all__ = [
 
 
 def read_rows(
-    source: InputSource,
+    source: Source,
     kind: str,
     *,
     separator: str | None = None,

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.cli.records.values import begins_a_document
 
 if TYPE_CHECKING:
-    from aegis_cluster.cli.records.source import InputSource
+    from aegis_cluster.cli.records.source import Source
 
 FORMATS: Final = ("csv", "tsv", "json", "jsonl", "lines", "parquet")
 AUTO: Final = "auto"
@@ -45,7 +45,7 @@ def format_of(name: str) -> str:
     return SUFFIXES.get(suffixes[-1], "lines") if suffixes else "lines"
 
 
-def decided(source: InputSource, kind: str) -> str:
+def decided(source: Source, kind: str) -> str:
     """One of `FORMATS`, where "json" is a document: values that may span lines. Raises `BadInput`,
     as reading does."""
     if kind == AUTO and source.is_parquet:
@@ -60,12 +60,12 @@ def decided(source: InputSource, kind: str) -> str:
     return promised
 
 
-def format_of_objects(source: InputSource) -> str:
+def format_of_objects(source: Source) -> str:
     """For JSON objects: one in each line, unless `jq` or an editor has made a document of them."""
     return "json" if _OPENS.match(source.head) or source.head.lstrip()[:1] == b"[" else "jsonl"
 
 
-def might_be_json(source: InputSource) -> bool:
+def might_be_json(source: Source) -> bool:
     """Whether lines that are read as text look like JSON values."""
     return bool(_JSON.match(source.head))
 

@@ -21,7 +21,7 @@ from aegis_cluster.wire.exact_json import with_types
 from aegis_cluster.wire.types import types_of
 
 if TYPE_CHECKING:
-    from aegis_cluster.cli.records.source import InputSource
+    from aegis_cluster.cli.records.source import Source
 
 ROW: Final = "row"
 NOT_A_NUMBER: Final = "NaN became null"
@@ -30,7 +30,7 @@ BINARY: Final = "binary value became text in base64"
 _BATCH_ROWS: Final = 1_024
 
 
-def parquet_rows(source: InputSource, first: int) -> Iterator[Row]:
+def parquet_rows(source: Source, first: int) -> Iterator[Row]:
     """The rows from the one with that number on. Raises `BadInput`."""
     if not source.is_parquet:
         raise BadInput("is not a Parquet file on a disk; a pipe or a packed one cannot be read")

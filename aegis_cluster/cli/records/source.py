@@ -68,7 +68,7 @@ _NO_TEXT: Final = (
 """The first bytes of files that are not text, what they are, and what to do."""
 
 
-class InputSource:
+class Source:
     """An open input, decompressed and converted to UTF-8, with its position.
 
     encoding: of the text, unless a byte order mark names another one.
@@ -218,12 +218,12 @@ def recoded(stream: Stream, encoding: str) -> io.BufferedReader:
 
 
 @contextmanager
-def open_source(name: str, encoding: str = UTF_8) -> Iterator[InputSource]:
+def open_source(name: str, encoding: str = UTF_8) -> Iterator[Source]:
     """Open a file, or standard input for "-"."""
     if name == STANDARD_INPUT:
         # Not `sys.stdin`: a read that never ends would hold its lock when the program exits.
         raw = io.FileIO(0, closefd=False)
-        yield InputSource(raw, "standard input", None, encoding=encoding)
+        yield Source(raw, "standard input", None, encoding=encoding)
         return
     path = Path(name)
     try:
@@ -232,4 +232,4 @@ def open_source(name: str, encoding: str = UTF_8) -> Iterator[InputSource]:
         raise BadInput(f"cannot be opened: {error.strerror}") from error
     with file:
         size = path.stat().st_size if path.is_file() else None
-        yield InputSource(file, name, size, encoding=encoding)
+        yield Source(file, name, size, encoding=encoding)

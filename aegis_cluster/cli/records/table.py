@@ -24,7 +24,7 @@ from aegis_cluster.cli.records.source import LINE_BYTES_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.cli.records.lines import Line
-    from aegis_cluster.cli.records.source import InputSource
+    from aegis_cluster.cli.records.source import Source
 
 NAMES_SHOWN: Final = 10
 EMPTY: Final = "row without any value was skipped"
@@ -47,7 +47,7 @@ class CsvInput:
     """
 
     def __init__(
-        self, source: InputSource, separator: str | None, preferred: str, names: Sequence[str] = ()
+        self, source: Source, separator: str | None, preferred: str, names: Sequence[str] = ()
     ) -> None:
         csv.field_size_limit(LINE_BYTES_MAX)
         self._source = source

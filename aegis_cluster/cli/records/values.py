@@ -23,7 +23,7 @@ from aegis_cluster.wire import exact_json
 
 if TYPE_CHECKING:
     from aegis_cluster.cli.records.lines import Line
-    from aegis_cluster.cli.records.source import InputSource, Stream
+    from aegis_cluster.cli.records.source import Source, Stream
 
 TWICE: Final = "name that an object has twice got its last value"
 
@@ -81,9 +81,7 @@ def _has_half_characters(text: str, value: Any) -> bool:
 # ---- one value per line
 
 
-def line_values(
-    source: InputSource, lines: Iterator[Line], *, is_guess: bool = False
-) -> Iterator[Row]:
+def line_values(source: Source, lines: Iterator[Line], *, is_guess: bool = False) -> Iterator[Row]:
     """One row for each line that is not blank.
 
     is_guess: nobody has said that the lines are JSON, so one that is not is taken as text.
@@ -148,7 +146,7 @@ def _may_be_cut(error: json.JSONDecodeError) -> bool:
     return near_end or error.msg.startswith("Unterminated string")
 
 
-def document_values(source: InputSource, first: int) -> Iterator[Row]:
+def document_values(source: Source, first: int) -> Iterator[Row]:
     """The items of an array, or all values, from the one with that number on."""
     text = _Text(recoded(source.stream, UTF_8))
     decoder = _Decoder()

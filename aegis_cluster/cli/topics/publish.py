@@ -53,7 +53,7 @@ from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine, TopicDescription
     from aegis_cluster.basics.quantities import Seconds
-    from aegis_cluster.cli.records.source import InputSource
+    from aegis_cluster.cli.records.source import Source
 
 SEPARATORS = {"comma": ",", "semicolon": ";", "tab": "\t", "pipe": "|"}
 
@@ -272,7 +272,7 @@ def _column_types(declarations: Sequence[str], null_values: Sequence[str]) -> Co
         raise click.BadParameter(str(error), param_hint="--type") from None
 
 
-def _noting_numbers(rows: Iterator[Row], source: InputSource, numeric: list[str]) -> Iterator[Row]:
+def _noting_numbers(rows: Iterator[Row], source: Source, numeric: list[str]) -> Iterator[Row]:
     """Add the columns to `numeric` in which the first row of a CSV file has numbers."""
     for row in islice(rows, 1):
         if source.form.startswith("CSV"):
@@ -339,7 +339,7 @@ def _of_payloads(
 
 async def _of_messages(
     rows: Iterator[Row],
-    source: InputSource,
+    source: Source,
     repartition: bool,
     is_delayed: bool,
     engine: StreamingEngine,

@@ -61,8 +61,8 @@ class PublishProgress:
         """One sentence for a person."""
         rate = self.published / self.seconds
         text = f"published {records(self.published)} to {topic} in {self.seconds:.1f} s"
-        is_telling = self.published >= RATE_RECORDS_MIN and rate >= 2
-        return f"{text} ({rate:,.0f} records/s)" if is_telling else text
+        is_meaningful = self.published >= RATE_RECORDS_MIN and rate >= 2
+        return f"{text} ({rate:,.0f} records/s)" if is_meaningful else text
 
     def after_failure(self, error: BaseException) -> str:
         """Describe what is known about every line after this error, and how to continue."""

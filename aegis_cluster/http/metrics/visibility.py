@@ -65,8 +65,8 @@ class Figures:
             return True
 
         parts = []
-        for head, pieces in self._metrics:
-            if shown := [text for needs, text in pieces if all(map(is_shown, needs))]:
+        for head, sections in self._metrics:
+            if shown := [text for needs, text in sections if all(map(is_shown, needs))]:
                 parts += [head, *shown]
         return "".join(parts)
 

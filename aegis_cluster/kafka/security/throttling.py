@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway
     from aegis_cluster.wire.messages.quotas import Entity, Quota
 
-End = Callable[["Call", Any], None]
+End = Callable[["KafkaCall", Any], None]
 
 HOLD_MS_MAX: Final = 5_000
 PAUSE_MS_MAX: Final = 15_000

@@ -149,7 +149,8 @@ def _full(observed: ObservedGroup) -> Iterator[Finding]:
     if len(observed.members) >= GROUP_MEMBERS_MAX:
         yield Finding(
             "limit_members",
-            f"Group {observed.name} has {GROUP_MEMBERS_MAX:,} members, which is the limit, so further"
+            f"Group {observed.name} has {GROUP_MEMBERS_MAX:,} members, which is the limit, so"
+            " further"
             " ones cannot join.",
         )
 

@@ -169,9 +169,11 @@ def _with_leader(observed: ObservedPartition) -> Iterator[Finding]:
     if leader is not None and leader.out_of_reach:
         yield blocking(
             "leader_out_of_reach",
-            f"{observed.leader} leads {observed.name}, and this machine cannot reach it. The other nodes"
+            f"{observed.leader} leads {observed.name}, and this machine cannot reach it. The other"
+            " nodes"
             " can, so they elect no other leader, and other clients may be served.",
-            f"Repair the network between this machine and {observed.leader}, or move its leaders away"
+            f"Repair the network between this machine and {observed.leader}, or move its leaders"
+            " away"
             f" with `aegis node drain {observed.leader}`.",
             who=(leader.node,),
         )
@@ -254,7 +256,8 @@ def _open_transaction(observed: ObservedPartition) -> Iterator[Finding]:
     if stable is not None and end is not None and stable < end:
         yield Finding(
             "open_transaction",
-            f"A transaction that begins at offset {stable} of {observed.name} is still open. Readers"
+            f"A transaction that begins at offset {stable} of {observed.name} is still open."
+            " Readers"
             f" of committed records stop there, and {counted(end - stable, 'offset', 'wait')}.",
             "It ends when its producer ends it, or by its timeout; `aegis txn list` shows it.",
         )

@@ -82,7 +82,8 @@ def _well(observed: ObservedSubscription) -> Finding:
         )
     return Finding(
         "moves",
-        f"The {observed.label} has {consumers}; {counted(observed.lag, 'message')} {are(observed.lag)}"
+        f"The {observed.label} has {consumers}; {counted(observed.lag, 'message')}"
+        f" {are(observed.lag)}"
         f" not settled yet, of which consumers hold {observed.state.held}.",
     )
 
@@ -119,7 +120,8 @@ def _without_consumers(observed: ObservedSubscription) -> Iterator[Finding]:
     if observed.lag and not observed.state.consumers:
         yield blocking(
             "no_consumers",
-            f"The {observed.label} has no consumers, and {counted(observed.lag, 'message', 'wait')}.",
+            f"The {observed.label} has no consumers, and"
+            f" {counted(observed.lag, 'message', 'wait')}.",
             "Start a consumer: `async with engine.persistent_subscription(…)`.",
         )
 
@@ -130,7 +132,8 @@ def _busy(observed: ObservedSubscription) -> Iterator[Finding]:
         holders = listed(f"{c.name} ({c.client}) holds {c.holds}" for c in consumers)
         yield blocking(
             "not_settling",
-            f"The consumers of the {observed.label} settled no messages: {holders}. Their handlers are"
+            f"The consumers of the {observed.label} settled no messages: {holders}. Their handlers"
+            " are"
             f" slow or stuck, or do not call ack(). {counted(observed.lag, 'message', 'wait')}.",
             f"Messages go to another consumer {seconds(observed.state.config.ack_timeout_ms)} after"
             " their delivery. Add consumers, or raise max_in_flight, the limit of each.",

@@ -72,7 +72,8 @@ def _serves(observed: ObservedTopic) -> Finding:
     leading = listed(f"{name} ({count})" for name, count in sorted(leaders.items()))
     return Finding(
         "serves",
-        f"{observed.name} takes writes and reads: {counted(len(observed.partitions), 'partition')} with"
+        f"{observed.name} takes writes and reads: {counted(len(observed.partitions), 'partition')}"
+        " with"
         f" {counted(copies, 'replica')} each, {counted(messages, 'offset')}. Leaders: {leading}.",
         who=tuple(sorted(leaders)),
     )

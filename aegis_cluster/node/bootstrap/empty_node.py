@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import NodeInfo
 
 
-class Admission(NamedTuple):
+class ClusterEntry(NamedTuple):
     """A node's place in a cluster.
 
     nodes: those that it knows.
@@ -55,7 +55,7 @@ class EmptyNode:
         peers: Sequence[NodeAddress],
         *,
         draw: Callable[[], str],
-        store: Callable[[Admission], None],
+        store: Callable[[ClusterEntry], None],
         is_duplicate: bool = False,
         store_refusal: Callable[[], None] = lambda: None,
         is_restoring: Callable[[], bool] = lambda: False,
@@ -65,7 +65,7 @@ class EmptyNode:
         self.is_duplicate = is_duplicate
         self._store_refusal = store_refusal
         self.draw = draw
-        self.entry: Admission | None = None
+        self.entry: ClusterEntry | None = None
         self.roll_calls = 0
         self.why = "it has not asked its peers yet."
         """Why it still waits."""
@@ -104,7 +104,9 @@ class EmptyNode:
             if not initial_members or not self._is_me(initial_members[0]):
                 raise NotReady(f"{self.me.name} is not the first of these founders.")
             self.enter(
-                Admission(self.draw(), versions.NEWEST, initial_members[0], initial_members, True)
+                ClusterEntry(
+                    self.draw(), versions.NEWEST, initial_members[0], initial_members, True
+                )
             )
         return self.status()
 
@@ -113,10 +115,10 @@ class EmptyNode:
 
         roll_calls: their number when the peer was asked.
         """
-        initial_members = [node_from_fields(fields) for fields in status.founders]
+        initial_members = [node_from_fields(fields) for fields in status.initial_members]
         me = next(filter(self._is_me, initial_members), None)
         if me is not None and roll_calls == self.roll_calls:
-            self.enter(Admission(status.cluster_id, status.release, me, initial_members, True))
+            self.enter(ClusterEntry(status.cluster_id, status.release, me, initial_members, True))
         return me is not None
 
     def refuse_as_duplicate(self) -> None:
@@ -125,7 +127,7 @@ class EmptyNode:
             self._store_refusal()
             self.is_duplicate = True
 
-    def enter(self, entry: Admission) -> None:
+    def enter(self, entry: ClusterEntry) -> None:
         """Become a member, unless it is one. Nobody hears of that before it is durable."""
         if self.entry is None:
             self._store(entry)

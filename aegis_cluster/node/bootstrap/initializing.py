@@ -146,7 +146,7 @@ async def _serving(
     client: ClusterClient, status: BootstrapStatus, deadline: float, *, is_new: bool
 ) -> Initialized:
     """Wait for a controller, and in a new cluster for all its nodes."""
-    wanted = len(status.founders) if is_new else 1
+    wanted = len(status.initial_members) if is_new else 1
     while True:
         try:
             await client.controller_endpoint(max(deadline, client.deadline(ANSWER_S)))

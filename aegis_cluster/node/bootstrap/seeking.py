@@ -13,7 +13,7 @@ from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.errors import AegisError, ConfigError, Unauthorized
 from aegis_cluster.ids import NodeId
 from aegis_cluster.node.bootstrap.asking import PAUSE_S, ask_all, members_in
-from aegis_cluster.node.bootstrap.empty_node import Admission
+from aegis_cluster.node.bootstrap.empty_node import ClusterEntry
 
 if TYPE_CHECKING:
     from aegis_cluster.node.bootstrap.empty_node import EmptyNode
@@ -104,7 +104,7 @@ class Seeker:
         known = client.metadata
         me = replace(me, node=NodeId(added.node))
         empty_node.enter(
-            Admission(cluster_id, known.release, me, list(known.nodes.values()), False)
+            ClusterEntry(cluster_id, known.release, me, list(known.nodes.values()), False)
         )
 
     async def _admitted(self, client: ClusterClient, me: NodeInfo) -> Added:

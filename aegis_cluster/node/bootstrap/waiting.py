@@ -32,7 +32,7 @@ from aegis_cluster.security.secret import admin_links
 from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:
-    from aegis_cluster.node.bootstrap.empty_node import Admission
+    from aegis_cluster.node.bootstrap.empty_node import ClusterEntry
     from aegis_cluster.node_config import NodeConfig
 
 POLL_S: Final = 0.02
@@ -48,7 +48,7 @@ async def _wait(config: NodeConfig, notify: Callable[[str], None]) -> bool:
     disk = RealDisk()
     directory = str(config.data)
 
-    def store(entry: Admission) -> None:
+    def store(entry: ClusterEntry) -> None:
         enter_cluster(disk, config.data, config.others, *entry)
         how = "is a founder of" if entry.is_initial_member else "joins"
         notify(f"{config.name} {how} cluster {entry.cluster_id}, as node {entry.me.node}")

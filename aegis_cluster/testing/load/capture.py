@@ -64,8 +64,8 @@ Row = tuple[Any, ...]
 class Capture(Workload):
     """Writers, two connectors, a mirror, and a client that asks for snapshots."""
 
-    troubles = ("pause", "close", "close", "kill", "replace")
-    trouble_every_us = SECOND // 2
+    fault_kinds = ("pause", "close", "close", "kill", "replace")
+    fault_every_us = SECOND // 2
     longer_us = 6 * SECOND
     has_files = True
     leave_requests = ("connector",)
@@ -152,7 +152,7 @@ class Capture(Workload):
             lambda: not any(name.startswith(("writer", "asker")) for name in self.under_way)
         )
         rows = _rows_of(self._source)
-        feed = Fold()
+        feed = FeedRows()
         async with self._reader(engine).subscribe("*") as changes:
             while feed.rows() != rows:
                 feed.take(await anext(changes))
@@ -175,7 +175,7 @@ class SlowSource(SQLiteSource):
         return batch
 
 
-class Fold:
+class FeedRows:
     """The rows that the changes of a feed add up to, for each partition."""
 
     def __init__(self) -> None:

@@ -26,7 +26,7 @@ from aegis_cluster.errors import (
     ProducerFenced,
 )
 from aegis_cluster.testing.simulator.scheduler import SECOND
-from aegis_cluster.testing.verdicts.history import Gone, Outcome, Read, Watermark, Write
+from aegis_cluster.testing.verdicts.history import Gone, Outcome, RecordRead, Watermark, Write
 from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ REQUEST_S: Final = 2.0
 
 
 @dataclass(slots=True)
-class Topic:
+class LoadTopic:
     """The logs of a topic, and the nodes that hold the replicas of each."""
 
     name: str
@@ -77,7 +77,7 @@ class Client:
         scheduler: Scheduler,
         rng: random.Random,
         history: History,
-        topic: Topic,
+        topic: LoadTopic,
     ) -> None:
         self.number = number
         self.program = programs.new(f"client-{number}")
@@ -193,7 +193,7 @@ class Producer(Client):
         write.reason = str(error)
 
 
-class Reader(Client):
+class ReadingClient(Client):
     """Reads every partition from its beginning."""
 
     def __init__(self, **rest: Any) -> None:
@@ -214,7 +214,7 @@ class Reader(Client):
                 for message in messages:
                     partition = message.partition
                     offset = message.offset
-                    read = Read(self.number, partition, offset, message.payload, self.now_us)
+                    read = RecordRead(self.number, partition, offset, message.payload, self.now_us)
                     self._history.reads.append(read)
                     self.positions[partition] = offset + 1
                 await asyncio.sleep(self._rng.uniform(0.005, 0.04))
@@ -278,7 +278,7 @@ class TopicMaker(Client):
     """
 
     def __init__(
-        self, *, topics: dict[str, Topic], wanted: dict[str, TopicConfig], **rest: Any
+        self, *, topics: dict[str, LoadTopic], wanted: dict[str, TopicConfig], **rest: Any
     ) -> None:
         self.done = False
         self._topics = topics

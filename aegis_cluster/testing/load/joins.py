@@ -35,7 +35,7 @@ APART_MS: Final = 10
 """How far the stamps that idle sources reach may move between two messages."""
 
 
-class Stored(NamedTuple):
+class StoredRow(NamedTuple):
     """The payload of a message, and the time at which its log stored it."""
 
     value: dict[str, Any]
@@ -45,7 +45,7 @@ class Stored(NamedTuple):
 class Joins(Workload):
     """A sender, and one or two processors."""
 
-    troubles: tuple[str, ...] = ("pause", "close", "kill", "kill", "replace")
+    fault_kinds: tuple[str, ...] = ("pause", "close", "kill", "kill", "replace")
     has_files = True
     knobs = ((task, "STREAM_RELEASE_RECORDS", 3),)
 
@@ -121,7 +121,7 @@ class Joins(Workload):
             self._check(dict(results), rows, orders)
         self.counts["orders"] = len(orders)
 
-    def _check(self, seen: dict[int, Any], rows: list[Stored], orders: list[Stored]) -> None:
+    def _check(self, seen: dict[int, Any], rows: list[StoredRow], orders: list[StoredRow]) -> None:
         latest: dict[int, float] = {}
         """The latest time that each message may count as stored at."""
         time_ms = 0
@@ -150,11 +150,13 @@ def _row(value: dict[str, Any]) -> Any:
     return None if value["is_gone"] else value["number"]
 
 
-async def _stored(engine: StreamingEngine, topic: str) -> list[Stored]:
+async def _stored(engine: StreamingEngine, topic: str) -> list[StoredRow]:
     """All messages of a topic, in the order of each partition."""
     stored = []
     async with engine.subscribe(topic, start="earliest") as subscriber:
         while any((await subscriber.lag()).values()):
             while batch := await subscriber.poll_batch(0.05):
-                stored += [Stored(value, batch.columns.appended_ms or 0) for value in batch.values]
+                stored += [
+                    StoredRow(value, batch.columns.appended_ms or 0) for value in batch.values
+                ]
     return stored

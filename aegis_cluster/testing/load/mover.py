@@ -21,14 +21,19 @@ from aegis_cluster.errors import AegisError, OutcomeUnknown, ProducerFenced
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.testing.load.clients import Client, keys_for
 from aegis_cluster.testing.verdicts.history import Outcome
-from aegis_cluster.testing.verdicts.transaction_history import Append, Poll, Takeover, Transaction
+from aegis_cluster.testing.verdicts.transaction_history import (
+    Append,
+    Poll,
+    RecordedTransaction,
+    Takeover,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.client.publish.producer import Pending, Producer
     from aegis_cluster.client.publish.transaction import Transaction as Block
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.testing.load.clients import Topic
+    from aegis_cluster.testing.load.clients import LoadTopic
     from aegis_cluster.testing.verdicts.transaction_history import TransactionHistory
 
 ACCOUNTS: Final = "accounts"
@@ -53,7 +58,7 @@ class Mover(Client):
         name: str,
         timeout_ms: int,
         aborted: float,
-        topics: Mapping[str, Topic],
+        topics: Mapping[str, LoadTopic],
         record: TransactionHistory,
         numbers: Iterator[int],
         **rest: Any,
@@ -99,7 +104,7 @@ class Mover(Client):
         appends: Iterable[Append],
         orders: Subscriber | None = None,
         *,
-        transaction: Transaction,
+        transaction: RecordedTransaction,
         think_s: float = 0.0,
     ) -> None:
         """Write these records in one transaction, with the positions of `orders`. Raises
@@ -132,7 +137,7 @@ class Mover(Client):
     async def _fill(
         self,
         block: Block,
-        transaction: Transaction,
+        transaction: RecordedTransaction,
         appends: Iterable[Append],
         sent: list[tuple[Append, Pending]],
     ) -> None:
@@ -168,15 +173,15 @@ class Mover(Client):
 
     # ---- contents
 
-    def new_transaction(self) -> Transaction:
-        attempt = Transaction(next(self._numbers), self.name, self.number, self.now_us)
+    def new_transaction(self) -> RecordedTransaction:
+        attempt = RecordedTransaction(next(self._numbers), self.name, self.number, self.now_us)
         self._record.transactions.append(attempt)
         return attempt
 
     def partitions(self, topic: str) -> list[TopicPartition]:
         return [TopicPartition(topic, number) for number in range(len(self._keys[topic]))]
 
-    def transfer(self, transaction: Transaction, order: bytes) -> list[Append]:
+    def transfer(self, transaction: RecordedTransaction, order: bytes) -> list[Append]:
         """The two records of a transfer; each account is a partition."""
         partitions = self.partitions(ACCOUNTS)
         drawn = crc32(order)
@@ -190,7 +195,7 @@ class Mover(Client):
         ]
 
     async def poll(
-        self, transaction: Transaction, engine: StreamingEngine, accounts: Subscriber
+        self, transaction: RecordedTransaction, engine: StreamingEngine, accounts: Subscriber
     ) -> None:
         """Read an account to its present end, and record the whole list."""
         partition = self._rng.choice(self.partitions(ACCOUNTS))

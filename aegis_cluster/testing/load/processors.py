@@ -54,7 +54,7 @@ END_S: Final = 1_800
 class Processors(Workload):
     """A sender, processors, and an operator that aborts transactions."""
 
-    troubles: tuple[str, ...] = ("pause", "close", "kill", "kill", "replace")
+    fault_kinds: tuple[str, ...] = ("pause", "close", "kill", "kill", "replace")
     needs_right_clocks = True
     has_files = True
 
@@ -154,7 +154,7 @@ class Processors(Workload):
     async def _move_state(self) -> None:
         """Stop workers again and again, each time shortly after every partition has a worker. While
         other faults happen, the group often has no coordinator, so its partitions hardly move."""
-        self.troubles = ("close", "close", "kill", "replace")
+        self.fault_kinds = ("close", "close", "kill", "replace")
         loop = asyncio.get_running_loop()
         until = loop.time() + MOVES_S
         while self._moves:
@@ -171,7 +171,7 @@ class Processors(Workload):
         names = {task for running in self._running.values() for task in running.stats.tasks}
         return sum(name.startswith(READINGS) for name in names)
 
-    def _check_totals(self, stored: Stored) -> None:
+    def _check_totals(self, stored: StoredTopics) -> None:
         totals: defaultdict[str, list[int]] = defaultdict(list)
         for total in stored.totals:
             totals[total.key].append(total.payload)
@@ -179,7 +179,7 @@ class Processors(Workload):
             if totals[sensor] != list(range(1, count + 1)):
                 self.broken(f"{count} readings of {sensor} have the totals {totals[sensor]}")
 
-    def _check_windows(self, stored: Stored) -> None:
+    def _check_windows(self, stored: StoredTopics) -> None:
         late = Counter(number for message in stored.late for number in message.payload)
         if wrong := late.keys() - _may_be_late(stored.readings):
             self.broken(f"readings came in time, and were late: {sorted(wrong)}")
@@ -211,7 +211,7 @@ async def run_until_replaced(workload: Workload, name: str, running: Running) ->
         workload.broken(f"{name} has stopped by itself: {error}")
 
 
-class Stored(NamedTuple):
+class StoredTopics(NamedTuple):
     """The committed messages of each topic, in the order of each partition."""
 
     readings: list[Any]
@@ -231,12 +231,12 @@ class Stored(NamedTuple):
         return len(self.totals) >= len(self.readings) and results >= len(self.in_windows)
 
 
-async def _stored(engine: StreamingEngine) -> Stored:
+async def _stored(engine: StreamingEngine) -> StoredTopics:
     topics = []
     for topic in (READINGS, TOTALS, WINDOWS, LATE):
         messages = await engine.history(topic, 10_000)
         topics.append(sorted(messages, key=lambda message: (message.partition, message.offset)))
-    return Stored(*topics)
+    return StoredTopics(*topics)
 
 
 def _message(number: int, at: float, sensor: str, room: str) -> Message:

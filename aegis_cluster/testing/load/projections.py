@@ -25,7 +25,7 @@ WRITERS: Final = 3
 BIG_PRIME: Final = 1_000_003
 
 
-class Ledger(StateProjection):
+class AccountDigests(StateProjection):
     """The number of events of each account, and a digest of their order."""
 
     name = "ledger"
@@ -54,7 +54,7 @@ class Append:
 class Projections(Workload):
     """Writers, a follower and a projection."""
 
-    troubles = ("pause", "close", "kill", "replace")
+    fault_kinds = ("pause", "close", "kill", "replace")
     has_files = True
 
     async def prepare(self, engine: StreamingEngine) -> None:
@@ -127,7 +127,7 @@ class Projections(Workload):
                 self._followed = str(events.position), dict(following)
 
     async def _project(self, engine: StreamingEngine) -> None:
-        async with ProjectionRunner(self._store(engine), Ledger(), self._file) as running:
+        async with ProjectionRunner(self._store(engine), AccountDigests(), self._file) as running:
             await running.run()
 
     @property
@@ -150,10 +150,10 @@ class Projections(Workload):
         followed = STREAMS if self._pattern.endswith("*") else (self._pattern,)
         ends = {name: len(streams[name]) for name in followed if streams[name]}
         await self.until(lambda: self._followed[1] == ends)
-        async with ProjectionRunner(store, Ledger(), self._file) as running:
+        async with ProjectionRunner(store, AccountDigests(), self._file) as running:
             await running.catch_up()
             states = running.states()
-        if states != (expected := _folded(streams)):
+        if states != (expected := _expected_states(streams)):
             self.broken(f"the projection has {states}, and the streams make {expected}")
         self.counts["appends"] = len(self._appends)
 
@@ -179,10 +179,10 @@ class Projections(Workload):
                     self.broken(f"append {number} is not where its writer was told: {events}")
 
 
-def _folded(streams: Mapping[str, Sequence[Event]]) -> dict[str, Any]:
-    ledger = Ledger()
+def _expected_states(streams: Mapping[str, Sequence[Event]]) -> dict[str, Any]:
+    projection = AccountDigests()
     states = dict[str, Any]()
     for name, events in streams.items():
         for event in events:
-            states[name] = ledger.fold(states.get(name, ledger.begin()), event)
+            states[name] = projection.fold(states.get(name, projection.begin()), event)
     return states

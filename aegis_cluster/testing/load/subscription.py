@@ -41,7 +41,7 @@ DRIFT: Final = 0.9
 
 
 @dataclass(slots=True)
-class Job:
+class JobHistory:
     """The deliveries of one job that consumers have seen."""
 
     number: int
@@ -80,7 +80,7 @@ class Subscription(Workload):
             pass  # this creates the subscription
 
     def begin(self) -> None:
-        self._jobs: dict[int, Job] = {}
+        self._jobs: dict[int, JobHistory] = {}
         self._stored: set[int] = set()
         self._newest: dict[tuple[int, str | bytes], int] = {}
         """By partition and key, the last offset that a consumer got."""
@@ -106,7 +106,9 @@ class Subscription(Workload):
         first = len(self._jobs)
         sent = range(first, first + count)
         kinds = self.rng.choices(KINDS, k=count)
-        self._jobs |= {number: Job(number, kind) for number, kind in zip(sent, kinds, strict=True)}
+        self._jobs |= {
+            number: JobHistory(number, kind) for number, kind in zip(sent, kinds, strict=True)
+        }
         messages = [Message(self.rng.choice(KEYS), number) for number in sent]
         try:
             await engine.publish_many(TOPIC, messages, timeout=3)
@@ -168,7 +170,7 @@ class Subscription(Workload):
             if is_strict:
                 self._doubts.append(f"{job} was not late: {error}")
 
-    async def _settle(self, message: LeasedMessage, job: Job) -> None:
+    async def _settle(self, message: LeasedMessage, job: JobHistory) -> None:
         if job.kind == "poison" or (job.kind == "again" and job.shown == 1):
             delay = self.rng.choice((0.0, 0.2))
             before = self.now_us
@@ -228,6 +230,6 @@ class Subscription(Workload):
             elif times and not job.shown and self._rules.max_deliveries == TRIES_MAX:
                 self.broken(f"{job} was put aside, and no program has seen it")
 
-    def _expected(self, job: Job) -> int:
+    def _expected(self, job: JobHistory) -> int:
         """The number of deliveries of a job without faults."""
         return {"again": 2, "poison": self._rules.max_deliveries or 0}.get(job.kind, 1)

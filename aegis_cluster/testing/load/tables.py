@@ -35,7 +35,7 @@ class _ChangedItsMindError(Exception):
 class Tables(Workload):
     """A writer, a writer of transactions, and a slow reader."""
 
-    troubles = ("pause", "close")
+    fault_kinds = ("pause", "close")
     longer_us = 2 * SECOND
     knobs = (
         (compaction, "EVERY_MS", 150),

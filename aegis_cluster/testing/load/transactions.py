@@ -18,7 +18,7 @@ from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import GROUPS_TOPIC, TRANSACTIONS_TOPIC, TopicPartition
 from aegis_cluster.testing.load.auditor import Auditor, LastReader
-from aegis_cluster.testing.load.clients import Client, Producer, Topic, TopicMaker
+from aegis_cluster.testing.load.clients import Client, LoadTopic, Producer, TopicMaker
 from aegis_cluster.testing.load.mover import ACCOUNTS
 from aegis_cluster.testing.load.worker import (
     BALANCES,
@@ -31,7 +31,7 @@ from aegis_cluster.testing.load.worker import (
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from aegis_cluster.testing.verdicts.checkers import settled
 from aegis_cluster.testing.verdicts.history import History
-from aegis_cluster.testing.verdicts.transaction_history import Position, TransactionHistory
+from aegis_cluster.testing.verdicts.transaction_history import CommittedPosition, TransactionHistory
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
@@ -45,7 +45,7 @@ SETTLE_US: Final = 5 * SECOND
 """The time after its timeout within which an abandoned transaction must be aborted."""
 
 
-class _Watcher(Client):
+class _OffsetWatcher(Client):
     """Asks for the committed offsets of the group regularly: they must not decrease."""
 
     def __init__(self, *, record: TransactionHistory, **rest: Any) -> None:
@@ -73,7 +73,9 @@ class _Watcher(Client):
                 positions = await positions_of(engine.cluster, GROUP, None, deadline, stable=stable)
                 for partition, committed in positions.items():
                     offset = self.positions[partition] = max(0, committed.offset)
-                    position = Position(partition, offset, asked_us, self.now_us, stable=stable)
+                    position = CommittedPosition(
+                        partition, offset, asked_us, self.now_us, stable=stable
+                    )
                     self._record.positions.append(position)
             await asyncio.sleep(0.2)
 
@@ -98,7 +100,7 @@ class TransactionRun:
         self.orders = History()
         """The writes of the orders, as their producer has seen them."""
         self.topics = {
-            name: Topic(name)
+            name: LoadTopic(name)
             for name in (GROUPS_TOPIC, TRANSACTIONS_TOPIC, ORDERS, RESULTS, ACCOUNTS, BALANCES)
         }
         self.repeated_requests = 0
@@ -165,9 +167,9 @@ class TransactionRun:
         self._producer = Producer(deadline_s=3.0, **rest)
         partitions = self._partitions(RESULTS, ACCOUNTS)
         self._auditor = Auditor(partitions=partitions, record=record, **self._client())
-        self._watcher = _Watcher(record=record, **self._client())
+        self._watcher = _OffsetWatcher(record=record, **self._client())
         self._scheduler.after(0, self._send_order)
-        self._scheduler.after(SECOND // 2, self._make_trouble)
+        self._scheduler.after(SECOND // 2, self._inject_fault)
 
     def _new_life(self, name: str) -> None:
         self._lives[name] = self._lives.get(name, 0) + 1
@@ -190,13 +192,13 @@ class TransactionRun:
 
     # ---- faults
 
-    def _make_trouble(self) -> None:
+    def _inject_fault(self) -> None:
         """Pause or kill a client, or replace it while it continues, and plan the next fault."""
         if not self._active:
             return
         name = self._rng.choice(sorted(self._now))
         victim = self._now[name]
-        kind = self._rng.choice(self.load.troubles)
+        kind = self._rng.choice(self.load.fault_kinds)
         if "freeze" in kind or "frozen" in kind:
             victim.program.pause()
             pause_us = self._rng.choice((300, 1_200, 3_000)) * MS
@@ -205,12 +207,12 @@ class TransactionRun:
             victim.close()
         if kind not in ("freeze",) and self._lives[name] < LIVES_MAX:
             self._new_life(name)
-        pause_us = int(self._rng.expovariate(1 / self.load.trouble_every_us)) + MS
-        self._scheduler.after(pause_us, self._make_trouble)
+        pause_us = int(self._rng.expovariate(1 / self.load.fault_every_us)) + MS
+        self._scheduler.after(pause_us, self._inject_fault)
 
     # ---- the end
 
-    def stop_trouble(self) -> None:
+    def stop_faults(self) -> None:
         """Send no more orders. Tellers end; workers continue until every order is handled."""
         self._active = False
         for name, mover in sorted(self._now.items()):

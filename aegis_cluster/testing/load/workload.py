@@ -40,7 +40,7 @@ RESTART_US: Final = 300 * MS
 PAUSES_US: Final = (300 * MS, 1_200 * MS, 3 * SECOND)
 
 
-class Life(NamedTuple):
+class WorkloadProcess(NamedTuple):
     """One process of a workload."""
 
     program: Program
@@ -51,11 +51,11 @@ class Life(NamedTuple):
 class Workload:
     """A user's program under faults; `workloads` lists those that a seed may choose."""
 
-    troubles: tuple[str, ...] = ("pause", "close", "kill")
+    fault_kinds: tuple[str, ...] = ("pause", "close", "kill")
     """The faults of its processes. `kill`: it is killed, and restarted. `close`: it is cancelled,
     as by Ctrl-C, and restarted. `pause`: it stops for a while. `replace`: another process is
     started during such a pause."""
-    trouble_every_us = 1 * SECOND
+    fault_every_us = 1 * SECOND
     longer_us = 0
     """The time for which it continues after all other faults have ended, while its processes still
     fail."""
@@ -84,9 +84,9 @@ class Workload:
         """Figures for the report."""
         self._programs = programs
         self._scheduler = scheduler
-        self._lives: dict[str, Life] = {}
+        self._lives: dict[str, WorkloadProcess] = {}
         """By name, the newest process of each work that has not returned."""
-        self._replaced: list[tuple[str, Life]] = []
+        self._replaced: list[tuple[str, WorkloadProcess]] = []
         self._is_over = False
         if self.has_files:
             self.directory = Path(tempfile.mkdtemp(prefix="aegis-workload-"))
@@ -130,7 +130,7 @@ class Workload:
             program.network.late.add(program.port.machine)
         program.loop.set_exception_handler(self._failed)
         task = program.start(self._live(name, program, work))
-        self._lives[name] = Life(program, task, work)
+        self._lives[name] = WorkloadProcess(program, task, work)
 
     async def until(self, holds: Callable[[], object]) -> None:
         """Wait until `holds` returns True. If it never does, the run fails for lack of progress."""
@@ -186,21 +186,21 @@ class Workload:
 
     # ---- for the simulation
 
-    def trouble(self) -> None:
+    def inject_fault(self) -> None:
         """Disturb one of its processes now, and another one later."""
-        if self.is_calm or not self.troubles:
+        if self.is_calm or not self.fault_kinds:
             return
         if self._lives:
             some = [name for name in self._lives if name.startswith(self.leave_requests)]
             is_one_of_these = some and self.rng.random() < 0.7
             self.disturb(self.rng.choice(some if is_one_of_these else self.under_way))
-        pause_us = int(self.rng.expovariate(1 / self.trouble_every_us)) + MS
-        self._scheduler.after(pause_us, self.trouble)
+        pause_us = int(self.rng.expovariate(1 / self.fault_every_us)) + MS
+        self._scheduler.after(pause_us, self.inject_fault)
 
     def disturb(self, name: str) -> None:
         """Disturb this process: kill, cancel, pause or replace it."""
         life = self._lives[name]
-        kind = self.rng.choice(self.troubles)
+        kind = self.rng.choice(self.fault_kinds)
         program = life.program
         if name.startswith(self.leave_requests):
 
@@ -212,7 +212,7 @@ class Workload:
         else:
             self._disturb(name, life, kind)
 
-    def _disturb(self, name: str, life: Life, kind: str) -> None:
+    def _disturb(self, name: str, life: WorkloadProcess, kind: str) -> None:
         if kind == "kill":
             life.program.kill()
             self._scheduler.after(RESTART_US, self._again, name, life.program)

@@ -136,7 +136,7 @@ class SimulatedFile:
         data = b"".join(buffers)
         try:
             self._operate("write")
-            self._disk.require_room(position + len(data) - len(self._inode.content))
+            self._disk.require_space(position + len(data) - len(self._inode.content))
         except OSError:
             self._disk.write_part(self._inode, data, position)
             raise
@@ -281,7 +281,7 @@ class SimulatedDisk:
         for content in (inode.content, inode.stored):
             del content[size:]
 
-    def require_room(self, more: int) -> None:
+    def require_space(self, more: int) -> None:
         """Raise ENOSPC if the disk has no room for this number of additional bytes."""
         if more > 0 and self.capacity is not None and self.used() + more > self.capacity:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -497,9 +497,9 @@ def _survives(rng: random.Random, mood: str) -> bool:
 
 def _crash_inode(inode: _Inode, rng: random.Random, mood: str) -> None:
     for change in inode.pending:
-        for piece in _sectors(change) if isinstance(change, _Write) else [change]:
+        for part in _sectors(change) if isinstance(change, _Write) else [change]:
             if _survives(rng, mood):
-                _apply(inode.stored, piece)
+                _apply(inode.stored, part)
     inode.pending.clear()
     inode.content = bytearray(inode.stored)
 
@@ -513,10 +513,10 @@ def _apply(content: bytearray, change: _Change) -> None:
 
 def _sectors(write: _Write) -> list[_Write]:
     """Split a write at sector borders, since the disk stores sectors one by one."""
-    pieces: list[_Write] = []
+    parts: list[_Write] = []
     start = 0
     while start < len(write.data):
         end = start + SECTOR_BYTES - (write.position + start) % SECTOR_BYTES
-        pieces.append(_Write(write.position + start, write.data[start:end]))
+        parts.append(_Write(write.position + start, write.data[start:end]))
         start = end
-    return pieces
+    return parts

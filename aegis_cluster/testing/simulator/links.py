@@ -76,7 +76,7 @@ class SimulatedSocket:
         host = host_of(endpoint) or FIRST_HOST
         port, listener = ADDRESSES.get(endpoint.replace(host, FIRST_HOST), NOWHERE)
         self._connection = self._network.dial(
-            self._program.port, port, listener, _News(self), repeats=False, host=host
+            self._program.port, port, listener, _SocketSink(self), repeats=False, host=host
         )
 
     def send(self, message: Sequence[Part]) -> bool:
@@ -146,7 +146,7 @@ class SimulatedSocket:
         self._notify(LOST)
 
 
-class _News:
+class _SocketSink:
     """The `Sink` of a socket's connection."""
 
     def __init__(self, socket: SimulatedSocket) -> None:

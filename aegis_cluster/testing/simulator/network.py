@@ -111,7 +111,7 @@ class Repeats:
 
 
 @dataclass(slots=True, eq=False)
-class Connection:
+class SimulatedConnection:
     """Dials until it is connected, then lives until it breaks."""
 
     network: Network
@@ -181,9 +181,9 @@ class Network:
         self._scheduler = scheduler
         self._rng = rng
         self._hosts: dict[Port, Host] = {}
-        self._connections: dict[bytes, Connection] = {}
+        self._connections: dict[bytes, SimulatedConnection] = {}
         self._count = 0
-        self._left: list[tuple[Connection, list[bytes]]] = []
+        self._left: list[tuple[SimulatedConnection, list[bytes]]] = []
         """The requests with data that were under way when their program ended."""
 
     def add(self, port: Port, host: Host) -> None:
@@ -201,15 +201,17 @@ class Network:
         *,
         repeats: bool = True,
         host: str = FIRST_HOST,
-    ) -> Connection:
+    ) -> SimulatedConnection:
         """Start to connect; `sink` is called when the connection is up."""
         self._count += 1
         origin = b"%d-%d" % (source.machine, self._count)
-        connection = Connection(self, source, target, listener, sink, origin, repeats, host)
+        connection = SimulatedConnection(
+            self, source, target, listener, sink, origin, repeats, host
+        )
         self._scheduler.after(self._latency(), self._attempt, connection, RECONNECT_US)
         return connection
 
-    def _attempt(self, connection: Connection, pause_us: int) -> None:
+    def _attempt(self, connection: SimulatedConnection, pause_us: int) -> None:
         if connection.closed:
             return
         host = self._hosts.get(connection.target)
@@ -224,7 +226,7 @@ class Network:
             pause_us, self._attempt, connection, min(2 * pause_us, RECONNECT_US_MAX)
         )
 
-    def _open_both_ways(self, connection: Connection) -> bool:
+    def _open_both_ways(self, connection: SimulatedConnection) -> bool:
         there = (connection.source.machine, connection.target.machine)
         return not (there in self.blocked or self.is_cut(*there) or self.is_cut(*there[::-1]))
 
@@ -237,7 +239,7 @@ class Network:
         node, other = sorted((source, target))
         return node in self.hidden and other >= CLIENTS_FROM
 
-    def answers(self, connection: Connection) -> bool:
+    def answers(self, connection: SimulatedConnection) -> bool:
         """Whether a ping over this connection would be answered now."""
         host = self._hosts.get(connection.target)
         return host is not None and host.accepts and self._open_both_ways(connection)
@@ -247,7 +249,7 @@ class Network:
         connection = self._connections.get(origin)
         return None if connection is None else connection.source.machine
 
-    def forget(self, connection: Connection) -> None:
+    def forget(self, connection: SimulatedConnection) -> None:
         self._connections.pop(connection.origin, None)
 
     def reply(self, origin: bytes, boot: int, message: Sequence[Part]) -> bool:
@@ -270,7 +272,7 @@ class Network:
                 delay_us = notice_us if silent else self._latency()
                 self._scheduler.after(delay_us, self.break_up, connection)
 
-    def break_up(self, connection: Connection) -> None:
+    def break_up(self, connection: SimulatedConnection) -> None:
         """Break a connection, and tell the side that dialled."""
         if not connection.closed:
             connection.close()
@@ -311,7 +313,9 @@ class Network:
 
     # ---- messages
 
-    def carry(self, connection: Connection, message: Sequence[Part], *, to_target: bool) -> None:
+    def carry(
+        self, connection: SimulatedConnection, message: Sequence[Part], *, to_target: bool
+    ) -> None:
         """Deliver a message, lose it, or deliver it twice."""
         self._watch_for_storms()
         faults = self.faults
@@ -344,7 +348,7 @@ class Network:
             if call is not None:
                 self._scheduler.after(0, call)
 
-    def _send_until_it_passes(self, connection: Connection, way: int) -> None:
+    def _send_until_it_passes(self, connection: SimulatedConnection, way: int) -> None:
         """Delay a message as TCP does, which doubles its wait after each loss."""
         losses = 0
         while self._rng.random() < LOSSY_SHARE and losses < len(SENT_AT_US) - 1:
@@ -352,7 +356,9 @@ class Network:
         sent_us = self._scheduler.now_us + SENT_AT_US[losses]
         connection.arrivals[way] = max(connection.arrivals[way], sent_us)
 
-    def _maybe_repeat(self, repeats: Repeats, connection: Connection, parts: list[bytes]) -> None:
+    def _maybe_repeat(
+        self, repeats: Repeats, connection: SimulatedConnection, parts: list[bytes]
+    ) -> None:
         """Keep a copy of a client's request, to deliver it again 1 s to 60 s later."""
         if connection.source.machine not in repeats.machines:
             return
@@ -362,10 +368,12 @@ class Network:
             repeats.until_us = max(repeats.until_us, self._scheduler.now_us + delay_us)
             self._scheduler.after(delay_us, self._repeat, repeats, connection, parts)
 
-    def _repeat(self, repeats: Repeats, connection: Connection, parts: list[bytes]) -> None:
+    def _repeat(
+        self, repeats: Repeats, connection: SimulatedConnection, parts: list[bytes]
+    ) -> None:
         repeats.count += self._deliver_late(connection, parts)
 
-    def _deliver_late(self, connection: Connection, parts: list[bytes]) -> bool:
+    def _deliver_late(self, connection: SimulatedConnection, parts: list[bytes]) -> bool:
         """Deliver a request over a connection of its own; return whether the target accepts it."""
         host = self._hosts[connection.target]
         if not host.accepts:
@@ -406,7 +414,7 @@ class Network:
         if self.bytes_under_way > UNDER_WAY_BYTES_MAX:
             raise Runaway(f"more than {UNDER_WAY_BYTES_MAX} bytes are under way, at {now_us} us")
 
-    def _arrival(self, connection: Connection, way: int) -> int:
+    def _arrival(self, connection: SimulatedConnection, way: int) -> int:
         """The arrival time of a message: after all earlier ones, unless it overtakes them."""
         faults = self.faults
         time_us = self._scheduler.now_us + self._latency()
@@ -420,7 +428,9 @@ class Network:
     def _latency(self) -> int:
         return self.faults.latency_us + int(self._rng.random() * self.faults.jitter_us)
 
-    def _arrive(self, connection: Connection, message: list[bytes], to_target: bool) -> None:
+    def _arrive(
+        self, connection: SimulatedConnection, message: list[bytes], to_target: bool
+    ) -> None:
         way = (connection.source.machine, connection.target.machine)
         is_cut = way in self.blocked or self.is_cut(*(way if to_target else way[::-1]))
         if is_cut and not connection.repeats and not connection.closed:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.shard import Shard
     from aegis_cluster.ids import LogId
-    from aegis_cluster.testing.load.clients import Topic
+    from aegis_cluster.testing.load.clients import LoadTopic
     from aegis_cluster.testing.simulator.node import SimulatedNode
     from aegis_cluster.wire.descriptions import TopicInfo
 
@@ -37,7 +37,7 @@ WIPE_VOTERS_MIN = 3
 class Operations:
     """One cluster, seen from outside."""
 
-    def __init__(self, nodes: Sequence[SimulatedNode], topic: Topic) -> None:
+    def __init__(self, nodes: Sequence[SimulatedNode], topic: LoadTopic) -> None:
         self._nodes = nodes
         self._topic = topic
         self._known: Mapping[str, TopicInfo] = {}

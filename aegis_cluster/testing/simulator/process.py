@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult
     from aegis_cluster.storage.journal.tickets import JournalCheckpoint, Round
     from aegis_cluster.testing.simulator.machine import Machine
-    from aegis_cluster.testing.simulator.network import Connection
+    from aegis_cluster.testing.simulator.network import SimulatedConnection
     from aegis_cluster.wire.protocol import Part
 
 T = TypeVar("T")
@@ -90,7 +90,7 @@ class SimulatedProcess:
         self._on_turn = on_turn
         self._inbox: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
         self._turn_planned = False
-        self._links: dict[PeerKey, Connection] = {}
+        self._links: dict[PeerKey, SimulatedConnection] = {}
         self._store: ShardStore | None = None
         self._syncing = False
         self._is_stuck = False

@@ -39,10 +39,10 @@ T = TypeVar("T")
 WORK_US: Final = 200
 """The longest time until blocking work begins, and then until its result is known."""
 CLOSES_MAX: Final = 50
-"""The number of times that a coroutine may catch `_Thrown` before it is given up."""
+"""The number of times that a coroutine may catch `_CoroutineAborted` before it is given up."""
 
 
-class _Thrown(BaseException):
+class _CoroutineAborted(BaseException):
     """Raised in abandoned coroutines. With `GeneratorExit`, those that then await something would
     fail."""
 
@@ -177,7 +177,7 @@ class Program:
             python_internals.set_running_loop(task.get_loop())
             with contextlib.suppress(BaseException):
                 for _ in range(CLOSES_MAX):  # a coroutine may catch this and await something else
-                    coroutine.throw(_Thrown)
+                    coroutine.throw(_CoroutineAborted)
         python_internals.set_running_loop(running)
 
     def when_running(self, call: Callable[..., object], *arguments: Any) -> None:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 BUFFER_BYTES: Final = 64 * 1024
 """The number of unread bytes above which the writer has to pause."""
-PIECE_BYTES: Final = 64 * 1024
+CHUNK_BYTES: Final = 64 * 1024
 """The largest number of bytes that arrive at one moment."""
 FIRST_FREE_PORT: Final = 49_152
 
@@ -147,8 +147,8 @@ class Stream(asyncio.Transport):
             self._is_held_up = True
             self.protocol.pause_writing()
         whole = bytes(data)
-        for start in range(0, len(whole), PIECE_BYTES):
-            self._send(self.other.arrived, whole[start : start + PIECE_BYTES])
+        for start in range(0, len(whole), CHUNK_BYTES):
+            self._send(self.other.arrived, whole[start : start + CHUNK_BYTES])
 
     def write_eof(self) -> None:
         self._send(self.other.ended)

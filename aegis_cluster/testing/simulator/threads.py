@@ -32,14 +32,14 @@ LINES_MAX: Final = 600
 """A job is interrupted at one of this number of first lines. Early ones are more likely, since jobs
 check the state there."""
 PAUSES_US: Final = (1 * MS, 50 * MS, 1_000 * MS, 3_000 * MS)
-STANDING_MAX: Final = 16
+SUSPENDED_MAX: Final = 16
 """The limit for interrupted jobs in the whole cluster."""
 COUNTED: Final = ("aegis_cluster.storage.", "aegis_cluster.broker.")
 """The modules whose lines count. Others cache results for the whole process (`functools.cache`), so
 their first call has more lines than the next."""
 
 
-class _TakenApart(BaseException):
+class _JobAborted(BaseException):
     """Raised in a job that must not continue."""
 
 
@@ -52,28 +52,28 @@ class Interruptions:
         self.count = 0
         self._scheduler = scheduler
         self._rng = rng
-        self._standing: dict[_Job, None] = {}
+        self._suspended: dict[_ThreadJob, None] = {}
 
     def run(self, process: SimulatedProcess, work: Callable[[], None]) -> None:
         """Run a job to its end or its interruption; an interrupted one continues later."""
         if (
             not self.share
             or self._rng.random() >= self.share
-            or len(self._standing) >= STANDING_MAX
+            or len(self._suspended) >= SUSPENDED_MAX
         ):
             work()
         else:
-            self._continue(_Job(process, work, int(LINES_MAX ** self._rng.random())))
+            self._continue(_ThreadJob(process, work, int(LINES_MAX ** self._rng.random())))
 
-    def _continue(self, job: _Job) -> None:
-        self._standing.pop(job, None)
+    def _continue(self, job: _ThreadJob) -> None:
+        self._suspended.pop(job, None)
         if job.resume():
             self.count += 1
-            self._standing[job] = None
+            self._suspended[job] = None
             self._scheduler.after(self._rng.choice(PAUSES_US), self._wake, job)
 
-    def _wake(self, job: _Job) -> None:
-        if job not in self._standing:
+    def _wake(self, job: _ThreadJob) -> None:
+        if job not in self._suspended:
             return
         node = job.process.node
         if job.process.paused and job.lives:
@@ -83,12 +83,12 @@ class Interruptions:
 
     def end(self) -> None:
         """End all interrupted jobs, since the run is over."""
-        for job in self._standing:
+        for job in self._suspended:
             job.take_apart()
-        self._standing.clear()
+        self._suspended.clear()
 
 
-class _Job:
+class _ThreadJob:
     """A job in its own thread."""
 
     def __init__(self, process: SimulatedProcess, work: Callable[[], None], line: int) -> None:
@@ -156,7 +156,7 @@ class _Job:
                 self._rest.release()
                 self._go.acquire()
                 if self._is_taken_apart:
-                    raise _TakenApart
+                    raise _JobAborted
         return self._count
 
     def _holds_lock(self) -> bool:

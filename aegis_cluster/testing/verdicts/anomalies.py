@@ -87,10 +87,10 @@ def find_anomalies(
 
     Raises `ValueError` if a value was appended twice.
     """
-    return list(_Judge(transactions, orders or {}, writers_are_ordered).judge())
+    return list(_AnomalyFinder(transactions, orders or {}, writers_are_ordered).judge())
 
 
-class _Judge:
+class _AnomalyFinder:
     def __init__(
         self,
         transactions: Sequence[ListTransaction],

@@ -173,18 +173,20 @@ def hole(history: History) -> Iterator[str]:
 
 def stale_read(history: History) -> Iterator[str]:
     """A requested high watermark covers everything that was known before the request."""
-    facts: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
+    observations: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
     for write in history.writes:
         if write.outcome is Outcome.OK:
             end = write.base_offset + len(write.values)
-            facts[write.partition].append((write.ended_us, end))
+            observations[write.partition].append((write.ended_us, end))
     for read in history.reads:
-        facts[read.partition].append((read.at_us, read.offset + 1))
+        observations[read.partition].append((read.at_us, read.offset + 1))
     asked = [mark for mark in history.watermarks if mark.linearizable]
     for mark in asked:
-        facts[mark.partition].append((mark.at_us, mark.offset))
+        observations[mark.partition].append((mark.at_us, mark.offset))
     for mark in asked:
-        known = max((end for at, end in facts[mark.partition] if at < mark.invoked_us), default=0)
+        known = max(
+            (end for at, end in observations[mark.partition] if at < mark.invoked_us), default=0
+        )
         if mark.offset < known:
             yield _stale(mark, known)
 

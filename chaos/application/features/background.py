@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster import Background, Worker
 from aegis_cluster.stream import StreamProcessor
-from chaos.application.feature import Fact, Feature
-from chaos.application.features.messaging import facts_in
+from chaos.application.feature import Feature, ResultRow
+from chaos.application.features.messaging import rows_of_topic
 from chaos.application.features.processors import STATE
 
 if TYPE_CHECKING:
@@ -43,5 +43,5 @@ class Block(Feature):
         async with Background(engine, accept, labels, shippers) as background:
             await background.wait()
 
-    def result(self) -> Iterable[Fact]:
-        return set(facts_in(self.cluster, "shipped"))
+    def result(self) -> Iterable[ResultRow]:
+        return set(rows_of_topic(self.cluster, "shipped"))

@@ -6,8 +6,8 @@ import asyncio
 from typing import TYPE_CHECKING, ClassVar, Final
 
 from aegis_cluster.cdc import CDCEngine, OutboxConfig, SQLiteSource, SQLiteTarget
-from chaos.application.feature import Fact, Feature, Writer
-from chaos.application.features.messaging import facts_in
+from chaos.application.feature import Feature, ResultRow, Writer
+from chaos.application.features.messaging import rows_of_topic
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -24,7 +24,7 @@ TABLES: Final = {
 """With their columns beside `id`, which is the number of an order."""
 
 
-def rows_in(shop: Shop, file: str) -> Iterable[Fact]:
+def rows_in(shop: Shop, file: str) -> Iterable[ResultRow]:
     for table in TABLES:
         for number, *values in shop.sql(file, f"SELECT * FROM {table}"):
             yield number, (table, *values)
@@ -64,7 +64,7 @@ class Database(Captured, Writer):
             f"DELETE FROM carts WHERE id = {number} - 3",
         )
 
-    def result(self) -> Iterable[Fact]:
+    def result(self) -> Iterable[ResultRow]:
         return self.shop.sql(DATABASE, "SELECT id, customer FROM orders")
 
 
@@ -86,8 +86,8 @@ class Feed(Captured):
         async with self.cdc(engine, connector=True) as cdc:
             await cdc.stopped()
 
-    def result(self) -> Iterable[Fact]:
-        tables: dict[str, dict[int, Fact]] = {table: {} for table in TABLES}
+    def result(self) -> Iterable[ResultRow]:
+        tables: dict[str, dict[int, ResultRow]] = {table: {} for table in TABLES}
         for change in filter(None, self.cluster.payloads("shop")):
             table = change["source"]["table"]
             if change["op"] == "t":
@@ -99,10 +99,10 @@ class Feed(Captured):
                 tables[table][number] = number, (table, *values)
         return self._unexpired(row for rows in tables.values() for row in rows.values())
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         return self._unexpired(rows_in(self.shop, DATABASE))
 
-    def _unexpired(self, rows: Iterable[Fact]) -> Iterable[Fact]:
+    def _unexpired(self, rows: Iterable[ResultRow]) -> Iterable[ResultRow]:
         kept = {order.number for order in self.kept()}
         return [row for row in rows if row[0] in kept]
 
@@ -116,10 +116,10 @@ class Mirror(Captured):
         async with self.cdc(engine).apply_to(SQLiteTarget(self.shop.directory / COPY)) as mirror:
             await mirror.stopped()
 
-    def result(self) -> Iterable[Fact]:
+    def result(self) -> Iterable[ResultRow]:
         return rows_in(self.shop, COPY)
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         return rows_in(self.shop, DATABASE)
 
     def start_anew(self) -> None:
@@ -138,8 +138,8 @@ class Outbox(Captured):
         async with self.cdc(engine).outbox(OutboxConfig(on_doubt=self._on_doubt)) as router:
             await router.wait()
 
-    def result(self) -> Iterable[Fact]:
-        return facts_in(self.cluster, "invoices")
+    def result(self) -> Iterable[ResultRow]:
+        return rows_of_topic(self.cluster, "invoices")
 
     def reset(self) -> None:
         """Nobody wants all invoices again."""

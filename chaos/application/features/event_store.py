@@ -13,7 +13,7 @@ from aegis_cluster.event import (
     Projection,
     ProjectionRunner,
 )
-from chaos.application.feature import Fact, Feature, Writer
+from chaos.application.feature import Feature, ResultRow, Writer
 from chaos.application.shop import COUNTRIES, ROUND
 
 if TYPE_CHECKING:
@@ -42,13 +42,13 @@ class Events(Writer):
         await store.append(order.customer, Event("Bought", {"order": order.number}))
         await store.append(f"parcel-{earlier}", Event("Sent", {"order": earlier}))
 
-    def result(self) -> Iterable[Fact]:
+    def result(self) -> Iterable[ResultRow]:
         store, deleted = store_of(self.cluster.engine), self.shop.deleted[self.source]
         for name in sorted({order.customer for order in self.shop.placed}):
             numbers = [event.data["order"] for event in self.cluster.run(store.load(name))]
             yield from ((n, name) for n in numbers if self.shop.placed[n] not in deleted)
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         return [(order.number, order.customer) for order in self.kept()]
 
 
@@ -78,7 +78,7 @@ class Aggregates(Writer):
         market.record(Event("Sold", {"order": order.number}))
         await store.save(order.country, market)
 
-    def result(self) -> Iterable[Fact]:
+    def result(self) -> Iterable[ResultRow]:
         for country in COUNTRIES:
             if market := self._loaded(country):
                 yield from ((number, country) for number in market.orders)
@@ -90,7 +90,7 @@ class Aggregates(Writer):
             self._refusal = error
             return None
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         return [(order.number, order.country) for order in self.inputs()]
 
     def accept_loss(self) -> None:
@@ -115,10 +115,10 @@ class OutgoingMessages(Writer):
             mail = Outgoing("mails", order.number)
             await store_of(engine).append("welcomes", Event("Welcomed", {}), publish=mail)
 
-    def result(self) -> Iterable[Fact]:
+    def result(self) -> Iterable[ResultRow]:
         return [(number, "mail") for number in self.cluster.payloads("mails")]
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         return [(order.number, "mail") for order in self.inputs() if order.is_first]
 
 
@@ -159,7 +159,7 @@ class Purchases(Feature):
             self._rebuilds = self._accepts_loss = False
             await running.run()
 
-    def result(self) -> Iterable[Fact]:
+    def result(self) -> Iterable[ResultRow]:
         return self.shop.sql(self.name, "SELECT * FROM facts")
 
     def start_anew(self) -> None:
@@ -182,6 +182,6 @@ class Deliveries(Purchases):
         "Sent": "UPDATE facts SET fact = 'sent' WHERE number = :order",
     }
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         numbers = [order.number for order in self.inputs()]
         return [(number, "sent" if number + ROUND in numbers else "not sent") for number in numbers]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster import Background, Schedule, Worker
 from aegis_cluster.client.message import from_ms, to_ms
 from aegis_cluster.errors import MemberFenced, TransactionAborted
-from chaos.application.feature import Fact, Feature, Writer
+from chaos.application.feature import Feature, ResultRow, Writer
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from chaos.application.shop import Order
 
 
-def facts_in(cluster: Cluster, topic: str) -> list[Fact]:
+def rows_of_topic(cluster: Cluster, topic: str) -> list[ResultRow]:
     """Read a topic that has the numbers of orders, with their customers as keys."""
     return [(record.payload, record.key) for record in cluster.records(topic)]
 
@@ -37,10 +37,10 @@ class Producer(Writer):
             await engine.publish("customers", country, key=order.customer, timestamp=time)
         await engine.publish("orders", order.number, key=order.customer, timestamp=time)
 
-    def result(self) -> Iterable[Fact]:
-        return facts_in(self.cluster, "orders")
+    def result(self) -> Iterable[ResultRow]:
+        return rows_of_topic(self.cluster, "orders")
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         return [(order.number, order.customer) for order in self.kept()]
 
 
@@ -56,8 +56,8 @@ class Group(Feature):
             async for order in orders:
                 await engine.publish("receipts", order.payload, key=order.key)
 
-    def result(self) -> Iterable[Fact]:
-        return set(facts_in(self.cluster, "receipts"))
+    def result(self) -> Iterable[ResultRow]:
+        return set(rows_of_topic(self.cluster, "receipts"))
 
 
 class Queue(Feature):
@@ -83,10 +83,10 @@ class Queue(Feature):
         options: Any = {"ack_timeout": "3s", "retry_delay": 0.1, "dead_letter": "dead"}
         await Worker("orders", "packers", pack, **options | {"lost": self.lost}).run(engine)
 
-    def result(self) -> Iterable[Fact]:
+    def result(self) -> Iterable[ResultRow]:
         return {(number, end) for end in self.topics for number in self.cluster.payloads(end)}
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         return [(number, "parcels" if number % 5 else "dead") for number, _ in self.inputs()]
 
     def reset(self) -> None:
@@ -124,10 +124,10 @@ class Transactions(Feature):
                         if aborts:
                             raise InterruptedError
 
-    def result(self) -> Iterable[Fact]:
+    def result(self) -> Iterable[ResultRow]:
         return [(number, book) for book in self.topics for number in self.cluster.payloads(book)]
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         orders = (*self.inputs(), *self._again)
         return [(order.number, book) for book in self.topics for order in orders]
 
@@ -150,12 +150,12 @@ class Delays(Writer):
         if order.number % 2:
             await receipt.cancel()
 
-    def result(self) -> Iterable[Fact]:
-        yield from facts_in(self.cluster, "reminders")
+    def result(self) -> Iterable[ResultRow]:
+        yield from rows_of_topic(self.cluster, "reminders")
         for waiting in self.cluster.run(self.cluster.engine.list_waiting("reminders", 1_000)):
             yield waiting.message.payload, "waits"
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         yield from ((order.number, "soon") for order in self.kept())
         yield from ((order.number, "waits") for order in self.inputs() if order.number % 2 == 0)
 
@@ -172,11 +172,11 @@ class Ticks(Feature):
         async with Background(engine, often) as background:
             await background.wait()
 
-    def result(self) -> Iterable[Fact]:
-        ticks = [to_ms(it.timestamp) for it in self.cluster.records("ticks") if it.timestamp]
+    def result(self) -> Iterable[ResultRow]:
+        ticks = [to_ms(tick.timestamp) for tick in self.cluster.records("ticks") if tick.timestamp]
         odd_steps = {after - tick for tick, after in itertools.pairwise(ticks)} - {self.every_ms}
         reached_ms = max(ticks, default=0) + self.every_ms
         return [(n, tuple(odd_steps)) for n, time_ms in self.inputs() if time_ms <= reached_ms]
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         return [(order.number, ()) for order in self.inputs()]

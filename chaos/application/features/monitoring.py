@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.errors import RequestTimeout, Unavailable
 from aegis_cluster.monitoring.consumer_collector import collector_of
 from aegis_cluster.monitoring.states import summary_of
-from chaos.application.feature import Fact, Feature
+from chaos.application.feature import Feature, ResultRow
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -28,7 +28,7 @@ class Monitoring(Feature):
     that it knows only by their reports."""
 
     needs, acls = ("mirror", "projection"), ("--monitor",)
-    _seen: Sequence[Fact] = ()
+    _seen: Sequence[ResultRow] = ()
 
     async def run(self, engine: StreamingEngine) -> None:
         async with collector_of(engine.session) as collector:
@@ -37,14 +37,14 @@ class Monitoring(Feature):
                 with suppress(RequestTimeout, Unavailable):
                     found = map(summary_of, (await collector.take()).observed)
                     self._seen = [
-                        (newest, (it.label, it.state, it.lag))
-                        for it in found
-                        if it.label in WATCHED
+                        (newest, (consumer.label, consumer.state, consumer.lag))
+                        for consumer in found
+                        if consumer.label in WATCHED
                     ]
                 await asyncio.sleep(1)
 
-    def result(self) -> Iterable[Fact]:
-        return [fact for fact in self._seen if fact[0] >= 0]
+    def result(self) -> Iterable[ResultRow]:
+        return [row for row in self._seen if row[0] >= 0]
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         return [(len(self.shop.placed) - 1, (label, "running", 0)) for label in WATCHED]

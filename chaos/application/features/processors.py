@@ -8,7 +8,7 @@ from uuid import UUID
 
 from aegis_cluster.client.message import to_ms
 from aegis_cluster.stream import PROCESSING_TIME, Aggregator, StreamProcessor, TableSink, changes
-from chaos.application.feature import Fact, Feature
+from chaos.application.feature import Feature, ResultRow
 from chaos.application.features.capture import DATABASE, Captured
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ class Processor(Feature):
         async with await app.start() as self.running:
             await self.running.wait()
 
-    def result(self) -> Iterable[Fact]:
+    def result(self) -> Iterable[ResultRow]:
         totals = {total.key: total.payload for total in self.cluster.records(f"of-{self.group}")}
         return [(number, key) for key, terms in totals.items() for number in terms]
 
@@ -110,10 +110,10 @@ class RekeyedTotals(Processor):
         ids = orders.key_by(self.warehouse).map(lambda number: UUID(int=number))
         return ids.aggregate(Terms(), name="totals")
 
-    def result(self) -> Iterable[Fact]:
+    def result(self) -> Iterable[ResultRow]:
         return [(int(term), key) for term, key in super().result()]
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         return [(order.number, self.warehouse(order.number)) for order in self.inputs()]
 
     def warehouse(self, number: int) -> str:
@@ -141,7 +141,7 @@ class Report(Processor):
     def sink(self) -> TableSink:
         return TableSink(self.shop.directory / "report.db", self.group)
 
-    def result(self) -> Iterable[Fact]:
+    def result(self) -> Iterable[ResultRow]:
         if not self.shop.sql("report.db", f'PRAGMA table_info("{self.group}")'):
             return []
         rows = self.shop.sql("report.db", f'SELECT key, value FROM "{self.group}"')
@@ -162,7 +162,7 @@ class Windows(Processor):
         joined = app.source("orders").join(customers, lambda *both: [*both], name="lookup")
         return joined.window(f"{WINDOW_MS}ms").aggregate(Terms(), name="windows")
 
-    def result(self) -> Iterable[Fact]:
+    def result(self) -> Iterable[ResultRow]:
         sent = self.cluster.records(f"of-{self.group}")
         windows = [(to_ms(each.timestamp), each.payload) for each in sent if each.timestamp]
         newest = self.shop.placed[-1].time_ms // WINDOW_MS * WINDOW_MS  # no other may be open
@@ -173,7 +173,7 @@ class Windows(Processor):
         for time_ms, terms in windows:
             yield from ((number, (country, time_ms // WINDOW_MS)) for number, country in terms)
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         return [
             (order.number, (order.country, order.time_ms // WINDOW_MS)) for order in self.inputs()
         ]
@@ -190,7 +190,7 @@ class FeedTotals(Captured, Processor):
         rows = inserts.map(lambda insert: insert["after"]).key_by("customer")
         return rows.map(lambda row: row["id"]).aggregate(Terms(), name="totals")
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         """Add the orders that were given up, and that a snapshot has brought back."""
         if self.given_up:
             rows = filter(None, self.cluster.payloads("shop"))
@@ -210,16 +210,16 @@ class LiveTables(Captured, Processor):
 
     def steps(self, app: StreamProcessor) -> Table:
         orders, carts = app.table(changes("shop", "orders")), app.table(changes("shop", "carts"))
-        own = {"version": self.shop.version}
-        rows = orders.join(carts, lambda a, b: a | (b or {}) | own, on="id", how="left")
+        versioned = {"version": self.shop.version}
+        rows = orders.join(carts, lambda a, b: a | (b or {}) | versioned, on="id", how="left")
         return rows.group_by("customer").aggregate(Terms())
 
-    def result(self) -> Iterable[Fact]:
+    def result(self) -> Iterable[ResultRow]:
         groups = {each.key: each.payload for each in self.cluster.records(f"of-{self.group}")}
         rows = ((key, row) for key in groups for row in groups[key] or ())
         return [(row["id"], (key, row.get("state"), row["version"])) for key, row in rows]
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         query = "SELECT id, customer, state FROM orders LEFT JOIN carts USING (id)"
         return [(n, (*rest, self.shop.version)) for n, *rest in self.shop.sql(DATABASE, query)]
 

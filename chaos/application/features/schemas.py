@@ -6,7 +6,7 @@ import re
 from dataclasses import make_dataclass
 from typing import TYPE_CHECKING
 
-from chaos.application.feature import Fact, Writer
+from chaos.application.feature import ResultRow, Writer
 from chaos.application.shop import ROUND
 
 if TYPE_CHECKING:
@@ -30,10 +30,10 @@ class Schemas(Writer):
             fields = [(f"note_{n}", int, n) for n, _ in self.inputs() if n <= order.number]
             await engine.register_schema("notes", make_dataclass("Notes", fields))
 
-    def result(self) -> Iterable[Fact]:
+    def result(self) -> Iterable[ResultRow]:
         return self.cluster.run(self._versions(self.cluster.engine))
 
-    async def _versions(self, engine: StreamingEngine) -> list[Fact]:
+    async def _versions(self, engine: StreamingEngine) -> list[ResultRow]:
         from aegis_cluster.schemas.store import SchemaStore
 
         registry = await SchemaStore(engine.session).current(engine.deadline(None))
@@ -42,5 +42,5 @@ class Schemas(Writer):
             for each in registry.versions("notes-value").values()
         ]
 
-    def expected(self) -> Iterable[Fact]:
+    def expected(self) -> Iterable[ResultRow]:
         return [(order.number, (n, n)) for n, order in enumerate(self.inputs(), start=1)]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from aegis_cluster import Background, Worker
-from chaos.application.feature import Fact, Feature
-from chaos.application.features.messaging import facts_in
+from chaos.application.feature import Feature, ResultRow
+from chaos.application.features.messaging import rows_of_topic
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -44,5 +44,5 @@ class Invoices(Feature):
         async with Background(engine, ask, clerks) as background:
             await background.wait()
 
-    def result(self) -> Iterable[Fact]:
-        return set(facts_in(self.cluster, "bills"))
+    def result(self) -> Iterable[ResultRow]:
+        return set(rows_of_topic(self.cluster, "bills"))

@@ -13,7 +13,7 @@ from aegis_cluster import Offset, SubscribeConfig, TopicConfig
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cdc import CDCEngine, Insert
 from aegis_cluster.cdc.envelope import change_from
-from chaos.cdc.fold import Fold
+from chaos.cdc.feed_tables import FeedTables
 from chaos.cdc.generated.story import MARKS
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ class Capture:
         self, engine: StreamingEngine, database: Database, partitions: int, on_lost_slot: str
     ) -> None:
         self.on_lost_slot = on_lost_slot
-        self.fold = Fold(with_schemas=True)
+        self.feed_tables = FeedTables(with_schemas=True)
         self.mark = 0
         """The highest mark in the feed."""
         self.news = 0
@@ -150,7 +150,7 @@ class Capture:
             self._subscriber = await self._engine.subscribe(FEED, reading).__aenter__()
         while messages := await self._subscriber.poll(5_000, timeout=POLL_S):
             for change in filter(None, map(change_from, messages)):
-                self.fold.add(change)
+                self.feed_tables.add(change)
                 if change.source.table != MARKS:
                     self.news += 1
                 elif isinstance(change, Insert):

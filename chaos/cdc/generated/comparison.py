@@ -12,15 +12,15 @@ from chaos.cdc.generated.story import MARKS, Contents
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from chaos.cdc.fold import Fold, Row
+    from chaos.cdc.feed_tables import FeedTables, Row
 
 SHOWN_MAX: Final = 5
 """The most rows of each side that are shown for a table."""
 
 
-def differences(fold: Fold, tables: Mapping[str, Contents]) -> dict[str, list[str]]:
+def differences(feed_tables: FeedTables, tables: Mapping[str, Contents]) -> dict[str, list[str]]:
     """Lines about each table that differs. A table that is gone must have no rows in the feed."""
-    fed = fold.rows()
+    fed = feed_tables.rows()
     lines = {
         name: _lines(fed.get(name, []), tables.get(name, Contents([], [], has_exact_columns=True)))
         for name in sorted(fed.keys() | tables.keys())

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from aegis_cluster.cdc.source import Source
-    from chaos.cdc.fold import Row
+    from chaos.cdc.feed_tables import Row
 
     Statements = Iterator[str]
     Move = Callable[["Story"], Statements]

@@ -209,9 +209,9 @@ class _Trial:
         while True:
             await self._pass_a_mark(deadline)
             tables = await asyncio.to_thread(self._database.contents)
-            differing = differences(capture.fold, tables)
-            if capture.fold.problems:
-                raise _Failed(Ending.DIFFERS, *capture.fold.problems)
+            differing = differences(capture.feed_tables, tables)
+            if capture.feed_tables.problems:
+                raise _Failed(Ending.DIFFERS, *capture.feed_tables.problems)
             skipped = [n for n in differing if n in tables and tables[n].may_be_skipped]
             if all(name in skipped and self._is_warned_of(name) for name in differing):
                 if differing and self._report.ending is Ending.EQUAL:

@@ -90,7 +90,7 @@ class Listener(ConsumerRebalanceListener):  # type: ignore[misc]
 class KafkaGroups(KafkaWorkload):
     """A sender, and the members of one group."""
 
-    troubles = ("pause", "pause", "close", "kill")
+    fault_kinds = ("pause", "pause", "close", "kill")
     longer_us = 4 * SECOND
 
     async def prepare(self, engine: StreamingEngine) -> None:

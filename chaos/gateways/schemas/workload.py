@@ -61,8 +61,8 @@ class Held:
 class Schemas(GatewayWorkload):
     """Writers with subjects of their own, and with shared ones."""
 
-    troubles = ("pause", "kill")
-    trouble_every_us = 2 * SECOND
+    fault_kinds = ("pause", "kill")
+    fault_every_us = 2 * SECOND
     passing = (NoAnswer,)
     knobs = ((compaction, "EVERY_MS", 300), (compaction, "SEGMENT_BYTES", SEGMENT_BYTES))
 
@@ -171,8 +171,8 @@ class Schemas(GatewayWorkload):
             held.until_us = self.now_us
         answer = await self._ask(*request)
         self._possible[name] = [after]
-        told = answer.get("version", answer) if isinstance(answer, dict) else answer
-        self._expect(f"{request} in {before}", told, right)
+        reported = answer.get("version", answer) if isinstance(answer, dict) else answer
+        self._expect(f"{request} in {before}", reported, right)
         return answer
 
     async def _register(self, name: str, shape: Shape) -> Any:

@@ -13,7 +13,7 @@ from aegis_cluster import StreamingEngine
 from aegis_cluster.errors import AegisError
 from aegis_cluster.wire.partitioner import partition_for
 
-PATIENCE_S: Final = 600
+WAIT_MAX_S: Final = 600
 
 
 async def main(bootstrap: str, topic: str, name: str, pause_ms: str, *settings: str) -> None:
@@ -34,7 +34,7 @@ async def main(bootstrap: str, topic: str, name: str, pause_ms: str, *settings: 
                 print("failed", number, partition, type(error).__name__, flush=True)
             await asyncio.sleep(partitions * int(pause_ms) / 1_000)
 
-    async with StreamingEngine.connect(bootstrap, request_timeout=PATIENCE_S) as engine:
+    async with StreamingEngine.connect(bootstrap, request_timeout=WAIT_MAX_S) as engine:
         partitions = (await engine.describe_topic(topic)).partitions
         await asyncio.gather(*map(write, range(partitions)))
     print("sent", next(numbers), flush=True)

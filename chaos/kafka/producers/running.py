@@ -22,7 +22,7 @@ CLIENTS: Final = ("librdkafka", "java")
 _JAVA: Final = ("java", "-Xmx128M", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
 
 
-class Told(NamedTuple):
+class DeliveryReport(NamedTuple):
     """The outcome of a record. offset: -1 if unknown. error: "" if it was acknowledged. at: when
     it was told, by `time.monotonic`."""
 
@@ -58,7 +58,7 @@ class NumberedProducer:
         """name: begins its values. settings: the client's own. prefix: a command that runs the
         program, in a network namespace for example."""
         self.name = name
-        self.told: list[Told] = []
+        self.deliveries: list[DeliveryReport] = []
         self._sent: int | None = None
         options = [f"{key}={value}" for key, value in (settings or {}).items()]
         command = [*prefix, *program(client), bootstrap, topic, name, str(pause_ms), *options]
@@ -73,9 +73,13 @@ class NumberedProducer:
             match line.split():
                 case ["ok", number, partition, offset]:
                     now = time.monotonic()
-                    self.told.append(Told(int(number), int(partition), int(offset), "", now))
+                    self.deliveries.append(
+                        DeliveryReport(int(number), int(partition), int(offset), "", now)
+                    )
                 case ["failed", number, partition, error]:
-                    self.told.append(Told(int(number), int(partition), -1, error, time.monotonic()))
+                    self.deliveries.append(
+                        DeliveryReport(int(number), int(partition), -1, error, time.monotonic())
+                    )
                 case ["sent", count]:
                     self._sent = int(count)
 
@@ -85,7 +89,11 @@ class NumberedProducer:
 
     def acknowledged_since(self, moment: float) -> set[int]:
         """The partitions that have acknowledged a record since this time."""
-        return {told.partition for told in self.told[:] if told.at >= moment and not told.error}
+        return {
+            delivery.partition
+            for delivery in self.deliveries[:]
+            if delivery.at >= moment and not delivery.error
+        }
 
     def finish(self, timeout_s: float) -> None:
         """Write no more, and wait for the last outcomes. Raises `subprocess.TimeoutExpired`."""
@@ -97,24 +105,28 @@ class NumberedProducer:
     def problems(self, stored: Iterable[ReceivedMessage]) -> list[str]:
         """After `finish`, return a sentence for each record that has failed, or is lost, doubled
         or out of order. stored: all messages of the topic."""
-        if self._process.returncode or self._sent != len(self.told):
+        if self._process.returncode or self._sent != len(self.deliveries):
             return [
                 f"{self.name} has ended with code {self._process.returncode}, and told"
-                f" {len(self.told)} outcomes of {self._sent} records"
+                f" {len(self.deliveries)} outcomes of {self._sent} records"
             ]
-        history, own = History(), f"{self.name}-".encode()
-        for told in sorted(self.told):
-            outcome = Outcome.UNKNOWN if told.error else Outcome.OK
-            values = (b"%s%d" % (own, told.number),)
-            history.writes.append(Write(0, told.partition, values, 0, outcome, told.offset))
-            history.final[told.partition] = []
+        history, prefix = History(), f"{self.name}-".encode()
+        for delivery in sorted(self.deliveries):
+            outcome = Outcome.UNKNOWN if delivery.error else Outcome.OK
+            values = (b"%s%d" % (prefix, delivery.number),)
+            history.writes.append(Write(0, delivery.partition, values, 0, outcome, delivery.offset))
+            history.final[delivery.partition] = []
         for message in sorted(stored, key=lambda message: message.offset):
             value = message.payload
             value = value.encode() if isinstance(value, str) else value
-            if isinstance(value, bytes) and value.startswith(own):
+            if isinstance(value, bytes) and value.startswith(prefix):
                 history.final.setdefault(message.partition, []).append((message.offset, value))
         checks = (checkers.lost_write, checkers.duplicate, checkers.nonmonotonic_send)
-        failed = [f"{self.name}-{told.number}: {told.error}" for told in self.told if told.error]
+        failed = [
+            f"{self.name}-{delivery.number}: {delivery.error}"
+            for delivery in self.deliveries
+            if delivery.error
+        ]
         return [*(what for check in checks for what in check(history)), *failed]
 
     def __enter__(self) -> Self:

@@ -17,7 +17,7 @@ from aegis_cluster.kafka.messages import transactions as x
 from aegis_cluster.kafka.security.acls import creation_of
 from aegis_cluster.security.acl.model import Effect, Kind, Operation, Rule
 from chaos.kafka import batches
-from chaos.kafka.pair import PATIENCE_S, repeated
+from chaos.kafka.pair import WAIT_MAX_S, repeated
 from chaos.kafka.rights.login import upsertion
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class Stage:
         name = name or self.new_name()
         (topic,) = self.admin.ask(t.CreateTopicsRequest([t.CreatableTopic(name, 1, 1)])).topics
         asked = c.MetadataRequest([c.MetadataRequestTopic(name=name)], False)
-        repeated(lambda: self.admin.ask(asked), lambda got: got.topics[0].partitions, PATIENCE_S)
+        repeated(lambda: self.admin.ask(asked), lambda got: got.topics[0].partitions, WAIT_MAX_S)
         return name, topic.topic_id
 
     def group(self) -> str:
@@ -71,7 +71,7 @@ class Stage:
         joined = self.admin.ask(_join(MEMBERS))
         beat = g.ConsumerGroupHeartbeatRequest(MEMBERS, "member", joined.member_epoch)
         if not (joined.assignment and joined.assignment.topic_partitions):
-            repeated(lambda: self.admin.ask(beat), lambda got: got.assignment, PATIENCE_S)
+            repeated(lambda: self.admin.ask(beat), lambda got: got.assignment, WAIT_MAX_S)
         return MEMBERS
 
     def sharers(self) -> str:
@@ -80,7 +80,7 @@ class Stage:
         repeated(
             lambda: self.admin.ask(beat),
             lambda got: got.assignment and got.assignment.topic_partitions,
-            PATIENCE_S,
+            WAIT_MAX_S,
         )
         return SHARERS
 
@@ -93,7 +93,7 @@ class Stage:
         """Return the first request of a session. Kafka leaves out a partition while it loads it."""
         topics = [q.ShareTopic(self.topic_id, [q.SharePartition(0)])]
         request = q.ShareFetchRequest(self.sharers(), "member", 0, 0, 0, 1, 1, 1, topics=topics)
-        repeated(lambda: self.admin.ask(request), lambda got: got.responses, PATIENCE_S)
+        repeated(lambda: self.admin.ask(request), lambda got: got.responses, WAIT_MAX_S)
         return request
 
     def share_acknowledge(self) -> q.ShareAcknowledgeRequest:
@@ -107,7 +107,7 @@ class Stage:
         self, request: KafkaRequest[Any], is_there: Callable[[Any], object]
     ) -> KafkaRequest[Any]:
         """Return a request once it finds what was changed before: Kafka acknowledges earlier."""
-        repeated(lambda: self.admin.ask(request), is_there, PATIENCE_S)
+        repeated(lambda: self.admin.ask(request), is_there, WAIT_MAX_S)
         return request
 
     def producer(self) -> tuple[str, int, int]:

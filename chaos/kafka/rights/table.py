@@ -22,7 +22,7 @@ from aegis_cluster.security.acl.model import (
 from aegis_cluster.security.acl.rules import IMPLIED_BY
 from chaos.kafka.answers import has_code, plain, unequal
 from chaos.kafka.differences import meant
-from chaos.kafka.pair import PATIENCE_S, Broker, repeated
+from chaos.kafka.pair import WAIT_MAX_S, Broker, repeated
 from chaos.kafka.rights.login import logged_in, upsertion
 from chaos.kafka.rights.samples import PREFIX, SAMPLES, Stage
 from chaos.kafka.wire import Wire
@@ -87,10 +87,10 @@ class Row(NamedTuple):
 
     @property
     def is_as_declared(self) -> bool:
-        told = str(plain(self.response, "topic_config_error_code"))
-        refused = {kind for kind, code in CODES.items() if code.name in told}
+        reported = str(plain(self.response, "topic_config_error_code"))
+        refused = {kind for kind, code in CODES.items() if code.name in reported}
         if self.sample.lists:
-            is_listed = repr(self.sample.lists) in told
+            is_listed = repr(self.sample.lists) in reported
             return is_listed != bool(self.role.lacks) and refused <= set(self.role.lacks)
         return refused <= set(self.role.lacks) and bool(refused) == bool(self.role.lacks)
 
@@ -168,4 +168,4 @@ def _add_users(admin: Broker, names: dict[Rights, str]) -> None:
         assert not has_code(response, set(ErrorCode) - {ErrorCode.NONE}), response
     # Apache Kafka acknowledges them before its broker knows them.
     asked = security.DescribeUserScramCredentialsRequest(None)
-    repeated(lambda: admin.ask(asked), lambda got: len(got.results) > len(names), PATIENCE_S)
+    repeated(lambda: admin.ask(asked), lambda got: len(got.results) > len(names), WAIT_MAX_S)

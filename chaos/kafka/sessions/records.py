@@ -54,8 +54,8 @@ class Partition:
         codec, version = self.pair.random.choice(CODECS), self.pair.version(ProduceRequest, 3)
 
         def batch(producer_id: int) -> bytes:
-            own = writer if writer.epoch < 0 else writer._replace(producer_id=producer_id)
-            return FLAWS.get(flaw, bytes)(batches.built(records, codec, own))
+            sender = writer if writer.epoch < 0 else writer._replace(producer_id=producer_id)
+            return FLAWS.get(flaw, bytes)(batches.built(records, codec, sender))
 
         answer = self.pair.change(
             f"produce {what}, {len(records)} records, codec {codec}, version {version}",

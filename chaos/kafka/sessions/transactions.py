@@ -69,9 +69,9 @@ class Producer:
 
         def described(broker: Broker) -> Any:
             (state,) = broker.ask(request).transaction_states
-            own = {topic.topic: sorted(topic.partitions) for topic in state.topics}
+            joined = {topic.topic: sorted(topic.partitions) for topic in state.topics}
             chosen = "producer_id", "producer_epoch", "transaction_start_time_ms", "topics"
-            return plain(state, *chosen) | {"partitions": own.get(self._pair.name)}
+            return plain(state, *chosen) | {"partitions": joined.get(self._pair.name)}
 
         self._pair.read(f"describe {self._name}", described, until)
 

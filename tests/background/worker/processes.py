@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 import psutil
 
 from tests.cluster_directory import ENVIRONMENT
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 WORKER = ("aegis_cluster.cli", "worker")
 
@@ -31,7 +31,7 @@ class Program:
         return psutil.Process(self.process.pid).children()
 
     def code(self):
-        return self.process.wait(PATIENCE_S)
+        return self.process.wait(WAIT_MAX_S)
 
 
 @contextmanager

@@ -23,7 +23,7 @@ from aegis_cluster.event import Event, EventStore, ProjectionRunner, StateProjec
 from aegis_cluster.host.process_tree import ProcessTree
 from aegis_cluster.stream import StreamProcessor
 from tests.background.worker.helpers import until, with_jobs
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 pytestmark = pytest.mark.slow
 
@@ -97,12 +97,12 @@ FORMS = {
 
 @pytest.fixture
 def start(outside, tmp_path):
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("jobs")
         engine.publish("jobs", "mail")
 
     def start(loaded):
-        outside.connect.return_value = StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S)
+        outside.connect.return_value = StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S)
         outside.load_variable.return_value = loaded
         host.run_child(WorkerProgram("app:jobs"), outside.connect)
 

@@ -9,7 +9,7 @@ import pytest
 from aegis_cluster import Misuse, StreamingEngine, add_job_hook, remove_job_hook
 from aegis_cluster.client.subscriptions.hooks import HOOKS, call_in_hooks
 from tests.background.worker.helpers import with_jobs, work_off
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 
 @pytest.fixture(autouse=True)
@@ -67,7 +67,7 @@ def test_a_hook_runs_in_the_thread_of_a_plain_handler_and_can_fail_the_job(tmp_p
         raise OSError("no commit")
 
     async def main():
-        async with StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+        async with StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
             await engine.create_topic("jobs")
             await engine.publish("jobs", 1)
             async with engine.persistent_subscription("jobs", "w", max_deliveries=1) as jobs:

@@ -13,14 +13,14 @@ from aegis_cluster.client.subscriptions import leftovers, runner
 from aegis_cluster.client.user_functions import watch_unawaited_calls
 from aegis_cluster.host.process_tree import runs
 from tests.background.worker.helpers import running, until, until_done, with_jobs, work_off
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = pytest.mark.slow
 
 
 def embedded(path, work, **options):
     async def main():
-        async with StreamingEngine.open(path, request_timeout=PATIENCE_S) as engine:
+        async with StreamingEngine.open(path, request_timeout=WAIT_MAX_S) as engine:
             await engine.create_topic("jobs")
             await engine.publish_many("jobs", ["v1", "v2"], ["key", "key"])
             async with engine.persistent_subscription("jobs", "workers", **options) as jobs:
@@ -166,7 +166,7 @@ def test_an_async_handler_is_told_that_it_cannot_call_a_blocking_engine(tmp_path
         jobs.stop()
         engine.publish("jobs", 2)
 
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("jobs")
         engine.publish("jobs", 1)
         jobs = engine.persistent_subscription("jobs", "workers", max_deliveries=1)

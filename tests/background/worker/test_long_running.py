@@ -20,7 +20,7 @@ from tests.background.worker.processes import program
 from tests.cluster_directory import ENVIRONMENT
 from tests.examples.test_recipes import answers, ask
 from tests.needs import needs
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -126,13 +126,13 @@ class Site:
         wait_until(lambda: bool(is_handled()), f"version {version} has handled {number}")
 
     def _sql(self, file, statement):
-        with closing(sqlite3.connect(self.path / file, timeout=PATIENCE_S)) as db, db:
+        with closing(sqlite3.connect(self.path / file, timeout=WAIT_MAX_S)) as db, db:
             return db.execute(statement).fetchall()
 
 
 @pytest.fixture
 def site(kind, tmp_path):
-    with StreamingEngine.open(tmp_path / "data", shared=True, request_timeout=PATIENCE_S) as engine:
+    with StreamingEngine.open(tmp_path / "data", shared=True, request_timeout=WAIT_MAX_S) as engine:
         yield Site(kind, tmp_path, engine)
 
 
@@ -273,6 +273,6 @@ def test_the_first_process_of_a_container_reaps_orphans(site):
             wait_until(lambda: not zombies(), "until the orphans are reaped")
             (first,) = psutil.Process(container.pid).children()
             first.terminate()
-            assert container.wait(PATIENCE_S) == 0
+            assert container.wait(WAIT_MAX_S) == 0
         finally:
             container.kill()

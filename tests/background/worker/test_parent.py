@@ -25,7 +25,7 @@ from aegis_cluster.cli.runner.scoreboard import Settings
 from aegis_cluster.host import system
 from tests.background.worker.test_watchdog import ENDLESS, JOB, status
 from tests.places import run_simulated
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 FOR_EVER = 10**6
 
@@ -287,7 +287,7 @@ def test_a_probe_gets_the_reasons(capsys):
         ):
             pass
     for code, reasons in ((200, []), (503, ["It is ill."])):
-        connection = http.client.HTTPConnection(*address, timeout=PATIENCE_S)
+        connection = http.client.HTTPConnection(*address, timeout=WAIT_MAX_S)
         with serving_probes(address, reasons.copy), closing(connection):
             connection.request("GET", "/")
             answer = connection.getresponse()

@@ -20,7 +20,7 @@ from aegis_cluster.client.user_functions import is_async
 from aegis_cluster.errors import Unavailable
 from tests.background.worker.helpers import with_jobs
 from tests.places import run_simulated
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 
 async def generator(job):
@@ -120,7 +120,7 @@ def test_threads_are_daemons_that_are_used_again_and_end_with_the_worker():
     together = threading.Barrier(2)
 
     def work():
-        together.wait(PATIENCE_S)
+        together.wait(WAIT_MAX_S)
         return threading.current_thread()
 
     async def main():
@@ -132,7 +132,7 @@ def test_threads_are_daemons_that_are_used_again_and_end_with_the_worker():
 
     used = asyncio.run(main())
     for thread in used:
-        thread.join(PATIENCE_S)
+        thread.join(WAIT_MAX_S)
         assert (thread.daemon, thread.is_alive()) == (True, False)
 
 

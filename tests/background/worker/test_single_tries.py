@@ -13,7 +13,7 @@ from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from aegis_cluster.sync import StreamingEngine
 from tests.background.worker.processes import WORKER, program
 from tests.cluster_directory import Directory
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1_200)]
 
@@ -44,7 +44,7 @@ class Shop:
         self.worker = self._start()
 
     def _connect(self):
-        engine = StreamingEngine.connect(self.bootstrap, request_timeout=PATIENCE_S)
+        engine = StreamingEngine.connect(self.bootstrap, request_timeout=WAIT_MAX_S)
         return self.stack.enter_context(engine)
 
     def _start(self):
@@ -85,7 +85,7 @@ class Shop:
     def check(self):
         (self.path / "hurry").touch()
         queue = self.engine.persistent_subscription("jobs", "workers")
-        wait_until(lambda: not sum(queue.lag().values()), "for the backlog", 2 * PATIENCE_S)
+        wait_until(lambda: not sum(queue.lag().values()), "for the backlog", 2 * WAIT_MAX_S)
         assert queue.parked() == []
         assert Counter(int(job) for job, _ in self.runs()) == Counter(range(self.sent))
 

@@ -14,12 +14,12 @@ from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.client.subscriptions import lock_keeper, runner
 from aegis_cluster.client.subscriptions.handlers import Interrupted, ThreadCall, Threads
 from tests.background.worker.helpers import work_off
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 
 @pytest.fixture
 def engine(tmp_path):
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("jobs")
         yield engine
 
@@ -30,7 +30,7 @@ def test_plain_handlers_run_together_and_sigterm_lets_them_finish(engine):
     before = signal.getsignal(signal.SIGTERM)
 
     def handle(job):
-        if together.wait(PATIENCE_S) == 0:
+        if together.wait(WAIT_MAX_S) == 0:
             signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
         wait_until(lambda: "stopping" in jobs.healthy().reason, "the stop")
         if job.payload == 0:
@@ -53,7 +53,7 @@ def test_a_thread_is_interrupted_where_it_runs_python():
     async def main():
         call, threads = ThreadCall(spins, None), Threads()
         future = threads.submit(call.run)
-        assert begun.wait(PATIENCE_S)
+        assert begun.wait(WAIT_MAX_S)
         assert "in spins" in call.stack()
         call.interrupt()
         assert isinstance((await future)[1], Interrupted)
@@ -93,7 +93,7 @@ def test_locks_are_extended_while_a_handler_blocks_the_event_loop(tmp_path, monk
         wait_until(lambda: len(extended) > count + 3, "extensions")
 
     async def main():
-        async with StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+        async with StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
             await engine.create_topic("jobs")
             await engine.publish("jobs", 1)
             rules = {"ack_timeout": "10m", "max_deliveries": 1}
@@ -105,6 +105,6 @@ def test_locks_are_extended_while_a_handler_blocks_the_event_loop(tmp_path, monk
 
 
 def test_a_closed_blocking_engine_is_not_healthy(engine):
-    assert engine.healthy("jobs", timeout=PATIENCE_S)
+    assert engine.healthy("jobs", timeout=WAIT_MAX_S)
     engine.close()
     assert engine.healthy().reason == "The engine is not open."

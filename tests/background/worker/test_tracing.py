@@ -16,7 +16,7 @@ from aegis_cluster.client import tracing
 from aegis_cluster.integrations.opentelemetry import instrument, process_span, uninstrument
 from aegis_cluster.testing.kafka_broker import kafka_broker
 from tests.background.worker.helpers import running, until, with_jobs, work_off
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 pytestmark = pytest.mark.slow
 
@@ -114,13 +114,13 @@ def test_a_trace_comes_from_and_goes_to_kafka_clients(kafka, tracer):
         engine.create_topic(topic, partitions=1)
     producer = Producer(settings)
     producer.produce("in", b"order", headers={"traceparent": FOREIGN})
-    assert producer.flush(PATIENCE_S) == 0
+    assert producer.flush(WAIT_MAX_S) == 0
     jobs = engine.persistent_subscription("in", "workers")
     jobs.run(handle)
     consumer = Consumer(settings | {"group.id": "g"})
     try:
         consumer.assign([TopicPartition("out", 0, 0)])
-        headers = {name: text.decode() for name, text in consumer.poll(PATIENCE_S).headers()}
+        headers = {name: text.decode() for name, text in consumer.poll(WAIT_MAX_S).headers()}
     finally:
         consumer.close()
     arrived = trace.get_current_span(propagate.extract(headers)).get_span_context()

@@ -6,7 +6,7 @@ import pytest
 
 from aegis_cluster import sync
 from aegis_cluster.cli.app import run
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 
 class Site:
@@ -17,7 +17,7 @@ class Site:
         self._capsys = capsys
 
     def open(self, directory):
-        return sync.StreamingEngine.open(directory, request_timeout=PATIENCE_S)
+        return sync.StreamingEngine.open(directory, request_timeout=WAIT_MAX_S)
 
     def restore(self, *options, code=0):
         """Run the command, and return all that it has printed."""

@@ -12,17 +12,17 @@ import pytest
 from aegis_cluster import Message, StreamingEngine
 from aegis_cluster.cdc import CDCEngine, SourceError, SQLiteSource, SQLiteTarget
 from aegis_cluster.stream import Count, StreamProcessor
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(10 * PATIENCE_S)]
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(10 * WAIT_MAX_S)]
 
 
 def opened(directory):
-    return StreamingEngine.open(directory, request_timeout=PATIENCE_S)
+    return StreamingEngine.open(directory, request_timeout=WAIT_MAX_S)
 
 
 async def until(read, wanted):
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_MAX_S):
         while await read() != wanted:  # noqa: ASYNC110 - nothing announces it
             await asyncio.sleep(0.02)
 

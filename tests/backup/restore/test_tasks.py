@@ -1,7 +1,7 @@
 """A backup has the states, results and unique names of tasks."""
 
 from aegis_cluster import Worker, sync
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 
 def test_a_pause_and_a_hold_go_on_after_a_restore(orders):
@@ -29,7 +29,7 @@ def test_tasks_go_on_after_a_restore(orders, monkeypatch):
         engine.create_topic("jobs", partitions=1)
         with sync.Background(engine, worker):
             filed = engine.enqueue("jobs", "filed")
-            filed.result(PATIENCE_S)
+            filed.result(WAIT_MAX_S)
 
         waiting, cancelled = engine.enqueue_many("jobs", ["waiting", "cancelled"])
         delayed = engine.enqueue("jobs", "delayed", delay="1h", unique="u")
@@ -41,7 +41,7 @@ def test_tasks_go_on_after_a_restore(orders, monkeypatch):
         assert engine.enqueue("jobs", "again", unique="u") == delayed
         successor = engine.enqueue("jobs", "at the same offset")
         with sync.Background(engine, worker):
-            successor.result(PATIENCE_S)
+            successor.result(WAIT_MAX_S)
         tasks = [engine.task(it.id).status() for it in (filed, waiting, cancelled, delayed, missed)]
     assert [it.state for it in tasks] == [
         "succeeded",

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from chaos.age import absences, kafka_users, residents, troubles, visitors
+from chaos.age import absences, kafka_users, outages, residents, visitors
 from chaos.age.findings import CHECKERS
 from chaos.age.plan import Plan
 from chaos.age.run import run_seed
@@ -21,12 +21,12 @@ TOPICS = Plan(nodes=1, visitors=(visitors.topic,))
 MISTAKES = [
     (
         planted.a_reader_gives_up_after_an_hour,
-        Plan(nodes=1, residents=(residents.Resident,), troubles={5: troubles.no_network}),
+        Plan(nodes=1, residents=(residents.Resident,), outages={5: outages.no_network}),
         "alive: reader has ended, in no_network: Unavailable: No leader for an hour",
     ),
     (
         planted.the_pause_of_a_reader_overflows,
-        Plan(residents=(residents.Resident,), troubles={0: troubles.lived_outage}),
+        Plan(residents=(residents.Resident,), outages={0: outages.lived_outage}),
         "alive: reader has ended, in lived_outage: .*OverflowError",
     ),
     (
@@ -51,7 +51,7 @@ MISTAKES = [
     ),
     (
         planted.a_worker_gives_up_in_an_outage,
-        Plan(nodes=1, residents=(residents.Worker,), troubles={5: troubles.no_network}),
+        Plan(nodes=1, residents=(residents.Worker,), outages={5: outages.no_network}),
         "alive: worker has ended, in no_network",
     ),
     (
@@ -66,12 +66,12 @@ MISTAKES = [
     ),
     (
         planted.making_room_needs_room,
-        Plan(residents=(residents.Resident,), troubles={1: troubles.no_free_byte}),
+        Plan(residents=(residents.Resident,), outages={1: outages.no_free_byte}),
         "alive: node . dies in a loop, in no_free_byte: .*No space left on device",
     ),
     (
         planted.files_are_never_closed_for_others,
-        Plan(residents=(residents.Resident,), troubles={1: troubles.few_descriptors}),
+        Plan(residents=(residents.Resident,), outages={1: outages.few_descriptors}),
         "alive: node . dies in a loop, in few_descriptors: .*Too many open files",
     ),
     (planted.expired_segments_stay_on_the_disk, READER, "disk: node 1: bytes of segments of news"),

@@ -7,9 +7,9 @@ import logging
 import pytest
 
 from aegis_cluster.testing.simulation import Verdict
-from chaos.age import residents, troubles, visitors
+from chaos.age import outages, residents, visitors
 from chaos.age.findings import CHECKERS, KNOWN
-from chaos.age.plan import KINDS, RESIDENTS, TROUBLES, Plan
+from chaos.age.plan import KINDS, OUTAGES, RESIDENTS, Plan
 from chaos.age.run import run_seed
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(1_500)]
@@ -31,7 +31,7 @@ def test_months_pass_with_every_trouble_and_without_a_new_fault(reports):
         assert report.verdict is Verdict.OK
         assert report.counts["days"] > 100
     steps = {act.partition(": ")[2] for act in reports[0].acts}
-    assert {"power_cut", "the last burst", *(one.__name__ for one in TROUBLES)} <= steps
+    assert {"power_cut", "the last burst", *(one.__name__ for one in OUTAGES)} <= steps
 
 
 @pytest.mark.release
@@ -46,7 +46,7 @@ def test_nodes_gateways_and_clients_are_all_counted(reports):
     clients = {"host", *(kind.name for kind in RESIDENTS if kind.is_ours)}
     for report in reports:
         owners = {checker: set() for checker in CHECKERS}
-        for figure in +report.censuses[-1]:
+        for figure in +report.usages[-1]:
             owners[figure.checker].add(figure.owner.rstrip(" 123"))
         assert owners["disk"] >= {"node", "cluster", "processor", "projector", "connector"}
         assert owners["files"] == {"node", "clients"}
@@ -68,10 +68,10 @@ def test_a_seed_repeats_its_run_and_all_figures():
         nodes=1,
         residents=(residents.Member,),
         visitors=(visitors.queue,),
-        troubles={5: troubles.no_network},
+        outages={5: outages.no_network},
     )
-    told = []
-    first, second = run_seed(3, plan), run_seed(3, plan, notify=told.append)
-    assert told[-1].endswith("burst 12 of 13")
+    reported = []
+    first, second = run_seed(3, plan), run_seed(3, plan, notify=reported.append)
+    assert reported[-1].endswith("burst 12 of 13")
     assert first.problems == []
-    assert (first.trace, first.censuses) == (second.trace, second.censuses)
+    assert (first.trace, first.usages) == (second.trace, second.usages)

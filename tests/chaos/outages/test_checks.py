@@ -3,7 +3,7 @@
 import pytest
 
 from chaos.outages.faults import FAULTS, SECONDS, rounds_of
-from chaos.outages.ledger import Ledger
+from chaos.outages.history import WriteHistory
 from chaos.outages.pauses import Progress, Table
 from chaos.processes.cluster import ROOT
 
@@ -19,33 +19,33 @@ from chaos.processes.cluster import ROOT
     ],
 )
 def test_what_is_stored_has_to_equal_what_was_acknowledged(found, problems):
-    ledger = Ledger()
-    ledger.written["t/0"] += "abc"
-    assert list(ledger.problems({"t/0": list(found)})) == problems
+    history = WriteHistory()
+    history.written["t/0"] += "abc"
+    assert list(history.problems({"t/0": list(found)})) == problems
 
 
 def test_a_reader_has_to_get_everything_and_nothing_that_it_has_settled():
-    ledger = Ledger()
-    ledger.written["t/0"] += "ab"
+    history = WriteHistory()
+    history.written["t/0"] += "ab"
     for _ in range(2):
-        ledger.delivered("queue", "a")
-    ledger.settled("queue", "a")
-    assert ledger.unread("queue", ["t/0"]) == ["b"]
-    assert list(ledger.problems({"t/0": ["a", "b"]})) == []
-    ledger.delivered("queue", "a")
-    assert list(ledger.problems({"t/0": ["a", "b"]})) == [
+        history.delivered("queue", "a")
+    history.settled("queue", "a")
+    assert history.unread("queue", ["t/0"]) == ["b"]
+    assert list(history.problems({"t/0": ["a", "b"]})) == []
+    history.delivered("queue", "a")
+    assert list(history.problems({"t/0": ["a", "b"]})) == [
         "queue: delivered again after they were settled: a"
     ]
 
 
 def test_a_commit_without_an_outcome_excuses_only_what_does_not_come_again():
-    ledger = Ledger()
-    ledger.written["t/0"] += "abc"
-    ledger.in_doubt("group", "ab")
-    assert ledger.unread("group", ["t/0"]) == ["c"]
-    ledger.delivered("group", "b")
-    assert ledger.unread("group", ["t/0"]) == ["b", "c"]
-    assert list(ledger.problems({"t/0": list("abc")})) == []
+    history = WriteHistory()
+    history.written["t/0"] += "abc"
+    history.in_doubt("group", "ab")
+    assert history.unread("group", ["t/0"]) == ["c"]
+    history.delivered("group", "b")
+    assert history.unread("group", ["t/0"]) == ["b", "c"]
+    assert list(history.problems({"t/0": list("abc")})) == []
 
 
 def test_a_lane_that_stands_still_is_not_hidden_by_the_others():

@@ -255,12 +255,12 @@ def test_a_position_past_an_unhandled_order_is_invalid(tmp_path: Path) -> None:
 def test_an_observed_position_may_lag_a_commit_but_never_goes_back(tmp_path: Path) -> None:
     """The marker of a commit may arrive later, but a position that was reported once must stay."""
 
-    def told(offset: int) -> Note:
+    def reported(offset: int) -> Note:
         return {"kind": "position", "asked": 10_000 - offset, "places": [[0, offset]]}
 
-    late = {"t": 20_000, **told(0)}  # the commit of [0, 1] was much earlier than this request
+    late = {"t": 20_000, **reported(0)}  # the commit of [0, 1] was much earlier than this request
     assert invalid(tmp_path, [*transactional(), late]) == set()
-    notes = [*transactional(), {"t": 9_000, **told(1)}, late]
+    notes = [*transactional(), {"t": 9_000, **reported(1)}, late]
     assert invalid(tmp_path, notes) == {"transactions_position_goes_back"}
 
 

@@ -41,10 +41,10 @@ def run(
     directory: Path, workload: str, *steps: Step, keys: bool, mistake: str = ""
 ) -> tuple[list[Judgement], str]:
     """Return the results of the checks, and the report."""
-    told: list[str] = []
+    reported: list[str] = []
     plan = Plan(5, workload, 1, 3, pause_s=0.02, steps=(Step(1.0, ()), *steps), keys=keys)
-    found = Run(plan, directory / "run", told.append, mistake).run()
-    report = "\n".join(told)
+    found = Run(plan, directory / "run", reported.append, mistake).run()
+    report = "\n".join(reported)
     print(report)  # noqa: T201 - shown when the test fails
     mechanism = "CURVE" if keys else "NULL"
     assert re.search(rf"connections {about_keys(keys)}: {{'{mechanism}': \d+}}", report)

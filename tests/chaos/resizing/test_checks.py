@@ -26,8 +26,8 @@ def committed(topic, values):
 
 
 def appended(ids, version, at):
-    told = {"kind": "append", "stream": "s", "expected": version - 1, "outcome": "ok"}
-    return told | {"ids": ids, "version": version, "invoked": at, "t": at}
+    reported = {"kind": "append", "stream": "s", "expected": version - 1, "outcome": "ok"}
+    return reported | {"ids": ids, "version": version, "invoked": at, "t": at}
 
 
 def cluster(directory, values, history, events, notes, *, feed=(1, 2), **wrong):

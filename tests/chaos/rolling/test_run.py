@@ -37,24 +37,24 @@ TURNS = [
 def test_a_rolling_upgrade_loses_and_repeats_nothing_and_then_refuses_old_nodes(
     keys: bool, clients: str, old: Program, tmp_path: Path
 ) -> None:
-    told: list[str] = []
+    reported: list[str] = []
     # The time of a write depends on the machine's load, so only the command checks a short limit.
     run = Run(
         5,
         TURNS,
         old,
         tmp_path / "run",
-        told.append,
+        reported.append,
         gap_max_s=60.0,
         keys=keys,
         old_client=released(clients),
     )
     rolled, judgements = run.run()
-    print(*told, rolled.longest_gap(), sep="\n")  # noqa: T201
+    print(*reported, rolled.longest_gap(), sep="\n")  # noqa: T201
     assert [one for one in judgements if one.verdict is not Verdict.VALID] == [], describe(
         judgements
     )
-    said = "\n".join(told)
+    said = "\n".join(reported)
     assert f"install aegis-cluster {versions.name_of(versions.NEWEST)} on this node" in said
     assert f"Node 2 runs aegis-cluster {old.version}, and this cluster is finalized" in said
     assert f"9.9.0, which does not work with {versions.PROGRAM}" in said

@@ -24,7 +24,7 @@ from aegis_cluster.cli.records import (
     read_rows,
 )
 from tests.cli.records.reading import rows
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -169,7 +169,7 @@ class TestSources:
             got: list[Any] = []
             thread = threading.Thread(target=lambda: got.append(next(reader).value))
             thread.start()
-            thread.join(PATIENCE_S)
+            thread.join(WAIT_MAX_S)
             assert got == ["one"]
 
 

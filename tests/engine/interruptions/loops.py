@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 PER_POLL = 3
 
@@ -21,7 +21,7 @@ def step(reader, job):
 
 def poll(reader, job):
     while not job.is_done:
-        for item in reader.poll(PER_POLL, timeout=PATIENCE_S):
+        for item in reader.poll(PER_POLL, timeout=WAIT_MAX_S):
             job.handle(item)
             if job.is_done:
                 break
@@ -29,7 +29,7 @@ def poll(reader, job):
 
 def poll_and_commit(reader, job):
     while not job.is_done:
-        for _, item in enumerate(reader.poll(PER_POLL, timeout=PATIENCE_S)):
+        for _, item in enumerate(reader.poll(PER_POLL, timeout=WAIT_MAX_S)):
             job.handle(item)
             reader.commit()
             if job.is_done:
@@ -39,7 +39,7 @@ def poll_and_commit(reader, job):
 def poll_in_a_generator(reader, job):
     def items():
         while True:
-            yield from reader.poll(PER_POLL, timeout=PATIENCE_S)
+            yield from reader.poll(PER_POLL, timeout=WAIT_MAX_S)
 
     for item in items():
         job.handle(item)
@@ -49,7 +49,7 @@ def poll_in_a_generator(reader, job):
 
 def poll_and_sort(reader, job):
     while not job.is_done:
-        for item in sorted(reader.poll(PER_POLL, timeout=PATIENCE_S), key=job.value_of):
+        for item in sorted(reader.poll(PER_POLL, timeout=WAIT_MAX_S), key=job.value_of):
             job.handle(item)
 
 
@@ -63,7 +63,7 @@ def batches(reader, job):
 
 def poll_batch(reader, job):
     while not job.is_done:
-        for value in reader.poll_batch(timeout=PATIENCE_S).values:
+        for value in reader.poll_batch(timeout=WAIT_MAX_S).values:
             job.handle(value)
 
 
@@ -78,7 +78,7 @@ def transactions(reader, job):
 
 def poll_in_transactions(reader, job):
     while not job.is_done:
-        messages = reader.poll(PER_POLL, timeout=PATIENCE_S)
+        messages = reader.poll(PER_POLL, timeout=WAIT_MAX_S)
         with job.producer.transaction() as tx:
             for message in messages:
                 job.handle(message)
@@ -115,7 +115,7 @@ class Async:
     @staticmethod
     async def poll(reader, job):
         while not job.is_done:
-            for item in await reader.poll(PER_POLL, timeout=PATIENCE_S):
+            for item in await reader.poll(PER_POLL, timeout=WAIT_MAX_S):
                 await job.handle(item)
                 if job.is_done:
                     break
@@ -123,7 +123,7 @@ class Async:
     @staticmethod
     async def poll_and_commit(reader, job):
         while not job.is_done:
-            for _, item in enumerate(await reader.poll(PER_POLL, timeout=PATIENCE_S)):
+            for _, item in enumerate(await reader.poll(PER_POLL, timeout=WAIT_MAX_S)):
                 await job.handle(item)
                 await reader.commit()
                 if job.is_done:
@@ -133,7 +133,7 @@ class Async:
     async def poll_in_a_generator(reader, job):
         async def items():
             while not job.is_done:
-                for item in await reader.poll(PER_POLL, timeout=PATIENCE_S):
+                for item in await reader.poll(PER_POLL, timeout=WAIT_MAX_S):
                     yield item
                     if job.is_done:
                         break
@@ -144,7 +144,7 @@ class Async:
     @staticmethod
     async def poll_and_sort(reader, job):
         while not job.is_done:
-            for item in sorted(await reader.poll(PER_POLL, timeout=PATIENCE_S), key=job.value_of):
+            for item in sorted(await reader.poll(PER_POLL, timeout=WAIT_MAX_S), key=job.value_of):
                 await job.handle(item)
 
     @staticmethod
@@ -158,7 +158,7 @@ class Async:
     @staticmethod
     async def poll_batch(reader, job):
         while not job.is_done:
-            for value in (await reader.poll_batch(timeout=PATIENCE_S)).values:
+            for value in (await reader.poll_batch(timeout=WAIT_MAX_S)).values:
                 await job.handle(value)
 
     @staticmethod
@@ -173,7 +173,7 @@ class Async:
     @staticmethod
     async def poll_in_transactions(reader, job):
         while not job.is_done:
-            messages = await reader.poll(PER_POLL, timeout=PATIENCE_S)
+            messages = await reader.poll(PER_POLL, timeout=WAIT_MAX_S)
             async with job.producer.transaction() as tx:
                 for message in messages:
                     await job.handle(message)

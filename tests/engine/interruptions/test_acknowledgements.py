@@ -18,7 +18,7 @@ from aegis_cluster.client.read.buffer import ReadBuffer
 from aegis_cluster.event import Event
 from tests.engine.members import fill, until
 from tests.places import in_simulated_time
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 FIRST = TopicPartition("t", 0)
 
@@ -36,7 +36,7 @@ def leave_at(messages, payload):
 @pytest.fixture(scope="module")
 def engine(tmp_path_factory):
     path = tmp_path_factory.mktemp("log")
-    with sync.StreamingEngine.open(path, request_timeout=PATIENCE_S) as engine:
+    with sync.StreamingEngine.open(path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t")
         engine.publish_many("t", range(5))
         yield engine
@@ -138,8 +138,8 @@ eval(sys.argv[2])
 )
 def test_the_end_of_the_interpreter_acknowledges_only_finished_work(tmp_path, end, position):
     command = [sys.executable, "-c", ENDS, tmp_path, end]
-    subprocess.run(command, capture_output=True, timeout=PATIENCE_S, check=False)
-    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+    subprocess.run(command, capture_output=True, timeout=WAIT_MAX_S, check=False)
+    with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         assert engine.group("g").positions() == {FIRST: position}
 
 
@@ -255,7 +255,7 @@ def test_unreached_messages_of_a_queue_have_had_no_attempt(engine_run, topic):
     async def work(engine):
         await fill(engine, topic, 3)
         async with engine.persistent_subscription(topic, "q") as queue:
-            for message in await queue.poll(3, timeout=PATIENCE_S):
+            for message in await queue.poll(3, timeout=WAIT_MAX_S):
                 await message.ack()
                 break
         async with engine.persistent_subscription(topic, "q") as queue:
@@ -291,7 +291,7 @@ def test_an_interrupted_event_comes_again_without_the_programs_changes(engine):
     try:
         with store.subscribe() as events:
             with suppress(KeyboardInterrupt):
-                for event in events.poll(timeout=PATIENCE_S):
+                for event in events.poll(timeout=WAIT_MAX_S):
                     event.data["items"].clear()
                     signal.raise_signal(signal.SIGINT)
             again = [next(events) for _ in range(3)]

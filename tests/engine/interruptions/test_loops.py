@@ -21,7 +21,7 @@ import aegis_cluster
 from aegis_cluster import cdc, event, sync
 from aegis_cluster.errors import Misuse
 from tests.engine.interruptions.loops import BLOCKING, Async
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 VALUES = [0, 1, 2, 3]
 """The last one is never interrupted, and shows that a reader has come to the end."""
@@ -204,7 +204,7 @@ def directory(tmp_path_factory):
     path = tmp_path_factory.mktemp("interruptions")
     with (
         closing(sqlite3.connect(path / "db", isolation_level=None)) as database,
-        sync.StreamingEngine.open(path / "log", request_timeout=PATIENCE_S) as engine,
+        sync.StreamingEngine.open(path / "log", request_timeout=WAIT_MAX_S) as engine,
     ):
         database.execute("CREATE TABLE numbers (id INTEGER PRIMARY KEY)")
         engine.create_topic("numbers")
@@ -237,7 +237,7 @@ class TestBlocking:
     @staticmethod
     def world(directory):
         with ExitStack() as stack:
-            engine = sync.StreamingEngine.open(directory / "log", request_timeout=PATIENCE_S)
+            engine = sync.StreamingEngine.open(directory / "log", request_timeout=WAIT_MAX_S)
             stack.enter_context(engine)
             changes = sync.CDCEngine(engine, cdc.SQLiteSource(directory / "db"), connector=False)
             producer = stack.enter_context(engine.producer(transactional_id="blocking"))
@@ -275,7 +275,7 @@ class TestBlocking:
         def commit_after_ctrl_c(reader):
             with world.producer.transaction() as tx:
                 with suppress(KeyboardInterrupt):
-                    for message in reader.poll(timeout=PATIENCE_S):
+                    for message in reader.poll(timeout=WAIT_MAX_S):
                         tx.send("results", message.payload, key=job.name)
                         job.handle(message)
                 tx.send_offsets(reader)
@@ -297,7 +297,7 @@ class TestAsync:
     @pytest.fixture(scope="class")
     @staticmethod
     def world(directory, runner):
-        engine = aegis_cluster.StreamingEngine.open(directory / "log", request_timeout=PATIENCE_S)
+        engine = aegis_cluster.StreamingEngine.open(directory / "log", request_timeout=WAIT_MAX_S)
         runner.run(engine.start())
         changes = cdc.CDCEngine(engine, cdc.SQLiteSource(directory / "db"), connector=False)
         runner.run(changes.__aenter__())

@@ -8,7 +8,7 @@ from kombu.exceptions import EncodeError, OperationalError
 from aegis_cluster.errors import Unavailable
 from aegis_cluster.integrations.celery import large_values
 from aegis_cluster.integrations.celery.broker import Broker
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +31,7 @@ def app(aegis, monkeypatch):
 def work(app):
     """Run the next task, and return its result."""
     with app.connection() as connection, connection.SimpleQueue(app.amqp.queues["celery"]) as queue:
-        message = queue.get(timeout=PATIENCE_S)
+        message = queue.get(timeout=WAIT_MAX_S)
         args, kwargs, canvas = message.payload
         request = message.headers | canvas | {"delivery_info": message.delivery_info}
         request["called_directly"] = False
@@ -88,8 +88,8 @@ def test_large_results_reach_their_caller_and_their_callback(app, monkeypatch):
         return "".join(texts)
 
     callback = chord([repeat.s("a"), repeat.s("b")], join.s())()
-    assert [work(app).get(PATIENCE_S)[-1] for _ in range(3)] == ["a", "b", "b"]
-    assert callback.get(PATIENCE_S) == "a" * 2 * LIMIT + "b" * 2 * LIMIT
+    assert [work(app).get(WAIT_MAX_S)[-1] for _ in range(3)] == ["a", "b", "b"]
+    assert callback.get(WAIT_MAX_S) == "a" * 2 * LIMIT + "b" * 2 * LIMIT
     callback.forget()
     assert app.AsyncResult(callback.id).state == "PENDING"
 

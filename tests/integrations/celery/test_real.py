@@ -19,7 +19,7 @@ from aegis_cluster.sync.lazy_engine import disconnect_all
 from tests.cluster_directory import ENVIRONMENT, ROOT, Directory
 from tests.integrations.celery.shop import add, app, gated, stubborn, text, total
 from tests.pages.blocks import blocks
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 
@@ -90,32 +90,32 @@ def test_an_application_on_a_directory(shop):
     with pytest.raises(exceptions.TimeoutError):
         early.get(timeout=0.01)
     worker = shop.worker("--task-events")
-    assert early.get(PATIENCE_S) == 3
+    assert early.get(WAIT_MAX_S) == 3
     assert app.AsyncResult(early.id).get(timeout=0.000_001) == 3
     app.backend.mark_as_revoked(early.id)
     assert app.backend.get_task_meta(early.id, cache=False)["status"] == "SUCCESS"
     early.forget()
     assert early.state == "PENDING"
 
-    assert (add.s(1, 2) | add.s(3)).apply_async(countdown=0.1).get(PATIENCE_S) == 6
-    assert group(add.s(n, n) for n in range(4))().get(PATIENCE_S) == [0, 2, 4, 6]
-    assert chord((add.s(n, n) for n in range(9)), total.s())().get(PATIENCE_S) == 72
+    assert (add.s(1, 2) | add.s(3)).apply_async(countdown=0.1).get(WAIT_MAX_S) == 6
+    assert group(add.s(n, n) for n in range(4))().get(WAIT_MAX_S) == [0, 2, 4, 6]
+    assert chord((add.s(n, n) for n in range(9)), total.s())().get(WAIT_MAX_S) == 72
     failing = chord([add.s(1, 1), stubborn.s()], total.s())()
     with pytest.raises(KeyError):
-        failing.get(PATIENCE_S)
+        failing.get(WAIT_MAX_S)
     with pytest.raises(exceptions.ChordError, match="KeyError"):
-        app.AsyncResult(failing.id).get(PATIENCE_S)
-    assert len(text.delay(5_000_000).get(PATIENCE_S)) == 5_000_000
+        app.AsyncResult(failing.id).get(WAIT_MAX_S)
+    assert len(text.delay(5_000_000).get(WAIT_MAX_S)) == 5_000_000
 
     seen = []
     with app.connection() as connection:
         receiver = app.events.Receiver(connection, handlers={"*": seen.append})
-        for _ in receiver.itercapture(timeout=PATIENCE_S):
+        for _ in receiver.itercapture(timeout=WAIT_MAX_S):
             if seen and seen[-1]["type"] == "task-succeeded":
                 break
             if len(seen) == 1:
                 add.delay(5, 5)
-    inspect = app.control.inspect(timeout=PATIENCE_S, limit=1)
+    inspect = app.control.inspect(timeout=WAIT_MAX_S, limit=1)
     assert [list(map(str, inspect.ping().values()))] == [["{'ok': 'pong'}"]]
 
     running = gated.delay("gate", 0)
@@ -123,7 +123,7 @@ def test_an_application_on_a_directory(shop):
     assert [task["id"] for tasks in inspect.active().values() for task in tasks] == [running.id]
     worker.terminate()
     (shop.path / "gate").touch()
-    assert worker.wait(PATIENCE_S) == 0
+    assert worker.wait(WAIT_MAX_S) == 0
     assert running.state == "SUCCESS"
     assert app.control.purge() == 0
 
@@ -136,12 +136,12 @@ def test_kombu_alone(shop):
     ):
         for number in range(3):
             queue.put({"number": number}, compression="zlib")
-        first = queue.get(timeout=PATIENCE_S)
+        first = queue.get(timeout=WAIT_MAX_S)
         assert (first.payload, first.delivery_info["redelivered"]) == ({"number": 0}, False)
-        second = queue.get(timeout=PATIENCE_S)
+        second = queue.get(timeout=WAIT_MAX_S)
         second.ack()
     with Connection("aegis://") as connection, connection.SimpleQueue("plain") as queue:
-        left = [queue.get(timeout=PATIENCE_S) for _ in range(2)]
+        left = [queue.get(timeout=WAIT_MAX_S) for _ in range(2)]
         again = {one.payload["number"]: one.delivery_info["redelivered"] for one in left}
         assert (sorted(again), again[0]) == ([0, 2], True)
 
@@ -167,8 +167,8 @@ def test_no_task_is_lost_when_workers_and_a_node_are_killed(shop, rounds, has_ke
         until_started(5)
         kill(*cluster.processes(coordinator()))
         (shop.path / gate).touch()
-        assert result.get(2 * PATIENCE_S) == sum(range(20))
-        assert later.get(PATIENCE_S) == turn + 1
+        assert result.get(2 * WAIT_MAX_S) == sum(range(20))
+        assert later.get(WAIT_MAX_S) == turn + 1
         if turn + 1 < rounds:
             cluster.run("cluster", "up")
 

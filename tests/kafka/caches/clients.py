@@ -68,7 +68,7 @@ class User:
         request = cluster.MetadataRequest(self.chance.choice([None, by_name, by_id]), False)
         response = self.wires[self.chance.choice(model.nodes)].ask(request)
         assert [broker.node_id for broker in response.brokers] == model.nodes
-        told = {
+        reported = {
             topic.name: (
                 topic.topic_id,
                 [(p.leader_id, sorted(p.isr_nodes)) for p in topic.partitions],
@@ -76,7 +76,7 @@ class User:
             for topic in response.topics
             if is_served(topic) and not topic.is_internal
         }
-        assert told == {
+        assert reported == {
             name: (topic.id, [(model.leader(log), model.nodes) for log in topic.logs])
             for name, topic in model.topics.items()
             if model.may(self.name, "describe", name)

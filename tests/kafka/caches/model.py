@@ -118,12 +118,12 @@ class Model:
             return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         return ErrorCode.NONE if self.leader(log) == node else ErrorCode.NOT_LEADER_OR_FOLLOWER
 
-    def agrees(self, told, code, partition):
+    def agrees(self, reported, code, partition):
         """Each gateway may learn of a deletion from one refusal, which clients repeat."""
-        if told == ErrorCode.NOT_LEADER_OR_FOLLOWER != code and self._unnoticed[partition]:
+        if reported == ErrorCode.NOT_LEADER_OR_FOLLOWER != code and self._unnoticed[partition]:
             self._unnoticed[partition] -= 1
             return code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-        return told == code
+        return reported == code
 
     def some_partition(self):
         """A name, a number, and a node, which mostly leads that partition."""

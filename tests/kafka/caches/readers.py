@@ -86,9 +86,9 @@ class Reader:
                 request.topics += (records.FetchTopic(topic, rows),)
         response = self.wire.ask(request, self.version)
         assert not response.error_code
-        told = [(topic.topic, topic.partitions) for topic in response.responses]
-        told += [(topic.topic_id, topic.partitions) for topic in response.responses_by_id]
-        rows = {(topic, row.partition_index): row for topic, rows in told for row in rows}
+        reported = [(topic.topic, topic.partitions) for topic in response.responses]
+        reported += [(topic.topic_id, topic.partitions) for topic in response.responses_by_id]
+        rows = {(topic, row.partition_index): row for topic, rows in reported for row in rows}
         return response.session_id, rows
 
     def _is_held_back(self, topic, began, row):
@@ -123,9 +123,9 @@ class Reader:
         )
         if code:
             return
-        end, told, got = log.end(self.isolation_level), self.told[key], {}
-        assert (told.last_stable_offset, told.high_watermark) == (end, log.end()), where
-        assert told.log_start_offset == (log.start if self.version >= 5 else -1), where
+        end, reported, got = log.end(self.isolation_level), self.told[key], {}
+        assert (reported.last_stable_offset, reported.high_watermark) == (end, log.end()), where
+        assert reported.log_start_offset == (log.start if self.version >= 5 else -1), where
         assert not row or (row.aborted_transactions is None) == (not self.isolation_level), where
         assert not (row and row.aborted_transactions and offset >= end), where
         reached = take_records(row, offset, got)[0] if row else offset

@@ -42,9 +42,12 @@ def test_brokers_leaders_and_replicas_in_sync_follow_the_nodes():
             for change in (chance.choice([node.kill, node.lose_power]), node.start):
                 change()
                 broker.call(asyncio.sleep, 3 if node.up else 7)
-                told, up = wire.ask(MetadataRequest(None)), [n.number for n in world.nodes if n.up]
-                assert [row.node_id for row in told.brokers] == up
-                for log_id, row in enumerate(told.topics[0].partitions, start=1):
+                reported, up = (
+                    wire.ask(MetadataRequest(None)),
+                    [n.number for n in world.nodes if n.up],
+                )
+                assert [row.node_id for row in reported.brokers] == up
+                for log_id, row in enumerate(reported.topics[0].partitions, start=1):
                     leader = world.nodes[row.leader_id - 1].partition(log_id)
                     assert (leader.leads, leader.replica.term) == (True, row.leader_epoch)
                     assert sorted(row.isr_nodes) == up

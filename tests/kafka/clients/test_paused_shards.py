@@ -13,7 +13,7 @@ import pytest
 from aegis_cluster.testing.kafka_cluster import kafka_cluster
 from chaos.kafka.producers.running import NumberedProducer
 from tests.kafka.clients.programs import Java
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -78,7 +78,7 @@ def test_each_record_is_stored_once_and_in_order(client, brokers, pauses, tmp_pa
                     wait_for_progress(producers)
             wait_for_progress(producers)
         for producer in producers:
-            producer.finish(PATIENCE_S)
+            producer.finish(WAIT_MAX_S)
         stored = cluster.engine.history("orders", EVERYTHING)
         assert [what for producer in producers for what in producer.problems(stored)] == []
         assert [command for process, command in processes.items() if not is_alive(process)] == []

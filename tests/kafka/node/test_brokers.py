@@ -200,8 +200,8 @@ def test_librdkafka_is_told_of_a_cut_off_broker_until_it_has_forgotten_its_coord
         with conversation("node-1") as talk:
             line = await talk.dial()
             await line.ask("versions", ApiVersionsRequest("librdkafka", "2.15.0"))
-            told = await line.ask("metadata", MetadataRequest([]))
-        return [broker.node_id for broker in told.brokers]
+            reported = await line.ask("metadata", MetadataRequest([]))
+        return [broker.node_id for broker in reported.brokers]
 
     async def main():
         assert await told_to_librdkafka() == [1, 2, 3]
@@ -256,8 +256,8 @@ def test_a_cut_off_broker_neither_denies_a_new_topic_nor_calls_itself_the_contro
             await line.ask("before the cut", question, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
             world.network.block([(1, 3), (2, 3), (3, 1), (3, 2)])
             await asyncio.sleep(NOTICED_S)
-            told = await line.ask("in the cut", question, ErrorCode.LEADER_NOT_AVAILABLE)
-            assert told.controller_id == 1
+            reported = await line.ask("in the cut", question, ErrorCode.LEADER_NOT_AVAILABLE)
+            assert reported.controller_id == 1
             with pytest.raises((ConnectionError, EOFError)):
                 await line.ask("again", question)
             world.network.mend()

@@ -35,7 +35,7 @@ class Replay(pair.Pair):
         assert step == recorded_step, STALE
         self.steps.append(step)
         return self._agreed(
-            pair.repeated(partial(self.ours.answer, call), until, pair.PATIENCE_S), kafkas
+            pair.repeated(partial(self.ours.answer, call), until, pair.WAIT_MAX_S), kafkas
         )
 
     change = read

@@ -30,30 +30,30 @@ def test_both_kinds_of_clients_are_told_the_time_that_they_read_and_can_look_up(
         wire.ask(create("plain"))
         assert produced(wire.ask(produce("plain", batch(b"1")))).log_append_time_ms == -1
 
-        told = []
+        reported = []
         producer = Producer({**kafka.producer_config, "compression.type": "gzip"})
         for _ in range(3):
             producer.produce(
                 "stamped",
                 bytes(1_000),
                 timestamp=1_000,
-                on_delivery=lambda _, message: told.append(message.timestamp()[1]),
+                on_delivery=lambda _, message: reported.append(message.timestamp()[1]),
             )
         assert producer.flush(60) == 0
         receipt = kafka.engine.publish("stamped", b"1", timestamp=datetime(2000, 1, 1, tzinfo=UTC))
-        told.append(milliseconds(receipt.timestamp))
-        assert min(told) > YEAR_2020_MS
+        reported.append(milliseconds(receipt.timestamp))
+        assert min(reported) > YEAR_2020_MS
 
         (found,) = wire.ask(offset_at("stamped", YEAR_2020_MS)).topics[0].partitions
-        assert (found.offset, found.timestamp) == (0, told[0])
-    assert [milliseconds(one.timestamp) for one in kafka.engine.history("stamped", 9)] == told
+        assert (found.offset, found.timestamp) == (0, reported[0])
+    assert [milliseconds(one.timestamp) for one in kafka.engine.history("stamped", 9)] == reported
     consumer = Consumer(
         {"bootstrap.servers": kafka.bootstrap_servers, "group.id": "g", "check.crcs": True}
     )
     consumer.assign([TopicPartition("stamped", 0, 0)])
-    read = [message.timestamp() for message in consumer.consume(len(told), 60)]
+    read = [message.timestamp() for message in consumer.consume(len(reported), 60)]
     consumer.close()
-    assert read == [(TIMESTAMP_LOG_APPEND_TIME, time) for time in told]
+    assert read == [(TIMESTAMP_LOG_APPEND_TIME, time) for time in reported]
 
 
 def test_compaction_keeps_the_append_time():

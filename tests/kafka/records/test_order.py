@@ -139,7 +139,7 @@ def test_without_idempotence_a_shard_refuses_what_is_behind_a_refused_batch(
         monkeypatch.undo()
         raise DiskFull("There is room again at once.")
 
-    monkeypatch.setattr(Partition, "_check_room", refuse_once)
+    monkeypatch.setattr(Partition, "_check_capacity", refuse_once)
     requests = [produce("t", batch(value)) for value in (b"0", b"1", b"2")]
     wire.write(b"".join(map(framed, requests)))
     answers = [produced(wire.receive(request)).error_code for request in requests]

@@ -110,8 +110,8 @@ def test_quotas_are_set_found_and_removed(guarded):
         asked = s.DescribeClientQuotasRequest(
             [s.ComponentData(*row) for row in components], is_strict
         )
-        told = sorted(str(row.entity) for row in admin.ask(asked).entries)
-        assert told == sorted(str(entries[number].entity) for number in numbers)
+        reported = sorted(str(row.entity) for row in admin.ask(asked).entries)
+        assert reported == sorted(str(entries[number].entity) for number in numbers)
     for row in entries:
         row.ops[0].remove = True
     admin.ask(s.AlterClientQuotasRequest(entries))

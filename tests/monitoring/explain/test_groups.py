@@ -174,9 +174,9 @@ def test_each_case_gives_its_findings(case: str) -> None:
     observed, codes, words = CASES[case]
     found = explanation("group", "billing", explain_group(observed)).findings
     assert [one.code for one in found] == codes
-    told = " ".join(one.what for one in found)
+    reported = " ".join(one.what for one in found)
     for word in words:
-        assert word in told, told
+        assert word in reported, reported
     assert all(one.do for one in found if one.blocks)
 
 
@@ -195,7 +195,7 @@ def test_the_facts_of_a_group_combine_two_looks() -> None:
             "high_watermark": end,
             "last_stable": end,
         }
-        trouble = [{"group": 9, "topic": "orders", "why": "frame checksum"}]
+        damage = [{"group": 9, "topic": "orders", "why": "frame checksum"}]
         full = [
             {"group": 0, "topic": "", "about": "other disk", "why": "Node 2 takes no messages"},
             {"group": 0, "topic": "", "about": "disk", "why": "The disk of node 1 is full"},
@@ -203,7 +203,7 @@ def test_the_facts_of_a_group_combine_two_looks() -> None:
         ]
         nodes = [
             {"name": "node-1", "alive": True, "shards": [{"damaged": full}]},
-            {"name": "node-2", "alive": True, "shards": [{"damaged": trouble}]},
+            {"name": "node-2", "alive": True, "shards": [{"damaged": damage}]},
         ]
         return {"nodes": nodes, "topics": [{"name": "orders", "partitions": [one]}]}
 

@@ -102,9 +102,9 @@ def test_each_case_gives_its_findings(case: str) -> None:
     observed, codes, words = CASES[case]
     found = explain_partition(observed)
     assert [one.code for one in found] == codes
-    told = " ".join(one.what for one in found)
+    reported = " ".join(one.what for one in found)
     for word in words:
-        assert word in told
+        assert word in reported
     blocked = codes[0] != "serves"
     assert any(one.blocks for one in found) is blocked
     assert all(

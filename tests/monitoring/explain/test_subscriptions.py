@@ -85,9 +85,9 @@ def test_each_case_gives_its_findings(case: str) -> None:
     observed, codes, words = CASES[case]
     found = explain_subscription(observed)
     assert [one.code for one in found] == codes
-    told = " ".join(one.what for one in found)
+    reported = " ".join(one.what for one in found)
     for word in words:
-        assert word in told
+        assert word in reported
 
 
 def test_lists_counts_and_durations_are_put_into_words() -> None:

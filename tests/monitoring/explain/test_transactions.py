@@ -56,7 +56,7 @@ def test_each_case_gives_its_findings(case: str) -> None:
     description, codes, words = CASES[case]
     found = explain_transaction(description, PARTITIONS)
     assert [one.code for one in found] == codes
-    told = " ".join(one.what for one in found)
+    reported = " ".join(one.what for one in found)
     for word in words:
-        assert word in told
+        assert word in reported
     assert all(one.do for one in found if one.blocks)

@@ -20,18 +20,18 @@ ME = Member(1, "disk")
 
 def test_a_copy_is_known_however_far_it_counts_on():
     copy = Marks().advanced(ME, "first")
-    told = copy.advanced(ME, "first")
+    reported = copy.advanced(ME, "first")
     for run in range(5):
         copy = copy.advanced(ME, f"copy-{run}")
-    assert copy.lacks(ME, told.own)
-    assert not copy.lacks(Member(1, "renewed"), told.own)
+    assert copy.lacks(ME, reported.own)
+    assert not copy.lacks(Member(1, "renewed"), reported.own)
 
 
 def test_a_witness_that_was_away_for_many_restarts_accuses_nobody():
-    marks = told = Marks().advanced(ME, "first")
+    marks = reported = Marks().advanced(ME, "first")
     for run in range(RUNS_KEPT + 1):
         marks = marks.advanced(ME, str(run))
-        assert not marks.lacks(ME, told.own)
+        assert not marks.lacks(ME, reported.own)
 
 
 def test_no_shard_runs_when_the_disk_becomes_a_new_member():

@@ -16,7 +16,7 @@ from chaos.tables.trial import Trial
 from tests.needs import needs_postgres
 from tests.stream.tables.test_server_catalogs import select
 from tests.stream.tables.test_servers import LONG
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900), pytest.mark.usefixtures("quiet")]
 COLUMNS = "id int CONSTRAINT own_key PRIMARY KEY, n int, level mood, body text"
@@ -59,7 +59,7 @@ def test_a_table_equals_its_database_after_each_migration(tmp_path, partitions, 
     async def until_equal(url, running, migration):
         wanted = in_order(row for (row,) in select(url, "SELECT to_jsonb(t) FROM t"))
         ((level,),) = select(url, "SELECT max(level)::text FROM t")
-        end = asyncio.get_running_loop().time() + PATIENCE_S
+        end = asyncio.get_running_loop().time() + WAIT_MAX_S
         while (in_order(rows.values()), highest.get(0)) != (wanted, level):
             assert await running.healthy(), migration
             assert asyncio.get_running_loop().time() < end, migration

@@ -16,7 +16,7 @@ from chaos.servers.mysql_server import mysql
 from chaos.tables.processes import play
 from chaos.tables.trial import CONFIG, Trial
 from tests.needs import needs_mariadb, needs_mysql, needs_postgres
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("quiet")]
 POSTGRES = pytest.param(postgres, marks=needs_postgres())
@@ -73,7 +73,7 @@ def test_a_table_goes_from_one_state_of_its_database_straight_to_the_next(source
                 await asyncio.to_thread(run, source, statement)
                 rows = {row["id"]: row for row in read_tables(source)["pages"]}
                 while not shown or {key: row for key, row in shown.items() if row} != rows:
-                    key, shown[key] = await asyncio.wait_for(sent.get(), PATIENCE_S)
+                    key, shown[key] = await asyncio.wait_for(sent.get(), WAIT_MAX_S)
                     assert shown[key] == rows.get(key), statement
 
     run(source, create)

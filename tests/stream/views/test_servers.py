@@ -21,7 +21,7 @@ from chaos.cdc.databases import connect, run
 from chaos.servers.mariadb_server import mariadb
 from tests.background.worker.processes import program
 from tests.needs import needs_mariadb, needs_postgres
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("quiet")]
 VALUES = {
@@ -57,7 +57,7 @@ def test_values_come_back_to_postgres_as_they_were(tmp_path):
             CDCEngine(engine, PostgresSource(dsn, name="shop", tables=["t"])),
             await app.start(engine),
         ):
-            await MaterializedView(engine, "v").wait(timeout=PATIENCE_S)
+            await MaterializedView(engine, "v").wait(timeout=WAIT_MAX_S)
 
     with postgres() as server:
         columns = ", ".join(f"{name} {kind}" for name, kind in zip(names, VALUES, strict=True))
@@ -88,7 +88,7 @@ def test_a_long_value_that_an_update_leaves_out_stays(tmp_path):
         app.sql(query, name="v")
         with sync.CDCEngine(engine, PostgresSource(server.dsn, name="shop")), app.start():
             run(server.dsn, "UPDATE t SET n = 2", "UPDATE t SET id = 3")
-            sync.MaterializedView(engine, "v").wait(timeout=PATIENCE_S)
+            sync.MaterializedView(engine, "v").wait(timeout=WAIT_MAX_S)
         wanted = [{"id": 3, "n": 2, "size": 9000}]
         assert engine.sql("FROM v").to_pylist() == engine.sql(query).to_pylist() == wanted
 
@@ -114,7 +114,7 @@ def test_an_edit_gives_the_columns_of_its_table_their_new_types(tmp_path):
                 view = app.sql(f"SELECT {columns} FROM shop.t", name="v", key="d")
                 view.sink(TableSink(server.dsn, "v"))
                 with app.start():
-                    sync.MaterializedView(engine, "v").wait(timeout=PATIENCE_S)
+                    sync.MaterializedView(engine, "v").wait(timeout=WAIT_MAX_S)
                 assert ask(server.dsn, types) == [(wanted,)]
         assert ask(server.dsn, "SELECT d::text, n, x FROM v ORDER BY n") == [
             ("2026-01-01 01:00:00", 9, 1.0),

@@ -23,7 +23,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.event import Event
 from aegis_cluster.stream import TableSink
 from chaos.cdc.databases import read_tables, run
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet")]
 
@@ -60,7 +60,7 @@ def rows(engine, query):
 
 
 def shown(engine, name="v"):
-    sync.MaterializedView(engine, name).wait(timeout=PATIENCE_S)
+    sync.MaterializedView(engine, name).wait(timeout=WAIT_MAX_S)
     return rows(engine, f"FROM {name}")
 
 
@@ -181,7 +181,7 @@ def test_a_query_reads_views_by_their_names_with_their_types(engine, shop):
 @pytest.mark.parametrize("partitions", [2, 1])
 def test_a_query_reads_the_current_rows_of_a_captured_table(engine, shop, partitions):
     def is_equal():
-        sync.MaterializedView(engine, "v").wait(timeout=PATIENCE_S)
+        sync.MaterializedView(engine, "v").wait(timeout=WAIT_MAX_S)
         with closing(sqlite3.connect(shop.removeprefix("sqlite:"))) as database:
             wanted = sorted(database.execute("SELECT * FROM users"), key=repr)
         return rows(engine, "FROM shop.users") == wanted

@@ -45,8 +45,8 @@ GO_ON_US: Final = 8 * SECOND
 class KafkaPipelining(GatewayWorkload):
     """A writer of each style, and one that asks for no acknowledgements."""
 
-    troubles = ("pause", "kill")
-    trouble_every_us = 3 * SECOND
+    fault_kinds = ("pause", "kill")
+    fault_every_us = 3 * SECOND
 
     async def prepare(self, engine: StreamingEngine) -> None:
         self._partitions = self.rng.choice((2, 4, 6))
@@ -158,7 +158,9 @@ class KafkaPipelining(GatewayWorkload):
         await self.until(lambda: writers.done() or self.now_us > began_us + GO_ON_US)
         self.counts["kafka_pause_ms"] = (self.now_us - began_us) // 1_000
         if not writers.done():
-            late = next(one for one in self._history.writes[before:] if one.outcome is Outcome.OPEN)
+            late = next(
+                write for write in self._history.writes[before:] if write.outcome is Outcome.OPEN
+            )
             self.broken(f"{self._styles[late.producer]} waits for {node.name} with {late}")
         node.resume()
         node.end_hang()

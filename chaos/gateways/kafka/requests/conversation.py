@@ -37,7 +37,7 @@ PARTITIONS: Final = 4
 MISSING: Final = 9
 """A partition that the topic does not have."""
 ANSWER_S: Final = 4.0
-PATIENCE_S: Final = 3.0
+WAIT_MAX_S: Final = 3.0
 """The longest wait for what follows an answer without being asked for, such as a marker."""
 AGAIN_S: Final = 0.2
 FAULTS: Final = frozenset(
@@ -150,7 +150,7 @@ class Line:
 
     async def insist(self, what: str, request: KafkaRequest[R], *codes: ErrorCode) -> R:
         """Ask for a while, if the request may be repeated and needs leaders that are new."""
-        for _ in range(round(PATIENCE_S / AGAIN_S)):
+        for _ in range(round(WAIT_MAX_S / AGAIN_S)):
             with suppress(Interrupted):
                 return await self.ask(what, request, *codes)
             await asyncio.sleep(AGAIN_S)
@@ -221,7 +221,7 @@ class Conversation:
         return response.coordinators[0].host
 
     async def eventually(self, what: str, holds: Callable[[], Awaitable[object]]) -> None:
-        deadline = asyncio.get_running_loop().time() + PATIENCE_S
+        deadline = asyncio.get_running_loop().time() + WAIT_MAX_S
         while not await holds():
             in_time(what, asyncio.get_running_loop().time() < deadline)
             await asyncio.sleep(AGAIN_S)

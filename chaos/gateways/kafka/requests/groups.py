@@ -141,8 +141,12 @@ class ClassicMembers(Conversation):
         led, followed = await self._joined(first), await self._joined(second)
         expect("the generations", (first.epoch, second.epoch), (before + 1, before + 1))
         expect("the leaders", (led.leader, followed.leader), (first.name, first.name))
-        told = {member.member_id: member.metadata for member in (*led.members, *followed.members)}
-        expect("the members", told, {member.name: self._data(member) for member in (first, second)})
+        reported = {
+            member.member_id: member.metadata for member in (*led.members, *followed.members)
+        }
+        expect(
+            "the members", reported, {member.name: self._data(member) for member in (first, second)}
+        )
         await ask("an early commit", self.commit(8, first.name, first.epoch), REBALANCE)
         second.line.send(self._sync(second))
         expect("a follower waits for its leader", await second.line.is_silent(SILENCE_S), True)

@@ -64,8 +64,8 @@ class Transactions(Conversation):
         return transactions.AddOffsetsToTxnRequest(*producer, self.name)
 
     async def _write(self, what: str, producer: Producer, sequence: int, *codes: ErrorCode) -> None:
-        own = {"producer_id": producer.id, "producer_epoch": producer.epoch}
-        data = batch(100, base_sequence=sequence, attributes=TRANSACTIONAL_BIT, **own)
+        producer_fields = {"producer_id": producer.id, "producer_epoch": producer.epoch}
+        data = batch(100, base_sequence=sequence, attributes=TRANSACTIONAL_BIT, **producer_fields)
         request = self.write({self._partition: data}, transactional_id=self.name)
         await self._leader.insist(what, request, *codes)
 

@@ -39,7 +39,7 @@ TRIES_MAX: Final = 5
 class KafkaRequests(GatewayWorkload):
     """One process that holds the conversations one after the other."""
 
-    troubles = ()
+    fault_kinds = ()
     longer_us = 0
 
     def begin(self) -> None:

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from aegis_cluster.cdc import ChangeSource, Delete, Insert, Position, Truncate, Update
-from chaos.cdc.fold import Fold, difference, row_text
+from chaos.cdc.feed_tables import FeedTables, difference, row_text
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
@@ -16,11 +16,11 @@ def common(position: int, key: Any = None, **more: Any) -> dict[str, Any]:
     return {**found, "timestamp": NOW, "key": key, **more}
 
 
-def folded(*changes: Any, once: frozenset[str] = frozenset()) -> Fold:
-    fold = Fold(once)
+def tables_of(*changes: Any, once: frozenset[str] = frozenset()) -> FeedTables:
+    feed_tables = FeedTables(once)
     for change in changes:
-        fold.add(change)
-    return fold
+        feed_tables.add(change)
+    return feed_tables
 
 
 ROW, OTHER = {"id": 1, "x": 1}, {"id": 1, "x": 2}
@@ -29,19 +29,19 @@ UPDATE = Update(new_row=OTHER, **common(2, {"id": 1}))
 
 
 def test_rows_with_a_key_are_replaced_and_rows_without_one_are_counted() -> None:
-    assert folded(INSERT, UPDATE).tables() == {"t": {row_text(OTHER): 1}}
-    assert folded(INSERT, Delete(**common(2, {"id": 1}))).tables() == {}
-    assert folded(INSERT, Truncate(**common(2))).tables() == {}
-    twice = folded(*(Insert(new_row=ROW, **common(n)) for n in (1, 2)))
+    assert tables_of(INSERT, UPDATE).tables() == {"t": {row_text(OTHER): 1}}
+    assert tables_of(INSERT, Delete(**common(2, {"id": 1}))).tables() == {}
+    assert tables_of(INSERT, Truncate(**common(2))).tables() == {}
+    twice = tables_of(*(Insert(new_row=ROW, **common(n)) for n in (1, 2)))
     assert twice.tables() == {"t": {row_text(ROW): 2}}
     twice.add(Delete(old_row=ROW, **common(3)))
     assert twice.tables() == {"t": {row_text(ROW): 1}}
 
 
 def test_a_lost_change_is_a_difference() -> None:
-    database = folded(INSERT, UPDATE).tables()
+    database = tables_of(INSERT, UPDATE).tables()
     assert difference(database, database) == []
-    (said,) = difference(folded(INSERT).tables(), database)
+    (said,) = difference(tables_of(INSERT).tables(), database)
     assert said.startswith("t: 1 rows too many and 1 missing")
     assert difference({}, database)
 
@@ -51,8 +51,8 @@ def test_equal_numbers_of_different_types_are_different_values() -> None:
 
 
 def test_a_repeated_change_is_a_problem() -> None:
-    assert not folded(INSERT, UPDATE).problems
-    assert folded(INSERT, INSERT).problems
-    assert folded(UPDATE, INSERT).problems
+    assert not tables_of(INSERT, UPDATE).problems
+    assert tables_of(INSERT, INSERT).problems
+    assert tables_of(UPDATE, INSERT).problems
     by = [Update(new_row=ROW, **common(n, {"id": 1}, transaction_id="7")) for n in (1, 2)]
-    assert folded(*by, once=frozenset({"t"})).problems
+    assert tables_of(*by, once=frozenset({"t"})).problems

@@ -39,7 +39,7 @@ class Figure(NamedTuple):
     what: str
 
 
-class Census(Counter[Figure]):
+class Usage(Counter[Figure]):
     """The figures of one moment. Names that differ only in their numbers count together, so what
     comes and goes under ever new names has one figure."""
 
@@ -75,7 +75,7 @@ class Census(Counter[Figure]):
         self._add("tasks", owner, {"threads": len(loops), "timers": len(timers)})
         self._add("descriptors", owner, {"sockets": len(program.at_end)})
         self._add("descriptors", owner, {"files": len(program.files)})
-        self._add("memory", owner, held(("tasks", one) for one in (*roots, *tasks, *timers)))
+        self._add("memory", owner, held(("tasks", root) for root in (*roots, *tasks, *timers)))
         for file in program.files:
             if isinstance(file, sqlite3.Connection):
                 self._add("disk", owner, _rows(file))
@@ -110,8 +110,8 @@ def _part(path: str) -> str:
     return f"{_KINDS.get(PurePath(path).suffix, 'snapshots')} of {entry.topic}"
 
 
-def _log_of(one: object) -> str:
-    log = one.log if isinstance(one, Partition) else one
+def _log_of(holder: object) -> str:
+    log = holder.log if isinstance(holder, Partition) else holder
     entry = entry_from_directory(PurePath(log.directory).name) if isinstance(log, _LOGS) else None
     # The state of the cluster's own logs is reached in another way on their leaders.
     return "" if entry is None or is_internal_topic(entry.topic) else f"log of {entry.topic}, "

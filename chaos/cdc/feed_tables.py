@@ -81,7 +81,7 @@ class _Keyless:
         return None
 
 
-class Fold:
+class FeedTables:
     """Builds tables from changes, which must come in the order of each partition.
 
     once: the tables in which a transaction changes at most one row. with_schemas: tables are

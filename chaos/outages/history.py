@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 _SHOWN: Final = 5
 
 
-class Ledger:
+class WriteHistory:
     """A *place* is a partition or a stream. It has one writer, who waits for each outcome."""
 
     def __init__(self) -> None:
