@@ -17,7 +17,7 @@ MIB: Final = 1024 * 1024
 MESSAGE_BYTES_DEFAULT: Final = 1 * MIB
 MESSAGE_BYTES_MAX: Final = 8 * MIB
 BUFFERED_RECORD_EXTRA_BYTES: Final = 64
-"""What a record counts in a producer's buffer, beside its key, value and headers."""
+"""The bytes that a record counts in a producer's buffer, beside its key, value and headers."""
 RECORD_EXTRA_BYTES_MAX: Final = 4 * KIB
 """The most that the key, headers and framing of a record may add to the largest message."""
 BATCH_BYTES_DEFAULT: Final = 1 * MIB
@@ -27,7 +27,7 @@ BATCH_RECORDS_MAX: Final = 100_000
 """Records that our own producers put into one batch, and that release 0.2 reads in one."""
 RECORD_HEADERS_MAX: Final = 1_000
 TOPIC_NAME_CHARS_MAX: Final = 249
-"""The same limit as in Kafka. Longer names made from a topic's name are shortened, see `names`."""
+"""Kafka's limit. Longer names made from a topic's name are shortened, see `names`."""
 TOPIC_PARTITIONS_MAX: Final = 10_000
 REPLICATION_FACTOR_MAX: Final = 7
 PAYLOAD_DEPTH_MAX: Final = 64
@@ -313,7 +313,8 @@ NODES_LOCAL_MAX: Final = 32
 SHARD_STUCK_MS: Final = 2_000
 """A shard whose loop has not turned for this long is reported as stuck."""
 SHARD_START_STUCK_MS: Final = 60_000
-"""The same before it serves, because it first replays its logs."""
+"""The time after which a shard that does not serve yet counts as stuck. It first replays its
+logs."""
 RESTART_BACKOFF_MS_MIN: Final = 100
 RESTART_BACKOFF_MS_MAX: Final = 5_000
 RESTART_CALM_MS: Final = 30_000
@@ -405,7 +406,8 @@ STREAM_CYCLE_RECORDS_MAX: Final = 20_000
 STREAM_TERMS_MAX: Final = 20_000
 """Numbers that a step collects before it adds them to the states of their windows."""
 STREAM_BATCH_TERMS_MAX: Final = 500_000
-"""The same within one batch, whose records may each be in thousands of hopping windows."""
+"""The limit on terms within one batch, whose records may each be in thousands of hopping
+windows."""
 STREAM_PAGE_ROWS: Final = 1_000
 """Rows of a live table that a step reads or passes on at once."""
 STREAM_VIEW_BEHIND_BYTES: Final = 32 * MIB
@@ -446,9 +448,9 @@ KAFKA_GROUPS_MAX: Final = 10_000
 KAFKA_GROUP_BYTES_MAX: Final = 30 * MIB
 """The subscriptions and assignments of all members of a group, which are stored in one frame."""
 KAFKA_GROUP_PACKED_BYTES_MAX: Final = 7 * MIB
-"""The same, compressed."""
+"""The limit on a group's compressed state."""
 KAFKA_GROUP_PLAIN_BYTES_MAX: Final = 1_000 * KIB
-"""The same, in a cluster that cannot store them compressed yet."""
+"""The limit on a group's state in a cluster that cannot store it compressed yet."""
 KAFKA_GROUP_TOPICS_MAX: Final = 10_000
 """The topics that one member subscribes to by name."""
 KAFKA_OFFSET_NOTE_BYTES_MAX: Final = 4_096

@@ -30,7 +30,7 @@ PREVIOUS: Final = NEWEST - 1
 FIRST: Final = 1
 """Every release opens the data of this one, and serves its clients."""
 FIRST_PROGRAM: Final = "0.1.0"
-"""This release does not send its version, nor the release of a cluster."""
+"""A program that does not send its version, nor the release of a cluster."""
 OLDEST: Final = FIRST
 """The name that programs for release 0.2 use."""
 
@@ -610,7 +610,7 @@ def too_old(node: str, program: str) -> UnsupportedVersion:
 
 
 def skipped(node: str, program: str) -> str:
-    """What to do about a node that is more than one release behind this one."""
+    """Return the advice about a node that is more than one release behind this one."""
     return (
         f"{node} runs aegis-cluster {program}, which does not run beside {PROGRAM}. Stop all nodes"
         f" and start them with release {name_of(NEWEST)}. Or, to upgrade one node at a time, go"

@@ -334,7 +334,7 @@ class Coordinators(Generic[C]):
         return iter(self._led.values())
 
     def client_gone(self, origin: object, *, was_silent: bool) -> None:
-        """Tell all coordinators of a closed connection."""
+        """Notify all coordinators of a closed connection."""
         for coordinator in self:
             coordinator.client_gone(origin, was_silent=was_silent)
 
@@ -359,8 +359,8 @@ class Coordinators(Generic[C]):
         log_id = partition.log_id
         have_ended = self._env.context.embedded and log_id not in self._begun
         self._begun.add(log_id)
-        made = self._led[log_id] = self.make(partition, have_ended)
-        return made
+        coordinator = self._led[log_id] = self.make(partition, have_ended)
+        return coordinator
 
     def _end(self, log_id: LogId) -> None:
         old = self._led.pop(log_id, None)

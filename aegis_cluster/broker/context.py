@@ -1,4 +1,4 @@
-"""The facts about a shard that do not change while its process runs."""
+"""The properties of a shard that do not change while its process runs."""
 
 from __future__ import annotations
 

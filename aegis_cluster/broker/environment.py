@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 @dataclass(eq=False, kw_only=True)
 class Environment:
-    """What the parts of one shard share.
+    """The state and services that the parts of one shard share.
 
     now_ms: the shard's clock, which never goes back.
     partitions: the replicas that are open in this shard.
@@ -168,7 +168,7 @@ class Environment:
         wait_ms: int,
         parts: Sequence[Part],
     ) -> None:
-        """The same as `call`, and never through a third node."""
+        """Send a request as `call` does, but never through a third node."""
         if key == self.here:
             self.answer_here(api, fields, done, parts)
             return

@@ -55,7 +55,7 @@ STALL_MS: Final = 600
 STOP_MS = 2_000
 """The longest time for the snapshots and the maintenance of an orderly stop."""
 LAST_PASS_MS: Final = 10_000
-"""The same while an overdue compaction is running, whose work would be lost."""
+"""The time limit of a stop while an overdue compaction is running, whose work would be lost."""
 _PEERS: Final = Listener.PEERS
 _CONTROL: Final = Listener.CONTROL
 _DATA: Final = Listener.DATA

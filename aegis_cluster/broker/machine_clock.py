@@ -30,7 +30,7 @@ class MachineClock:
     read_wall_ms: the time of day with such errors.
     steady_ms: a clock that never jumps, and is the same for all processes since the machine booted.
     boot: the id of that boot; "" if unknown.
-    is_kept_right: tells whether NTP synchronises the time of day and has already set it.
+    is_kept_right: returns whether NTP synchronises the time of day and has already set it.
     """
 
     read_wall_ms: Callable[[], int]
@@ -65,8 +65,8 @@ class MachineClock:
         """Return the clocks that keep running while no process does, by name, the most reliable
         first.
 
-        A later process that finds one of them again, possibly on another machine, can tell how much
-        time has passed.
+        A later process that finds one of them again, possibly on another machine, can compute how
+        much time has passed.
         """
         clocks = {self.boot: self.steady_ms()} if self.boot else {}
         wall_ms = self.wall_ms()

@@ -1,4 +1,5 @@
-"""What the parts of a shard handle and do regularly. Each part registers itself when it is made."""
+"""The registry of the request handlers and periodic jobs of a shard's parts. Each part registers
+itself when it is made."""
 
 from __future__ import annotations
 

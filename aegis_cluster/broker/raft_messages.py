@@ -121,7 +121,7 @@ class RaftMessages:
     def _knows(self, sender: Member, partition: Partition) -> bool:
         """Whether the sender may be a member of the partition.
 
-        For `__cluster/0` every sender is accepted, because only that log itself tells who has
+        For `__cluster/0` every sender is accepted, because only that log itself records who has
         joined it.
         """
         registered = self.env.table.nodes.get(sender.node)

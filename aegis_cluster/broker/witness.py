@@ -143,4 +143,4 @@ class Witness:
 
 
 def _ignore(_reply: Reply | AegisError) -> None:
-    """A mark that is lost is told again with the next link."""
+    """A mark that is lost is announced again with the next link."""

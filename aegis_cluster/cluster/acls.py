@@ -87,7 +87,8 @@ def change_grants(
 def set_mode(
     table: MetadataTable, mode: Mode, key_users: KeyUsers | None, *, without_keys: bool = False
 ) -> SetMode | None:
-    """Returns None if the cluster is in this mode. Raises `Refused`."""
+    """Return the command that sets the ACL mode; None if the cluster is in this mode. Raises
+    `Refused`."""
     if mode is table.acls.mode:
         return None
     _require_release(table)

@@ -20,7 +20,8 @@ SETTINGS: Final = TopicSettings(retention_ms=90 * 24 * 3_600_000, retention_byte
 
 
 def create_audit_topic(table: MetadataTable, down: Container[NodeId] = ()) -> CreateTopic | None:
-    """Returns None if it exists, or if no node can hold it yet."""
+    """Return the command that creates the audit topic; None if the topic exists, or if no node can
+    hold it yet."""
     nodes = len(table.holders())
     if AUDIT_TOPIC in table.topics or not nodes:
         return None

@@ -1,11 +1,11 @@
 """Marks, by which a disk that has gone back in time is recognised.
 
 The idea: while a shard writes, it stores a rising count with the id of its present run, and then
-tells this *mark* to the shards that it is linked to. They store it, and show it at each greeting. A
-disk that lacks a mark which it has once told is a copy from before that. The run is part of a mark,
-because a copy counts on, and would reach any count again.
+announces this *mark* to the shards that it is linked to. They store it, and show it at each
+greeting. A disk that lacks a mark which it has once announced is a copy from before that. The run
+is part of a mark, because a copy counts on, and would reach any count again.
 
-The rule it protects: a mark is durable before it is told, so no crash looks like an old copy.
+The rule it protects: a mark is durable before it is announced, so no crash looks like an old copy.
 """
 
 from collections.abc import Iterable
@@ -30,7 +30,7 @@ class Mark(NamedTuple):
 
 
 class Seen(NamedTuple):
-    """The last mark that a shard of another node has told."""
+    """The last mark that a shard of another node has announced."""
 
     node: int
     shard: int
@@ -38,7 +38,7 @@ class Seen(NamedTuple):
 
 
 class Marks(msgspec.Struct, frozen=True):
-    """What one shard stores.
+    """The marks that one shard stores.
 
     own: its last mark of each run, the oldest first.
     forgotten: the number of the last mark that is no longer among them.
@@ -52,17 +52,20 @@ class Marks(msgspec.Struct, frozen=True):
     def advanced(self, me: Member, run: str) -> "Marks":
         """Return these with a new mark of this run."""
         mark = Mark(me.incarnation, run, self.own[-1].number + 1 if self.own else 1)
-        own = (*(earlier for earlier in self.own if earlier.run != run), mark)
-        if len(own) > RUNS_KEPT:
-            return replace(self, own=own[1:], forgotten=own[0].number)
-        return replace(self, own=own)
+        own_marks = (*(earlier for earlier in self.own if earlier.run != run), mark)
+        if len(own_marks) > RUNS_KEPT:
+            return replace(self, own=own_marks[1:], forgotten=own_marks[0].number)
+        return replace(self, own=own_marks)
 
     def lacks(self, me: Member, shown: Iterable[Mark]) -> bool:
-        """Whether this member has told one of these marks, and its disk does not know of it."""
+        """Whether this member has announced one of these marks, and its disk does not know of
+        it."""
         return any(
             mark.incarnation == me.incarnation
             and mark.number > self.forgotten
-            and not any(own.run == mark.run and own.number >= mark.number for own in self.own)
+            and not any(
+                stored.run == mark.run and stored.number >= mark.number for stored in self.own
+            )
             for mark in shown
         )
 
@@ -73,9 +76,12 @@ class Marks(msgspec.Struct, frozen=True):
     def having_seen(self, node: int, shard: int, mark: Mark) -> "Marks":
         """Return these with a mark of another shard, unless a later one is known."""
         known = self.of(node, shard)
-        if any(it.incarnation == mark.incarnation and it.number >= mark.number for it in known):
+        if any(
+            earlier.incarnation == mark.incarnation and earlier.number >= mark.number
+            for earlier in known
+        ):
             return self
-        kept = [*(it for it in known if it.incarnation != mark.incarnation), mark]
+        kept = [*(earlier for earlier in known if earlier.incarnation != mark.incarnation), mark]
         others = (seen for seen in self.seen if (seen.node, seen.shard) != (node, shard))
-        theirs = (Seen(node, shard, it) for it in kept[-INCARNATIONS_KEPT:])
+        theirs = (Seen(node, shard, kept_mark) for kept_mark in kept[-INCARNATIONS_KEPT:])
         return replace(self, seen=(*others, *theirs))

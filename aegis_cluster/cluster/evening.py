@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Shift(NamedTuple):
-    """What one node has of a log, a replica or its leadership, goes to another."""
+    """The move of a log's replica, or of its leadership, from one node to another."""
 
     log_id: LogId
     source: NodeId

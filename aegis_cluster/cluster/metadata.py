@@ -125,7 +125,7 @@ class ChangeTokens(Command, frozen=True, tag="change_tokens"):
 
 
 class NodeState(StrEnum):
-    """What an operator has decided about a node."""
+    """The state that an operator has given a node."""
 
     ACTIVE = "active"
     JOINING = "joining"

@@ -119,7 +119,7 @@ class MetadataTable:
     revoked_keys: dict[str, str] = stored({}, "revoked_keys", pairs(str), is_restored=True)
     """The public keys of removed users, each with its user."""
     failed_backups: int = stored(0, "failed_backups", is_restored=False)
-    """Their number since the last one that has finished."""
+    """The number of failed backups since the last backup that has finished."""
     quotas_index: int = stored(0, "quotas", is_restored=False)
     quotas: dict[Entity, Quota] = stored({}, "quotas", _QUOTAS, is_restored=True)
     moves: dict[LogId, tuple[Member, ...]] = stored({}, "moves", _MEMBERS, is_restored=False)

@@ -39,7 +39,7 @@ NEAR: Final = 2
 
 
 class DiskUsage(NamedTuple):
-    """What the metadata does not know.
+    """The sizes of logs and the free space of nodes, which the metadata does not have.
 
     sizes: of the logs that have a leader.
     free_bytes: the bytes that each node which answers can still take.

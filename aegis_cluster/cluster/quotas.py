@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
 
 def change_quotas(table: MetadataTable, changes: Sequence[Change]) -> SetQuotas | None:
-    """Returns None if nothing would change. Raises `Refused`."""
+    """Return the command that changes the quotas; None if nothing would change. Raises
+    `Refused`."""
     if not versions.may_write(versions.QUOTAS, table.release):
         raise versions.not_finalized("Quotas", table.release)
     after: dict[Entity, Quota] = {}

@@ -57,7 +57,7 @@ class Held(NamedTuple):
 
 
 class Survivors:
-    """What the nodes that answer have.
+    """The replicas on the nodes that answer.
 
     inventories: those of each node's shards, in their order.
     """
@@ -102,7 +102,7 @@ class Survivors:
         if best is not None and is_leap(best.replica.last_term, self.term(log_id)):
             return False  # an earlier recovery has fenced them all
         voters = initial_members if best is None else best.replica.voters
-        damaged = {m for m, it in self.logs[log_id] if not it.is_intact or it.is_contradicted}
+        damaged = {m for m, copy in self.logs[log_id] if not copy.is_intact or copy.is_contradicted}
         return len((self.nodes.keys() - damaged) & {*voters}) >= quorum_size(len(voters))
 
     def has_all(self, log_id: LogId, wanted: Collection[Member]) -> bool:
@@ -114,7 +114,7 @@ class Survivors:
         best = self.best(log_id)
         if best is None or is_leap(best.replica.last_term, self.term(log_id)):
             return False
-        if any(it.is_contradicted or it.is_outdated for _, it in self.logs[log_id]):
+        if any(copy.is_contradicted or copy.is_outdated for _, copy in self.logs[log_id]):
             return False
         voters = best.replica.voters
         left = [m for m, replica in self.logs[log_id] if replica.is_intact and m in voters]
@@ -130,7 +130,7 @@ class Survivors:
         best = self.best(METADATA_LOG)
         damaged = self.damaged(METADATA_LOG)
         if best is not None and any(
-            it.is_contradicted or it.is_outdated for _, it in self.logs[METADATA_LOG]
+            copy.is_contradicted or copy.is_outdated for _, copy in self.logs[METADATA_LOG]
         ):
             return best.member  # a higher index may be of another history
         newest = max(

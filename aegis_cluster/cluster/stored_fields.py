@@ -41,7 +41,7 @@ def pairs(kind: Any) -> Rows:
 
 def keyed(key: str, write: Callable[[Any], Any], read: Callable[[Any], Any]) -> Rows:
     """Return rows of values that have their key in an attribute."""
-    return Rows(lambda _, value: write(value), lambda row: (getattr(it := read(row), key), it))
+    return Rows(lambda _, value: write(value), lambda row: (getattr(item := read(row), key), item))
 
 
 def stored(default: T, slice: str | None, rows: Rows | None = None, *, is_restored: bool) -> T:
@@ -69,14 +69,14 @@ def slice_fields(table: Any) -> dict[str, dict[str, Declaration]]:
     return slices
 
 
-def write_slices(table: Any, rows_max: int, **own: Iterator[list[Any]]) -> Iterator[list[Any]]:
+def write_slices(table: Any, rows_max: int, **custom: Iterator[list[Any]]) -> Iterator[list[Any]]:
     """Yield the slices in the order of the fields.
 
     own: those that have another form.
     """
     for kind, members in slice_fields(table.__class__).items():
-        if kind in own:
-            yield from own[kind]
+        if kind in custom:
+            yield from custom[kind]
             continue
         if all(getattr(table, name) == declared.default for name, declared in members.items()):
             continue

@@ -31,7 +31,7 @@ LOOK_UP_S: Final = 2.0
 
 
 class Connecting(Protocol):
-    """What a `Dialer` opens: a `LinkSocket`, or a `PlainLink`."""
+    """A connection that a `Dialer` opens: a `LinkSocket`, or a `PlainLink`."""
 
     silent_ms: int
 

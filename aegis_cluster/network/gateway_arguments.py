@@ -1,4 +1,4 @@
-"""What a gateway's process is told by the process that starts it, as its only argument."""
+"""The settings that a gateway's process gets from its parent, as its only argument."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Keeps the bytes of many processes within shared rates, without a clock or a socket.
 
 The idea: one `RateTracker` for the whole cluster knows until when each rate is spent. A process
-books bytes there, is told how long to wait, and then has them as credit. It has one booking at a
+books bytes there, learns how long to wait, and then has them as credit. It has one booking at a
 time for each rate, so processes take turns, and one that is alone gets all. A small overdraft lets
 those who stay below their rate pass without waiting for the rate tracker.
 
@@ -55,7 +55,7 @@ class Spending:
 
 
 class RateTracker(Generic[B]):
-    """What is spent of each budget in use."""
+    """Tracks how much of each budget in use is spent."""
 
     def __init__(self) -> None:
         self.spent: dict[B, Spending] = {}

@@ -199,7 +199,7 @@ class PlainConnection:
         return data
 
     def _receive_into(self, buffer: memoryview) -> int:
-        """The same into memory that is there; returns the number of bytes."""
+        """Receive into an existing buffer, and return the number of bytes."""
         size = 0
         try:
             size = self._handle.recv_into(buffer)

@@ -33,12 +33,12 @@ class Connection:
     """
 
     def __init__(self, descriptor: int) -> None:
-        """Raises `OSError` if the connection is closed already."""
+        """Take hold of a connection. Raises `OSError` if the connection is closed already."""
         self._descriptor = descriptor
         self._pid = os.getpid()
         self._received = 0
         self._heard_s = time.monotonic()
-        """The count of bytes and its last change, for a kernel that does not tell the time."""
+        """The count of bytes and its last change, for a kernel that does not report the time."""
         self.peer = self._borrow(lambda handle: handle.getpeername())
 
     def _borrow(self, use: Callable[[socket.socket], T]) -> T:

@@ -103,8 +103,8 @@ def listen(
     socket.set(zmq.TCP_MAXRT, stall_ms)
     if keys is not None:
         socket.set(zmq.CURVE_SERVER, 1)
-        own = keys.for_clients if domain == CLIENTS_DOMAIN else keys.own
-        socket.set(zmq.CURVE_SECRETKEY, own.secret.encode())
+        key_pair = keys.for_clients if domain == CLIENTS_DOMAIN else keys.own
+        socket.set(zmq.CURVE_SECRETKEY, key_pair.secret.encode())
         socket.set(zmq.ZAP_DOMAIN, domain.encode())
         # Without this option, ZeroMQ accepts every connection while no handler answers.
         socket.set(zmq.ZAP_ENFORCE_DOMAIN, 1)

@@ -84,7 +84,7 @@ def command(name: bytes, body: bytes = b"") -> bytes:
 
 
 PING: Final = command(b"PING", bytes(_TTL_BYTES))
-"""This ping asks for no other limit than the one that the other end has."""
+"""A ping that asks for no other limit than the one that the other end has."""
 
 
 def _property(name: bytes, value: bytes) -> bytes:
@@ -107,7 +107,7 @@ class Zmtp:
         self.has_news = False
         """Whether one of the next fields has changed, or `is_ready`. The owner resets it."""
         self.answers: list[bytes] = []
-        """What has to be sent now. The owner removes it."""
+        """The bytes that have to be sent now. The owner removes them."""
         self.failure: str | None = None
         """How the other end has broken the protocol. Nothing more is read then."""
         self.name = b""
@@ -349,7 +349,7 @@ class Zmtp:
         self.is_ready = self.has_news = True
 
     def _refuse(self, what: str) -> None:
-        """End the handshake, and tell the other end why."""
+        """End the handshake, and send the reason to the other end."""
         reason = f"Refused: {what}".encode()
         self._answer(command(b"ERROR", bytes((len(reason),)) + reason))
         self._fail(what)

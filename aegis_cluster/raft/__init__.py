@@ -60,7 +60,7 @@ its own no-op is committed and applied. To stop gracefully, call `transfer_leade
 continue until `role` is no longer leader or `transferring` is false. `propose` raises NotLeader
 (also while transferring) or Throttled; in both cases nothing was appended. While `relies_on_few`
 holds for longer than a commit should take, call `hurry()` (only with `lazy_entries`; a tick does
-it too). If `damaged` becomes true, tell the operator: the replica has lost entries that it had
+it too). If `damaged` becomes true, alert the operator: the replica has lost entries that it had
 acknowledged. It does not vote or acknowledge until the shell has restored them from others and
 opened a new replica.
 

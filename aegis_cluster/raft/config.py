@@ -48,7 +48,7 @@ class RaftConfig:
     tick; 0 = at once, like all others.
     """
     lazy_bytes: int = limits.RAFT_LAZY_BYTES
-    """The same limit in bytes."""
+    """The limit on delayed entries, in bytes."""
     lazy_heartbeats: bool = False
     """While the log grows in every tick, appends stand in for heartbeats. Members may then learn
     of the last commit only at the next heartbeat."""

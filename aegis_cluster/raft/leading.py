@@ -99,9 +99,11 @@ class Leadership:
 
     def _new_progress(self, member: Member) -> MemberProgress:
         now = self._core.now
-        made = MemberProgress(member, LogIndex(self._log.last_index + 1), sent_at=now, heard_at=now)
-        made.link_lost = member in self._core.links_lost
-        return made
+        added = MemberProgress(
+            member, LogIndex(self._log.last_index + 1), sent_at=now, heard_at=now
+        )
+        added.link_lost = member in self._core.links_lost
+        return added
 
     @property
     def _quorum_ticks(self) -> int:
@@ -459,7 +461,7 @@ class Leadership:
         return to
 
     def _push_transfer(self) -> None:
-        """Tell the successor to campaign once it has the whole log (thesis §3.10, step 3)."""
+        """Ask the successor to campaign once it has the whole log (thesis §3.10, step 3)."""
         progress = None if self.successor is None else self.progress.get(self.successor)
         if progress is not None and progress.matched == self._log.last_index:
             self._core.say(progress.member, TimeoutNow(self._core.term))
@@ -628,7 +630,7 @@ class Leadership:
         )
 
     def _wake_members(self) -> None:
-        """Members that were told to be quiet would not miss this leader."""
+        """Members that were asked to be quiet would not miss this leader."""
         if 0 < self._config.quiet_ticks <= self._core.now - self._active_at:
             for progress in self._linked():
                 self._say_heartbeat(progress, is_quiet=False)

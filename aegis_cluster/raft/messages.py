@@ -55,7 +55,7 @@ class PreVoteReply(Value):
 
     term: Term
     proposed_term: Term
-    """The same as in the request, so that a reply to an older round is not counted."""
+    """The request's term, so that a reply to an older round is not counted."""
     granted: bool
 
 
@@ -109,7 +109,7 @@ class AppendRefusal(Value):
 
     term: Term
     prev_index: LogIndex
-    """The same as in the request, so that a late refusal is not taken for a new one."""
+    """The request's `prev_index`, so that a late refusal is not taken for a new one."""
     hint_index: LogIndex
     """The last index, at most `prev_index`, whose term here is at most the request's. The logs
     cannot agree between it and `prev_index` (conflict back-off by term, end of Raft §5.3).
@@ -141,7 +141,7 @@ class HeartbeatReply(Value):
 
 
 class TimeoutNow(Value):
-    """Tells a voter to campaign at once, to transfer leadership (thesis §3.10)."""
+    """Asks a voter to campaign at once, to transfer leadership (thesis §3.10)."""
 
     term: Term
 

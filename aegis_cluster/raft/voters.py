@@ -27,12 +27,12 @@ class Membership(NamedTuple):
     @classmethod
     def of(cls, voters: Iterable[Member], learners: Iterable[Member] = ()) -> Membership:
         """Make a membership. Raises `Misuse` for duplicates and without voters."""
-        made = cls(tuple(sorted(voters)), tuple(sorted(learners)))
-        if not made.voters:
+        membership = cls(tuple(sorted(voters)), tuple(sorted(learners)))
+        if not membership.voters:
             raise Misuse("a log needs at least one voter")
-        if len(set(made.members)) != len(made.members):
-            raise Misuse("a member is named twice", members=made.members)
-        return made
+        if len(set(membership.members)) != len(membership.members):
+            raise Misuse("a member is named twice", members=membership.members)
+        return membership
 
     @property
     def members(self) -> tuple[Member, ...]:

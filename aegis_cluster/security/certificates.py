@@ -37,13 +37,14 @@ class TlsFiles(NamedTuple):
 
 
 class RenewedContext(ssl.SSLContext):
-    """What a server of asyncio takes as `ssl`. Connections that are open keep their certificate."""
+    """A context for the `ssl` argument of an asyncio server. Connections that are open keep their
+    certificate."""
 
     def __new__(cls, _files: TlsFiles) -> RenewedContext:
         return super().__new__(cls, ssl.PROTOCOL_TLS_SERVER)
 
     def __init__(self, files: TlsFiles) -> None:
-        """Raises `ConfigError`."""
+        """Load the files. Raises `ConfigError`."""
         self._files = files
         self._seen = self._checked = _contents(files)
         self._current = _loaded(files)

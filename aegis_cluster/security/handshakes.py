@@ -51,12 +51,12 @@ def needs_keys(endpoint: str) -> bool:
     return host is not None and not is_loopback(host)
 
 
-def connect_with(socket: zmq.Socket[bytes], own: KeyPair, server: PublicKey) -> None:
+def connect_with(socket: zmq.Socket[bytes], key_pair: KeyPair, server: PublicKey) -> None:
     """Connect only to a process that has the secret key of `server`. Call this before `connect`."""
     import zmq
 
-    socket.set(zmq.CURVE_PUBLICKEY, own.public.encode())
-    socket.set(zmq.CURVE_SECRETKEY, own.secret.encode())
+    socket.set(zmq.CURVE_PUBLICKEY, key_pair.public.encode())
+    socket.set(zmq.CURVE_SECRETKEY, key_pair.secret.encode())
     socket.set(zmq.CURVE_SERVERKEY, server.encode())
 
 
@@ -90,8 +90,8 @@ class Handshakes:
 
         # Without a trusted key, no connection may succeed. No node has the secret of a new key.
         servers = self._keys.servers or [new_pair("nobody").public]
-        own = self._keys.pairs[self._refusals % len(self._keys.pairs)]
-        connect_with(socket, own, servers[self._next % len(servers)])
+        key_pair = self._keys.pairs[self._refusals % len(self._keys.pairs)]
+        connect_with(socket, key_pair, servers[self._next % len(servers)])
 
     def succeeded(self) -> None:
         """Note that a handshake has succeeded."""

@@ -1,4 +1,4 @@
-"""What a listener with keys knows about the sender of a message."""
+"""The identity of a message's sender, as a listener with keys knows it."""
 
 from __future__ import annotations
 

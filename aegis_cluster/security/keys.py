@@ -413,7 +413,7 @@ class NodeKeys:
     def __init__(
         self, own: KeyPair, *, peers: KeyList, clients: KeyList, operator: PublicKey | None = None
     ) -> None:
-        """Raises `ConfigError` if a key is in both lists."""
+        """Set up the keys. Raises `ConfigError` if a key is in both lists."""
         both = set(peers.names) & set(clients.names)
         if both:
             name = peers.names[min(both)]
@@ -426,9 +426,10 @@ class NodeKeys:
         self.for_clients = own
         """The pair of its listeners for clients."""
         self.issued: Callable[[], Mapping[str, str]] = dict
-        """Returns the public keys that the cluster has issued, each with its user."""
+        """A callback for the public keys that the cluster has issued, each with its user."""
         self.knows_all_issued: Callable[[], bool] = lambda: True
-        """Returns False while the node has not caught up with its cluster since its start."""
+        """A callback that gives False while the node has not caught up with its cluster since its
+        start."""
         self.peers = peers
         self.clients = clients
         self.operator = operator

@@ -45,7 +45,7 @@ def from_salted(mechanism: str, salted: bytes, salt: bytes, iterations: int) -> 
 
 def decoy(mechanism: str, name: str, secret: bytes) -> Credential:
     """Return a credential that no password matches, for a user that does not exist. Its salt stays
-    the same, as a real one does, so that a login does not tell which users exist."""
+    the same, as a real one does, so that a login does not reveal which users exist."""
     salt = hmac.digest(secret, f"{mechanism} {name}".encode(), "sha256")[:SALT_BYTES]
     nothing = bytes(hashlib.new(DIGESTS[mechanism]).digest_size)
     return Credential(mechanism, salt, ITERATIONS, nothing, nothing)
@@ -60,8 +60,8 @@ def for_plain(credentials: Sequence[Credential], name: str, secret: bytes) -> Cr
 
 def is_password(credential: Credential, password: bytes) -> bool:
     """Whether the credential was made from this password."""
-    made = derive(credential.mechanism, password, credential.salt, credential.iterations)
-    return hmac.compare_digest(made.stored_key, credential.stored_key)
+    derived = derive(credential.mechanism, password, credential.salt, credential.iterations)
+    return hmac.compare_digest(derived.stored_key, credential.stored_key)
 
 
 def is_proof(credential: Credential, dialogue: bytes, proof: bytes) -> bool:

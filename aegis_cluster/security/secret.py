@@ -153,9 +153,11 @@ class SecretKeys(NodeKeys):
         return super().is_operator(key) or any(each.admin.public == key for each in self._derived)
 
 
-def _links(own: Sequence[KeyPair], servers: Sequence[KeyPair]) -> LinkKeys:
+def _links(client_pairs: Sequence[KeyPair], servers: Sequence[KeyPair]) -> LinkKeys:
     publics = tuple(server.public for server in servers)
-    return LinkKeys(own[0], None, publics, spares=tuple(own[1:]), advice=_OTHER_SECRET)
+    return LinkKeys(
+        client_pairs[0], None, publics, spares=tuple(client_pairs[1:]), advice=_OTHER_SECRET
+    )
 
 
 def admin_links(secrets: Sequence[str]) -> LinkKeys:
@@ -184,7 +186,9 @@ def credential_links(credential: str) -> LinkKeys:
     try:
         prefix, name, encoded = credential.strip().split(":")
         data = base64.b32decode(encoded + "=" * (-len(encoded) % 8))
-        own, *servers = (data[at : at + _KEY_BYTES] for at in range(0, len(data), _KEY_BYTES))
+        client_key, *servers = (
+            data[at : at + _KEY_BYTES] for at in range(0, len(data), _KEY_BYTES)
+        )
         is_whole = bool(servers) and len(data) % _KEY_BYTES == 0
         if prefix != _CREDENTIAL_PREFIX or not is_key_name(name) or not is_whole:
             raise ValueError
@@ -194,7 +198,7 @@ def credential_links(credential: str) -> LinkKeys:
             f" `{_CREDENTIAL_PREFIX}:`."
         ) from None
     publics = tuple(map(to_z85, servers))
-    return LinkKeys(_pair(name, own), None, publics, advice=_NOT_ISSUED, is_credential=True)
+    return LinkKeys(_pair(name, client_key), None, publics, advice=_NOT_ISSUED, is_credential=True)
 
 
 def configured_links(config: StreamingConfig) -> LinkKeys | None:

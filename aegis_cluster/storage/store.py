@@ -79,7 +79,7 @@ class ShardStore:
         self.cache = TailCache(limits.tail_cache_bytes)
         self.health = health = Health(shard, self._failed)
         self.logs = logs = StoredLogs(health)
-        self.disk = own = ShardDisk(
+        self.disk = shard_disk = ShardDisk(
             disk,
             shard_dir(node_dir, shard),
             limits.reserve_bytes,
@@ -87,13 +87,20 @@ class ShardStore:
             on_failed_sync=lambda error: health.fail("sync a file to close it", error),
         )
         """The disk, also for other small files of the process, which then need no space either."""
-        self.space = space = Space(own, f"{node_dir}/{PARTITIONS_DIR}", limits)
-        self.rounds = rounds = Rounds(own, health, logs, space, self.cache, limits)
+        self.space = space = Space(shard_disk, f"{node_dir}/{PARTITIONS_DIR}", limits)
+        self.rounds = rounds = Rounds(shard_disk, health, logs, space, self.cache, limits)
         self.checkpoints = Checkpoints(
-            own, node_dir, health, logs, space, rounds, clock_ms, limits.checkpoint_interval_ms
+            shard_disk,
+            node_dir,
+            health,
+            logs,
+            space,
+            rounds,
+            clock_ms,
+            limits.checkpoint_interval_ms,
         )
-        self.snapshots = Snapshots(own, node_dir, health, logs, space, rounds)
-        self.compactions = Compactions(own, disk, health, logs, self.rounds)
+        self.snapshots = Snapshots(shard_disk, node_dir, health, logs, space, rounds)
+        self.compactions = Compactions(shard_disk, disk, health, logs, self.rounds)
 
     # ---- start and end
 
@@ -235,8 +242,8 @@ class ShardStore:
         self.rounds.removed(log_id)
 
     def _mark_manifest(self, entry: ManifestEntry) -> None:
-        """Tell release 0.2 of a removal, if there is space. A node may go back to it after a crash,
-        and it cannot start with a log that has an unmarked manifest and no directory."""
+        """Record a removal for release 0.2, if there is space. A node may go back to it after a
+        crash, and it cannot start with a log that has an unmarked manifest and no directory."""
         try:
             write_manifest(self.disk, self.node_dir, entry._replace(removing=True))
         except OSError as error:

@@ -201,7 +201,7 @@ class BatchBuilder:
         self.writer.fill(list(rows), 0, _NO_LIMIT, _NO_LIMIT, _NO_LIMIT)
 
     def append_sized(self, rows: Sequence[tuple[int, Any, Any, Any, int]]) -> None:
-        """The same for rows that have their size as a last field."""
+        """Append rows that have their size as a last field."""
         self.append_rows([row[:4] for row in rows])
 
     def extend(self, records: Iterable[Row]) -> None:
@@ -243,7 +243,7 @@ class BatchBuilder:
         *,
         attributes: int = 0,
     ) -> memoryview:
-        """The same as `build`, without a copy of the records."""
+        """Build the batch as `build` does, without a copy of the records."""
         writer = self.writer
         count = writer.count
         if not count:

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 DECOMPRESSED_BYTES_MAX: Final = 4 * limits.BATCH_BYTES_MAX
 """Clients limit a batch by its compressed size, so its records may be several times as large."""
 STORED_BYTES_MAX: Final = 256 * limits.MIB
-"""What readers decompress. Release 0.2 has stored batches of Kafka clients without a limit."""
+"""The most bytes that readers decompress. Release 0.2 has stored batches of Kafka clients without a
+limit."""
 
 CODEC_OF_NAME: Final = {"none": 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
 CODEC_NONE: Final = 0

@@ -46,7 +46,11 @@ class _Walk:
         if places.keys() == {None}:
             items = self.types(places[None])
             return [items] if items else None
-        fields = {name: self.types(own) for name, own in places.items() if name is not None}
+        fields = {
+            name: self.types(field_schema)
+            for name, field_schema in places.items()
+            if name is not None
+        }
         return {name: types for name, types in fields.items() if types} or None
 
     def _members(self, schema: Any, way: tuple[str, ...]) -> Iterator[_Part]:
@@ -131,7 +135,9 @@ def of_change(envelope: Any) -> dict[str, Column]:
             if tag in _TAGS
         }
         declared = envelope.get("declared", {}).items()
-        return tagged | {name: own for name, text in declared if (own := _column(text, names))}
+        return tagged | {
+            name: column for name, text in declared if (column := _column(text, names))
+        }
     except (LookupError, TypeError, AttributeError):
         return {}
 

@@ -148,7 +148,7 @@ class TopicInfo:
 
     @property
     def identity(self) -> LogId:
-        """The first log, which tells this topic from earlier and later ones of its name."""
+        """The first log, which distinguishes this topic from earlier and later ones of its name."""
         return self.partitions[0].log_id
 
     def leader_epoch(self, term: int) -> int:

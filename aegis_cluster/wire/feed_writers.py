@@ -74,7 +74,7 @@ def catalog_note(writer: str) -> CatalogNote | None:
 
 
 def notes_after(partition: FeedPosition) -> str:
-    """What the next connector keeps behind its name."""
+    """Return the notes that the next connector keeps behind its name."""
     notes = "~{}.{}".format(*inherited_at(partition))
     restored = restored_of(partition.writer)
     return notes if restored is None else restored.with_writer(notes)

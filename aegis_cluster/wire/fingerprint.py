@@ -1,4 +1,5 @@
-"""Fingerprints, which tell a frame from one with the same offsets in another history of its log.
+"""Fingerprints, which distinguish a frame from one with the same offsets in another history of its
+log.
 
 A restore, a recovery or a disk's snapshot takes a log back, and offsets and terms then repeat.
 A fingerprint is a number of 63 bits, so it fits a column of any database:

@@ -48,7 +48,7 @@ _BATCH_OFFSETS_MAX: Final = 2**31 - 1
 
 
 class Gap(NamedTuple):
-    """What a gap has beside its header."""
+    """The fields that a gap has beside its header."""
 
     first: LogIndex
     chain_before: bytes

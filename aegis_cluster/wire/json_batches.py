@@ -63,7 +63,7 @@ def read_all(texts: Sequence[bytes], fields: frozenset[str] | None = None) -> li
 
 
 def _are_text(texts: Sequence[bytes]) -> bool:
-    """Raises `ValueError` unless all are UTF-8."""
+    """Check the encoding of texts. Raises `ValueError` unless all are UTF-8."""
     joined = b"\0".join(texts)
     return joined.isascii() or bool(joined.decode())
 
@@ -74,6 +74,8 @@ def _reader_of(fields: frozenset[str]) -> Callable[[bytes], Any]:
         typed_dict: Any = TypedDict
         return msgspec.json.Decoder(typed_dict("Some", dict.fromkeys(fields, Any))).decode
     names = {f"field_{number}": name for number, name in enumerate(sorted(fields))}
-    own = {"getters": {name: attrgetter(attribute) for attribute, name in names.items()}}
-    kind = msgspec.defstruct("Some", list(names), bases=(Fields,), rename=names, namespace=own)
+    attributes = {"getters": {name: attrgetter(attribute) for attribute, name in names.items()}}
+    kind = msgspec.defstruct(
+        "Some", list(names), bases=(Fields,), rename=names, namespace=attributes
+    )
     return msgspec.json.Decoder(kind).decode

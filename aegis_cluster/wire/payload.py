@@ -78,7 +78,7 @@ _reader: Final = READ_STORED.get
 
 
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a writer says about its JSON.
+    """A writer's declaration of the types in its JSON.
 
     values: the `Types` that every reader gets back.
     model: these and those of models' fields, which stay text for readers without a type.
@@ -376,11 +376,11 @@ def decode_payloads(
 
 def distinct_headers(headers: Sequence[Any]) -> Sequence[Any]:
     """Return the headers of many records, without those that repeat the ones before them."""
-    return [own for own, _ in groupby(headers)]
+    return [run for run, _ in groupby(headers)]
 
 
 def _has_header(headers: Sequence[Any], wanted: str) -> bool:
-    return wanted in [name for own, _ in groupby(filter(None, headers)) for name, _ in own]
+    return wanted in [name for run, _ in groupby(filter(None, headers)) for name, _ in run]
 
 
 def _is_plain_json(headers: Sequence[Header]) -> bool:

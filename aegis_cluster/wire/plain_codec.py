@@ -51,7 +51,7 @@ _MASK32: Final = 2**32 - 1
 _MASK64: Final = 2**64 - 1
 _SIGN64: Final = 2**63
 _ANY_BITS: Final = 70
-"""What the ten bytes of the longest varint hold."""
+"""The bits that the ten bytes of the longest varint hold."""
 _words: Final = Struct("<I").iter_unpack
 _write_json: Final = msgspec.json.Encoder().encode
 

@@ -52,7 +52,7 @@ class Encoded(msgspec.Struct, frozen=True):
 
 
 class Summary(NamedTuple):
-    """What the records of a client's batch have in them.
+    """A summary of the records in a client's batch.
 
     largest: the bytes of the largest record, without its length.
     is_usual: their offsets are 0, 1, 2, …, and what is missing has the length -1.

@@ -1,4 +1,4 @@
-"""What a user may see of a consumer's reports. Nodes and gateways decide alike.
+"""Decides which parts of a consumer's reports a user may see. Nodes and gateways decide alike.
 
 The rule it protects: the text of an error may quote a message, so it needs `read`.
 """

@@ -32,7 +32,7 @@ _Ms = Annotated[int, msgspec.Meta(ge=0, le=2**47)]
 
 
 class Terms(msgspec.Struct, frozen=True, array_like=True):
-    """What a task asks of its worker.
+    """The options that a task sets for its worker.
 
     name: the end of its ID; "" if that is its position.
     expires_ms: no attempt begins from this time of day on.

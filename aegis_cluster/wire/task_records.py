@@ -203,7 +203,7 @@ class ValueKind(StrEnum):
 
 
 class Value(TaskRecord, gc=False):
-    """What a program has stored under an ID.
+    """A value that a program has stored under an ID.
 
     version: that of its row; 0 for a new value.
     """

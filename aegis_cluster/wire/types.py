@@ -31,7 +31,7 @@ items, or of all values of an object; a dict with the types of some fields, or o
 their index; None: nowhere."""
 
 Key: TypeAlias = str | bytes | UUID | Decimal | date | time | timedelta | None
-"""What can be published as a key. Readers get text for all but bytes."""
+"""The types that can be published as a key. Readers get text for all but bytes."""
 
 PLACEHOLDER: Final = "__debezium_unavailable_value"
 
@@ -65,10 +65,10 @@ class TypedText(str):
     place: int
 
     def __new__(cls, text: str, kind: str = "", place: int = 0) -> Self:
-        made = super().__new__(cls, text)
-        made.type = kind
-        made.place = place
-        return made
+        instance = super().__new__(cls, text)
+        instance.type = kind
+        instance.place = place
+        return instance
 
 
 class ValueType(NamedTuple):
@@ -195,7 +195,7 @@ def types_of(value: Any, of_item: Callable[[Any], Types] = type_name) -> Types:
         with suppress(_Mixed):
             return _shared([value], of_item)
     places = _places(value)
-    return {name: own for name, key in places if (own := types_of(value[key], of_item))} or None
+    return {name: types for name, key in places if (types := types_of(value[key], of_item))} or None
 
 
 def _shared(values: Iterable[Any], of_item: Callable[[Any], Types]) -> Types:
@@ -210,7 +210,9 @@ def _shared(values: Iterable[Any], of_item: Callable[[Any], Types]) -> Types:
         columns: dict[str, list[Any]] = {}
         for name, item in chain.from_iterable(value.items() for value in present):
             columns.setdefault(name, []).append(item)
-        return {name: own for name in columns if (own := _shared(columns[name], of_item))} or None
+        return {
+            name: shared for name in columns if (shared := _shared(columns[name], of_item))
+        } or None
     first = of_item(present[0])
     if any(isinstance(value, _NESTED) or of_item(value) != first for value in present):
         raise _Mixed

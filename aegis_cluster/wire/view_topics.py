@@ -27,7 +27,7 @@ def header_of(columns: Sequence[tuple[str, str]]) -> bytes:
 
 
 def columns_in(header: bytes) -> list[tuple[str, str]]:
-    """Raises `msgspec.DecodeError`."""
+    """Return the names and types of the columns in a header. Raises `msgspec.DecodeError`."""
     return msgspec.json.decode(header, type=list[tuple[str, str]])
 
 

@@ -95,7 +95,7 @@ def batch(*values: bytes, producer: tuple[int, int, int] | None = None) -> bytes
 
 
 def records_of(frames: Part) -> list[Record]:
-    """Returns the records in the data frames of a fetch reply."""
+    """Return the records in the data frames of a fetch reply."""
     data = bytes(frames)
     return [
         record

@@ -60,7 +60,7 @@ class Feed:
 
 
 def stored(host: Host, log_id: int) -> dict[int, tuple[bytes | None, bytes | None]]:
-    """Returns key and value by offset from the files of one replica."""
+    """Return key and value by offset from the files of one replica."""
     host.alive.store.rounds.write_behind()
     log = host.partition(log_id).log
     found: dict[int, tuple[bytes | None, bytes | None]] = {}
@@ -81,7 +81,7 @@ def values(host: Host, log_id: int) -> dict[bytes | None, bytes]:
 
 
 def has_compacted(host: Host, log_id: int) -> bool:
-    """Returns whether all closed segments are compacted."""
+    """Whether all closed segments are compacted."""
     partition = host.partition(log_id)
     report = host.alive.compaction.report(partition)
     closed = partition.log.segments[-1].header.before.offset
@@ -138,7 +138,7 @@ def test_every_replica_keeps_the_latest_record_of_each_key() -> None:
 
 
 def slowly_written(configs: dict[str, str], count: int = 6) -> tuple[Cluster, int]:
-    """Returns a topic with Kafka's configs, to which one key was written every two seconds."""
+    """Return a topic with Kafka's configs, to which one key was written every two seconds."""
     cluster = Cluster()
     finalize(cluster)
     settings = replace(COMPACTED, kafka_configs=tuple(sorted(configs.items())))
@@ -329,7 +329,7 @@ def test_a_table_is_compacted_with_less_room_than_a_copy_of_it_takes(monkeypatch
     for number in range(130):
         feed.put(b"%d" % number, VALUE)
     cluster.until(all_have(cluster, log_id), "the first pass")
-    monkeypatch.setattr(compaction.Compaction, "_room", lambda *_: 2 * SMALL.segment_bytes)
+    monkeypatch.setattr(compaction.Compaction, "_usable_space", lambda *_: 2 * SMALL.segment_bytes)
     monkeypatch.setattr(compaction, "WAITED_MS", 0)
     for number in (*range(0, 130, 10), *range(130, 160)):  # every old segment changes
         feed.put(b"%d" % number, b"new" + VALUE)

@@ -70,7 +70,7 @@ class World:
         self._number = 0
 
     def requests(self) -> list[tuple[Api, list[Any], list[bytes]]]:
-        """Returns requests that differ from all earlier ones, so that none counts as a repeat."""
+        """Return requests that differ from all earlier ones, so that none counts as a repeat."""
         self._number += 1
         new, data = self._number, batch(b"x")
         log, events, feed = self.logs.values()

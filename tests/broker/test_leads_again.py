@@ -91,7 +91,7 @@ def a_topic() -> Write:
 
 
 def of_the_clusters_own(topic: str, name: str) -> tuple[Cluster, int]:
-    """Returns a cluster with this internal topic, and the log that is responsible for `name`."""
+    """Return a cluster with this internal topic, and the log that is responsible for `name`."""
     cluster = Cluster()
     cluster.topic()
     assert Client(cluster, cluster.elect()).ask(Api.INTERNAL_TOPIC, [topic]).code == 0

@@ -173,7 +173,7 @@ EXCHANGES = [
 
 
 def grown(exchange: Callable[[Cluster, int], None]) -> dict[str, tuple[int, int]]:
-    """Returns the containers that have grown after more of these exchanges, once all is quiet."""
+    """Return the containers that have grown after more of these exchanges, once all is quiet."""
     cluster = Cluster()
     cluster.topic()
     asker = Client(cluster, cluster.elect())

@@ -1,4 +1,4 @@
-"""What a shard holds stays within its pools, however much its clients ask for or write."""
+"""Tests what a shard holds stays within its pools, however much its clients ask for or write."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a part registers is handled, run and reported."""
+"""Tests what a part registers is handled, run and reported."""
 
 from __future__ import annotations
 

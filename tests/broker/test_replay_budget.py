@@ -1,4 +1,4 @@
-"""What a shard applies again at its start is bounded for all its replicas together."""
+"""Tests what a shard applies again at its start is bounded for all its replicas together."""
 
 from __future__ import annotations
 

@@ -256,7 +256,7 @@ def test_readers_behind_the_start_of_the_metadata_log_get_a_snapshot() -> None:
 
 
 def chunks_of(cluster: Cluster, host: Host, log_id: int) -> list[bytes]:
-    """Returns all chunks of a snapshot. All but the first are requested twice."""
+    """Return all chunks of a snapshot. All but the first are requested twice."""
     server = host.alive.snapshot_server
     found: list[bytes] = []
     capture = 0

@@ -122,7 +122,7 @@ def until(
 
 
 def is_let_in(node: Node, listener: Listener, own: KeyPair, server: KeyPair | None = None) -> bool:
-    """Returns whether a client with this key pair gets an answer at this listener."""
+    """Whether a client with this key pair gets an answer at this listener."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     dealer = context.socket(zmq.DEALER)
     dealer.set(zmq.LINGER, 0)

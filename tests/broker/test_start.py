@@ -1,4 +1,4 @@
-"""What a shard says just after its start."""
+"""Tests what a shard says just after its start."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ class Log:
         return decision.error
 
     def mark(self, *, producer: int = 7, epoch: int = 1, committed: bool = True) -> bool:
-        """Returns whether the marker was appended, and was not there already."""
+        """Whether the marker was appended, and was not there already."""
         marker = Marker(producer, epoch, committed, 3)
         if self.table.decide_marker(marker) is not None:
             return False

@@ -72,7 +72,7 @@ class Trouble:
             self.cluster.kill(self.down)
 
     def victim(self) -> Host:
-        """Returns the host with the bad disk until it has recovered, then any host."""
+        """Return the host with the bad disk until it has recovered, then any host."""
         if self.sick is not None and not self.is_well():
             return self.sick
         self.sick = None

@@ -1,4 +1,4 @@
-"""What the table and its followers keep up step by step equals a computation from scratch."""
+"""Tests what the table and its followers keep up step by step equals a computation from scratch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the processes of a node read about its shards."""
+"""Tests what the processes of a node read about its shards."""
 
 import os
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""These tables test the pure functions that plan syncs and replay the journal."""
+"""Tables that test the pure functions that plan syncs and replay the journal."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""These tests cover look-ups and reads in a log, its tail cache, sparse index and file handles."""
+"""Tests of look-ups and reads in a log, its tail cache, sparse index and file handles."""
 
 from __future__ import annotations
 

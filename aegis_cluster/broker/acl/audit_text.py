@@ -69,7 +69,7 @@ def _details(request: Request[Any]) -> list[str]:
 
 
 def _parts(request: Request[Any]) -> list[str]:
-    """Only plain names and numbers are told, because other fields may hold secrets."""
+    """Only plain names and numbers are logged, because other fields may hold secrets."""
     if isinstance(request, ChangeRules):
         parts = [f"added {rule}" for rule in request.added]
         parts += [f"removed {rule}" for rule in request.removed]

@@ -2,7 +2,7 @@
 
 A caller is the owner of the connection's key. A node's own keys are trusted: that of its operator,
 and those of all gateways, which decide for their clients themselves, or name them. Without keys,
-nothing tells one client from another, so all are trusted.
+nothing distinguishes one client from another, so all are trusted.
 
 The rule it protects: no handler gets a request whose needs are not declared and met.
 """
@@ -84,7 +84,7 @@ class Authorization:
         self._later: set[LogId] = set()
         """The logs of delayed messages, whose batches count as written to their own topics."""
         self._allowed: set[tuple[Caller, Operation, Kind, object]] = set()
-        """What the rules were found to allow, since the metadata has last changed."""
+        """Accesses that the rules have allowed since the metadata has last changed."""
         self._waiting: dict[Exchange, Request[Any]] = {}
         env.parts.authorization = self
         env.parts.register(

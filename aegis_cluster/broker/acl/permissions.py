@@ -1,4 +1,5 @@
-"""What each request of a client needs. A request without an entry here is refused to all users.
+"""The permissions that each request of a client needs. A request without an entry here is refused
+to all users.
 
 The rule it protects: a partition is judged by its log, never by a name that the request claims.
 """

@@ -28,7 +28,8 @@ KEPT_MAX: Final = 20_000
 
 
 class Owners:
-    """What one shard has learnt from the coordinators of transactions."""
+    """The owners of producer ids that one shard has learnt from the coordinators of
+    transactions."""
 
     def __init__(self, env: Environment) -> None:
         self._env = env

@@ -28,7 +28,7 @@ _REDACTED: Final = "The details are for users who may see all topics."
 
 
 class Visibility(NamedTuple):
-    """What one caller may see."""
+    """The resources that one caller may see."""
 
     authorizer: Authorizer
     caller: Caller
@@ -70,7 +70,7 @@ def group(visibility: Visibility, reply: of_groups.GroupState) -> None:
 
 
 def described_groups(visibility: Visibility, reply: of_groups.DescribedGroups) -> None:
-    """Its handler has left out the groups that are hidden."""
+    """Filter the groups' contents. The handler has already left out the hidden groups."""
     for row in reply.groups:
         group(visibility, row.state)
         positions(visibility, row.offsets)

@@ -79,7 +79,7 @@ class AclRequests:
         return {key.user for key in keys_of(self._env) if key.state == "active"}
 
     def report(self) -> list[dict[str, Any]]:
-        """Tell if the last administrator's key was withdrawn, which a node cannot refuse."""
+        """Warn if the last administrator's key was withdrawn, which a node cannot refuse."""
         env = self._env
         acls = self._env.table.acls
         if acls.mode is not Mode.ENFORCE or env.context.shard or not env.context.client_keys():

@@ -1,4 +1,4 @@
-"""Tells the Kafka gateways of other nodes whether this node's gateway works.
+"""Reports to the Kafka gateways of other nodes whether this node's gateway works.
 
 The idea: the kernel accepts connections for a gateway that is paused or stuck, so only its loop can
 show that it works. It calls the first shard once a second. If those calls stop, the other gateways

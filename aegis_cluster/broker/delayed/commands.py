@@ -1,4 +1,5 @@
-"""What the logs of `__later+` hold beside the clients' `Schedule` records and transaction markers.
+"""The commands that the logs of `__later+` hold beside the clients' `Schedule` records and
+transaction markers.
 
 A message is named by the offset of its `Schedule`. Its *target* is the first log of its topic,
 which no other topic ever has, not even one of the same name.

@@ -52,10 +52,10 @@ def create_lines(db: sqlite3.Connection, waiting: int) -> None:
 
 def put_in_order(db: sqlite3.Connection, entry: Entry, schedule: Schedule) -> set[int]:
     """Add a stored message to its lines. Returns the partitions of others that were put off."""
-    own = _NO_KEY if schedule.key is None else entry.spread
+    spread = _NO_KEY if schedule.key is None else entry.spread
     own_reach_ms = TOPIC_REACH_MS if schedule.key is None else KEY_REACH_MS
     due = entry.due_ms
-    for line, reach_ms in ((_WHOLE_TOPIC, TOPIC_REACH_MS), (own, own_reach_ms)):
+    for line, reach_ms in ((_WHOLE_TOPIC, TOPIC_REACH_MS), (spread, own_reach_ms)):
         place = entry.target, line, schedule.at_ms, entry.id
         db.execute("INSERT INTO lines (target, line, at, id) VALUES (?, ?, ?, ?)", place)
         for _, before, before_due, _ in db.execute(_BEFORE, place).fetchall():
@@ -65,7 +65,7 @@ def put_in_order(db: sqlite3.Connection, entry: Entry, schedule: Schedule) -> se
         db.execute(_PUT_OFF, (due, entry.id))
     if not schedule.delay_ms:  # or a stream of overdue messages would hold back all others
         return set()
-    return _put_off_later(db, (entry.target, own), (schedule.at_ms, entry.id), due, own_reach_ms)
+    return _put_off_later(db, (entry.target, spread), (schedule.at_ms, entry.id), due, own_reach_ms)
 
 
 def _put_off_later(

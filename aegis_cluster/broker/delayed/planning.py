@@ -29,9 +29,10 @@ BATCH_MESSAGES = 1_000
 BATCH_BYTES: Final = 256 * KIB
 ROUND_MESSAGES: Final = 4_000
 ROUND_BYTES: Final = 2 * MIB
-"""What one round sends, drops or reads at most, so that it takes some tens of milliseconds."""
+"""The most bytes that one round sends, drops or reads, so that a round takes some tens of
+milliseconds."""
 KEEP_BYTES = 128 * KIB
-"""What one round copies to the end of the log."""
+"""The most bytes that one round copies to the end of the log."""
 NEVER: Final = 2**63 - 1
 
 
@@ -46,7 +47,7 @@ class Route(NamedTuple):
 
 
 class RoundInputs(NamedTuple):
-    """What the scheduler knows at the start of a round.
+    """The scheduler's state at the start of a round.
 
     routes: lacks targets that are new.
     arrived: the logs whose outbox batches are committed there.

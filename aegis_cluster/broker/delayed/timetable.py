@@ -113,7 +113,7 @@ CREATE TRIGGER changed AFTER UPDATE OF state ON messages
 _STAGED_INDEX: Final = (
     f"CREATE INDEX IF NOT EXISTS staged ON messages (target) WHERE state = {STAGED}"
 )
-"""It is created with the first staged task."""
+"""The table is created with the first staged task."""
 _ENTRIES: Final = """SELECT id, stored, target, topic, due, spread, state, schedule, log, term,
     frame, doubted, least, crc FROM messages JOIN targets USING (target) WHERE"""
 _WAITING_FOR: Final = f"state = {WAITING} AND target = ? AND partition = ?"
@@ -320,18 +320,21 @@ class Timetable:
 
     def _end_transaction(self, db: sqlite3.Connection, batch: memoryview) -> None:
         marker = decode_marker(batch)
-        its = f"WHERE state = {OPEN} AND producer = ?"
+        of_producer = f"WHERE state = {OPEN} AND producer = ?"
         producer = (marker.producer_id,)
         if marker.committed:
             db.execute(
-                f"UPDATE messages SET state = {STAGED} {its} AND spread = {STAGED_SPREAD}", producer
+                f"UPDATE messages SET state = {STAGED} {of_producer} AND spread = {STAGED_SPREAD}",
+                producer,
             )
             self._touched.update(
-                db.execute(f"SELECT target, partition FROM messages {its}", producer)
+                db.execute(f"SELECT target, partition FROM messages {of_producer}", producer)
             )
-            db.execute(f"UPDATE messages SET state = {WAITING} {its}", producer)
+            db.execute(f"UPDATE messages SET state = {WAITING} {of_producer}", producer)
         else:
-            db.execute(f"UPDATE messages SET state = {CANCELLED}, schedule = x'' {its}", producer)
+            db.execute(
+                f"UPDATE messages SET state = {CANCELLED}, schedule = x'' {of_producer}", producer
+            )
 
     def _decided(
         self,

@@ -59,7 +59,8 @@ class Committed:
         self.hiding: DiskDict[str, Hiding] = DiskDict(
             backing, key_of_name, _hiding, cache_share=1 / 8
         )
-        """What follows from the two for compaction, for each stream that has hidden anything."""
+        """The events that compaction may remove, by state and settings, for each stream that has
+        hidden anything."""
         self.known = KnownIds(backing, remembered)
         self.prepared: dict[ProducerId, Prepared] = {}
         """The prepared appends of open transactions, by producer."""

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.events.backing import Backing
 
 _MERGED_ROWS_MAX: Final = 4_096
-"""These runs soon expire as a whole, so they are only merged to have fewer files."""
+"""Runs of ids soon expire as a whole, so they are only merged to have fewer files."""
 _READ_ROWS: Final = 1_024
 
 

@@ -115,7 +115,7 @@ class Reads:
 def _fill(result: list[Any], wanted: Wanted, found: StreamFrames, kept_from: int) -> None:
     spans = found.spans
     result[_SPANS] = [
-        [one.first, one.count, one.offset] for one in spans if one.offset >= kept_from
+        [span.first, span.count, span.offset] for span in spans if span.offset >= kept_from
     ]
     if found.complete:
         return

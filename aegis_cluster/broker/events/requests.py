@@ -83,7 +83,7 @@ _SWITCHES: Final = frozenset({DELETED, TOMBSTONE})
 
 @dataclass(slots=True, eq=False)
 class _Led:
-    """What this shard keeps for one term in which it leads a partition."""
+    """The state that this shard keeps for one term in which it leads a partition."""
 
     sequencer: Sequencer
     recent: RecentSpans

@@ -50,7 +50,8 @@ NOTHING_SET: Final = StreamSettings()
 
 
 class Hiding(NamedTuple):
-    """What compaction may remove of one stream; `storage/compaction/rules.py` reads these rows.
+    """The events of one stream that compaction may remove; `storage/compaction/rules.py` reads
+    these rows.
 
     below: the first version that is shown.
     """
@@ -81,7 +82,8 @@ class Known(NamedTuple):
 
 
 class Prepared(NamedTuple):
-    """What one transaction has appended here, in one frame. Streams without ids are conditions."""
+    """The events that one transaction has appended here, in one frame. Streams without ids are
+    conditions."""
 
     streams: tuple[StreamEvents, ...]
     index: LogIndex  # type: ignore[assignment]  # hides tuple.index

@@ -28,7 +28,7 @@ PRAGMA synchronous = NORMAL; PRAGMA cache_size = -{CACHE_KIB};
 CREATE TABLE IF NOT EXISTS chains (grp INTEGER PRIMARY KEY, frame INTEGER, chain BLOB);
 """
 """A read by prefix cannot notice a missing stream. So SQLite syncs at its checkpoints, and `chains`
-tells which history of a log was indexed. Files of earlier releases lack that table."""
+records which history of a log was indexed. Files of earlier releases lack that table."""
 FRAMES_AT_ONCE = 10_000
 _NAMES: Final = "grp = :log AND stream >= :low AND stream < :high"
 _TABLES: Final = """

@@ -142,7 +142,7 @@ class FeedTable(StateMachine):
         return ()
 
     def restored(self, restore: Restore) -> bytes | None:
-        """Tell connectors and mirrors that their databases may be further than this partition."""
+        """Notify connectors and mirrors that their databases may be further than this partition."""
         point = self.committed
         writer = Restored(point.position, restore.offset).with_writer("")
         return None if point == FeedPoint() else point._replace(writer=writer).encode()

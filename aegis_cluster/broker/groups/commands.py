@@ -72,7 +72,7 @@ class Position(NamedTuple):
 
 
 class Note(NamedTuple):
-    """What a Kafka client stores with an offset."""
+    """The metadata that a Kafka client stores with an offset."""
 
     leader_epoch: int
     text: str

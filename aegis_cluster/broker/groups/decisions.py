@@ -139,7 +139,7 @@ def beat(
 ) -> Decision:
     """Decide on a heartbeat.
 
-    is_alive: tells whether the process of a member is still alive.
+    is_alive: returns whether the process of a member is still alive.
     seen: the last reports of this member, and of the others that are waiting for changes.
 
     Raises `MemberFenced`, `MemberInUse`, `NotReady`, `Throttled`.

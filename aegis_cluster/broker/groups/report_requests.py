@@ -66,7 +66,7 @@ class ReportRequests:
         return None
 
     def _tend(self) -> None:
-        for coordinator in (it for it in self._coordinators if it.is_current):
+        for coordinator in (known for known in self._coordinators if known.is_current):
             if old := coordinator.reports.forget_leftovers(self._env.table.topics.__contains__):
                 with suppress(Refused):  # the next coordinator finds them again
                     coordinator.write(old)

@@ -2,7 +2,7 @@
 
 The idea: reports are frequent, so they stay in the coordinator's memory, by connection. The log
 gets one summary of each consumer when its state changes, and every `STORE_MS` while it works. So a
-consumer that never returns stays known, and the next coordinator can tell for how long it is away.
+consumer that never returns stays known, and the next coordinator knows for how long it is away.
 
 The rule it protects: a process counts as running only while it says so.
 """
@@ -148,8 +148,12 @@ class Reports:
     def forget_group(self, group: str) -> list[DropReport]:
         if group not in self._anchors:
             return []
-        subjects = [it for it in self._consumers if it.kind in IN_GROUP and it.name == group]
-        return [command for it in subjects if (command := self._drop(it))]
+        subjects = [
+            subject
+            for subject in self._consumers
+            if subject.kind in IN_GROUP and subject.name == group
+        ]
+        return [command for subject in subjects if (command := self._drop(subject))]
 
     def forget_leftovers(self, exists: Callable[[str], bool]) -> list[DropReport]:
         """Return the commands that drop the reports of consumers which are gone. It searches
@@ -162,12 +166,15 @@ class Reports:
         self._searched_ms = self._time.now()
         old = [
             subject
-            for subject, it in self._consumers.items()
+            for subject, consumer in self._consumers.items()
             if (
-                (it.last is None and not it.outputs)
+                (consumer.last is None and not consumer.outputs)
                 or (subject.topic and not exists(subject.topic))
             )
-            and self._time.age(max(it.fault_ms, it.last.heard_ms if it.last else 0)) > LEFTOVER_MS
+            and self._time.age(
+                max(consumer.fault_ms, consumer.last.heard_ms if consumer.last else 0)
+            )
+            > LEFTOVER_MS
         ]
         return [command for subject in old if (command := self._drop(subject))]
 
@@ -233,9 +240,13 @@ class Reports:
 
     def _alive(self, consumer: _Consumer) -> list[_Process]:
         age = self._time.age
-        for origin in [o for o, it in consumer.processes.items() if age(it.heard_ms) > DEAD_MS]:
+        for origin in [
+            o for o, process in consumer.processes.items() if age(process.heard_ms) > DEAD_MS
+        ]:
             del consumer.processes[origin]
-        return [it for it in consumer.processes.values() if age(it.heard_ms) <= SILENT_MS]
+        return [
+            process for process in consumer.processes.values() if age(process.heard_ms) <= SILENT_MS
+        ]
 
     def _shown(self, consumer: _Consumer) -> _Process | None:
         if alive := self._alive(consumer):

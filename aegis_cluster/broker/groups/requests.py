@@ -106,18 +106,18 @@ class GroupRequests(Coordinators[GroupCoordinator]):
 
     def _has_state(self, group: str) -> bool:
         """Whether it is the group of a processor with state, which would count its input twice."""
-        own = (name for name in self._env.table.topics if name.startswith(f"{group}."))
-        return any(".changelog" in name for name in own)
+        of_group = (name for name in self._env.table.topics if name.startswith(f"{group}."))
+        return any(".changelog" in name for name in of_group)
 
     def make(self, partition: Partition, clients_are_gone: bool) -> GroupCoordinator:
-        made = GroupCoordinator(
+        coordinator = GroupCoordinator(
             partition,
             now_ms=self._env.now_ms,
             members_are_dead=clients_are_gone,
             retention_ms=self._env.context.group_retention_ms,
         )
-        made.topics_are(self._topics)
-        return made
+        coordinator.topics_are(self._topics)
+        return coordinator
 
     @property
     def _node(self) -> int:

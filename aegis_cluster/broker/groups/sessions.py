@@ -35,7 +35,7 @@ class Session:
     deadline_ms: the process counts as dead if it is silent until then.
     seen: its last report; None if this coordinator has not heard from it.
     exchange: its heartbeat, which waits for changes until `wait_ms`.
-    revoking_since_ms: when it was told to give up partitions.
+    revoking_since_ms: when it was asked to give up partitions.
     unacknowledged: see `Beat`.
     """
 

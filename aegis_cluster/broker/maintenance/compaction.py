@@ -96,13 +96,13 @@ def compact_here(store: ShardStore, job: CompactionJob) -> CompactionResult | No
 
 
 class Passed(NamedTuple):
-    """What the last pass of a replica has left; see `CompactionResult`."""
+    """The outcome of a replica's last pass; see `CompactionResult`."""
 
     clean_to: RecordOffset
     last_tombstone: int | None
     unsettled_bytes: int
     settled: Settled
-    """What was settled when it began."""
+    """The settled state at the beginning of the pass."""
     last_index: LogIndex
     """The end of the segments that it could rewrite."""
     at_ms: int
@@ -165,9 +165,9 @@ class Compaction:
         self._queued: set[LogId] = set()
         """The replicas to look at, as soon as no pass runs."""
         self._watched: set[LogId] = set()
-        """Those that have closed segments and do not rest. Every check looks at them."""
+        """The replicas that have closed segments and do not rest. Every check looks at them."""
         self._resting: dict[LogId, LogIndex] = {}
-        """Those that have nothing to do until they apply a frame after this one."""
+        """The replicas that have nothing to do until they apply a frame after this one."""
         self._busy = False
         self._count = 0
         self._is_full = False
@@ -189,9 +189,7 @@ class Compaction:
         self._is_full = self._env.store.space.is_full
         if self._is_full and not was_full:
             for state in self._states.values():
-                state.not_before_ms = (
-                    0  # a pass that lacked space gets more now; see `_usable_space`
-                )
+                state.not_before_ms = 0  # a pass that lacked space gets more now
         for partition in self._rotation.due(everyone=self._is_full, also=self._watched):
             rests = self._resting.get(partition.log_id) == partition.applied
             if not rests and self._settings(partition) is not None:
@@ -638,7 +636,7 @@ class Compaction:
 
 
 def has_old_terms(partition: Partition) -> bool:
-    """Whether Raft still tells several terms apart in the closed segments."""
+    """Whether Raft still distinguishes several terms in the closed segments."""
     terms = partition.replica.log
     closed = partition.log.segments[-1].header.before
     return closed.index >= terms.first_index and terms.term_at(terms.first_index) < closed.term

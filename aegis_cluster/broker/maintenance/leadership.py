@@ -40,7 +40,7 @@ SLOW_FOR_MS: Final = 3_000
 HANDOVERS_MAX: Final = 20
 """The limit for one check, so that a node does not get hundreds of partitions at once."""
 ORDERED_HANDOVERS_MAX: Final = 200
-"""The same while an operator waits for them."""
+"""The limit on handovers while an operator waits for them."""
 STEP_DOWN_MS: Final = 3_000
 STOPPING: Final = "it is about to stop"
 

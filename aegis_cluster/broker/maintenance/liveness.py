@@ -1,4 +1,4 @@
-"""Tells which other shards work, which are stuck, and which are only busy.
+"""Detects which other shards work, which are stuck, and which are only busy.
 
 The idea: an open connection proves nothing, because other threads answer its pings. So each shard's
 own loop sends its state to all linked shards once a second, and their loops reply. A shard that
@@ -39,7 +39,7 @@ COUNTED_MS_MAX: Final = 400
 """No more of the time between two looks counts, since our own pause says nothing about others."""
 ANNOUNCE_EVERY_MS: Final = 1_000
 ANNOUNCE_OFTEN_EVERY_MS: Final = 250
-"""The same for a shard that is busy, or suspects packet loss."""
+"""The interval of announcements for a shard that is busy, or suspects packet loss."""
 LATE_MS: Final = RAFT_TICK_MS
 LATE_AGAIN_MS: Final = 3_000
 """One late tick is a pause. Another one within this time shows overload."""
@@ -58,7 +58,7 @@ class Replicas(Protocol):
 
 
 class Liveness:
-    """What one shard knows about the loops of the others, and tells them about its own."""
+    """Tracks the event loops of the other shards, and announces the state of this shard's loop."""
 
     def __init__(self, env: Environment, replicas: Replicas, disks: Disks) -> None:
         self._env = env

@@ -73,8 +73,8 @@ class Settling:
         if not versions.may_write(versions.SETTLED, env.table.release):
             return
         led = {
-            partition.log_id: (partition, own)
-            for partition, own in self._compaction.passed()
+            partition.log_id: (partition, local_pass)
+            for partition, local_pass in self._compaction.passed()
             if partition.serving
         }
         self._asked_ms = {
@@ -91,12 +91,12 @@ class Settling:
             elif self._may_ask(partition):
                 self._ask(partition, own)
 
-    def _timed(self, partition: Partition, settled: Settled, own: Passed) -> Settled:
+    def _timed(self, partition: Partition, settled: Settled, local_pass: Passed) -> Settled:
         topic = self._env.topic_of(partition.log_id)
         if topic is None:
             return settled
         kept_ms = topic.settings.tombstone_retention_ms
-        return settled.timed(own.last_tombstone, partition.time, kept_ms)
+        return settled.timed(local_pass.last_tombstone, partition.time, kept_ms)
 
     def _may_ask(self, partition: Partition) -> bool:
         """Whether all members can answer. The longer they lag, the less often they are asked."""
@@ -110,14 +110,14 @@ class Settling:
         self._asked_ms[partition.log_id] = (first_ms, now_ms)
         return True
 
-    def _ask(self, partition: Partition, own: Passed) -> None:
+    def _ask(self, partition: Partition, local_pass: Passed) -> None:
         env = self._env
         replica = partition.replica
         self._busy.add(partition.log_id)
         poll = _Poll(partition, replica.term, replica.membership_index)
         members = replica.membership.members
         for member in members:
-            request = AskCompacted(partition.log_id, member.incarnation, own.clean_to)
+            request = AskCompacted(partition.log_id, member.incarnation, local_pass.clean_to)
             answered = partial(self._answered, poll, member, len(members))
             env.call(
                 env.shard_of(member.node, partition.log_id),
@@ -166,8 +166,10 @@ class Settling:
         ends_term = replica.log.term_at(new.held) > replica.log.term_at(replica.log.first_index)
         if new.clean_to > old.clean_to or ends_term:
             self._asked_ms.pop(partition.log_id, None)
-            own = self._compaction.last_pass(partition)
-            self._write(partition, new if own is None else self._timed(partition, new, own))
+            local_pass = self._compaction.last_pass(partition)
+            self._write(
+                partition, new if local_pass is None else self._timed(partition, new, local_pass)
+            )
 
     def _write(self, partition: Partition, settled: Settled) -> None:
         try:

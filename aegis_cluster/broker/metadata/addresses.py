@@ -1,6 +1,6 @@
 """Keeps this shard linked to all nodes of its cluster, wherever they are now.
 
-The idea: a shard tells its address to each node that it gets a link to, and is told where that node
+The idea: a shard sends its address to each node that it gets a link to, and learns where that node
 reaches the others. While it misses a node, it asks again, and tries the addresses in its own file.
 So one living address is enough to find all, also while there is no controller. The node's first
 shard stores what it knows; see `cluster.address_book`.

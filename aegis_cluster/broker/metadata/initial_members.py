@@ -1,5 +1,4 @@
-"""What a running node says about the initial members of its cluster, also those that never
-started."""
+"""Reports the initial members of a running node's cluster, also those that never started."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def register(env: Environment) -> None:
-    """Tell nodes with empty disks, and `aegis cluster init`, that there is a cluster."""
+    """Inform nodes with empty disks, and `aegis cluster init`, that there is a cluster."""
 
     def answer(exchange: Exchange, _: AskBootstrapStatus | BootstrapCluster) -> None:
         context = env.context

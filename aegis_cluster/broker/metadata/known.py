@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 FETCH_TIMEOUT_MS: Final = 1_000
 BEHIND_MS: Final = 2_000
 NO_PORT: Final = 1
-"""Clients are told this for a node whose address is unknown."""
+"""The address that clients get for a node whose address is unknown."""
 
 
 class Metadata:
@@ -117,8 +117,8 @@ class Metadata:
         self.catch_up()
 
     def heard_of(self, index: int) -> None:
-        """Note that another node has metadata of this index. Nobody may have told the local replica
-        that it is no member any more."""
+        """Note that another node has metadata of this index. Nobody may have informed the local
+        replica that it is no member any more."""
         if (
             self._state_machine is not None
             and self._heard <= self._state_machine.table.index < index

@@ -1,7 +1,7 @@
 """Ends a shard whose node was removed from its cluster.
 
 The idea: a running node reads its removal in the metadata, and goes on for a moment, in which idle
-clients learn of the other nodes from it. A node that was down is told by the first node that it
+clients learn of the other nodes from it. A node that was down is informed by the first node that it
 greets.
 
 The rule it protects: a removed node takes no part in its cluster again.

@@ -266,13 +266,13 @@ class MetadataRequests:
 
         for slot, (api, fields) in enumerate(request.changes):
             single = exchange.request._replace(api=api, fields=fields)
-            own = OwnExchange(single, exchange.client, env.transport, partial(done, slot))
+            inner = OwnExchange(single, exchange.client, env.transport, partial(done, slot))
             try:
-                env.parts.handlers[Api(api)](own)
+                env.parts.handlers[Api(api)](inner)
             except StorageFailed:
                 raise  # not a reply: it ends the process
             except AegisError as error:
-                own.refuse(error)
+                inner.refuse(error)
 
     def _internal_topic(self, exchange: Exchange, request: messages.HaveInternalTopic) -> None:
         name = request.name

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Holdings:
-    """Tells the controller of the logs that are led here, and of what still needs a node."""
+    """Reports to the controller the logs that are led here, and what still needs a node."""
 
     def __init__(self, env: Environment, leadership: Leadership) -> None:
         self._env = env
@@ -95,13 +95,17 @@ class Holdings:
                         names[node].append(str(partition.name))
         for node, logs in sorted(names.items()):
             yield Tie(node, f"{env.context.name} has it as a member of {listed(logs)}")
-        own = env.partitions.get(METADATA_LOG)
-        if own is not None and own.leads:  # no move of the table stands for this log
-            membership = own.replica.membership
+        metadata_replica = env.partitions.get(METADATA_LOG)
+        if (
+            metadata_replica is not None and metadata_replica.leads
+        ):  # no move of the table stands for this log
+            membership = metadata_replica.replica.membership
             for learner in membership.learners:
-                if why := self._why_stuck(own, learner):
+                if why := self._why_stuck(metadata_replica, learner):
                     for node in sorted(nodes.intersection(v.node for v in membership.voters)):
-                        yield Tie(node, f"{own.name} needs a new voter first, and {why}")
+                        yield Tie(
+                            node, f"{metadata_replica.name} needs a new voter first, and {why}"
+                        )
 
     def _leaderships(self) -> list[Tie]:
         env = self._env

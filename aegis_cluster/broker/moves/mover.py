@@ -47,7 +47,7 @@ class Mover:
         self._collector = collector
         self._is_busy = False
         self._intent: object = None
-        """What the plan was made for."""
+        """The operator's intent that the plan was made for."""
         self._forget()
         env.parts.register(jobs=[(EVERY_MS, self.tick)])
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 UNKNOWN: Final = Caller(ANONYMOUS, "", True)
-"""A peer, or a client of a node without keys. Nothing tells these apart, so no rule applies."""
+"""A peer, or a client of a node without keys. Nothing distinguishes these, so no rule applies."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class Share:
     client_max: int
     all_max: int
     client_own: int
-    """What a client that holds nothing can still get when the pool is used up …"""
+    """The bytes that a client which holds nothing can still get when the pool is used up …"""
     all_own: int
     """… as long as all of these shares together stay within this limit."""
 
@@ -48,8 +48,8 @@ class Share:
         The result can be negative.
         """
         common = min(self.client_max - held, self.all_max - total)
-        own = min(self.client_own - held, self.all_max + self.all_own - total)
-        return max(common, own)
+        guaranteed = min(self.client_own - held, self.all_max + self.all_own - total)
+        return max(common, guaranteed)
 
     def times(self, factor: float) -> Share:
         """The limits of a node with less memory. A client still gets enough to be kept busy."""

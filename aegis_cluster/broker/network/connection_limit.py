@@ -1,4 +1,4 @@
-"""Turns clients away when a shard has no descriptors left for them, and tells them why.
+"""Turns clients away when a shard has no descriptors left for them, and sends them the reason.
 
 The idea: a connection above the limit is accepted for a moment, so that its greeting can be
 answered with the reason. Then it is closed, and its client tries again.

@@ -47,7 +47,8 @@ DATA_BYTES: Final = 64 * KIB
 DATA_MS: Final = 1_000
 """A link that carries `DATA_BYTES` within this time gets a connection for heartbeats."""
 KEPT_MS: Final = 30_000
-"""That connection is closed after this time without so much data, since its pings cost CPU time."""
+"""A link's extra connection is closed after this time without so much data, since its pings cost
+CPU time."""
 ALONE_MS: Final = 5_000
 """A link that was lost has no such connection for this time. If only its data does not pass, the
 heartbeats would otherwise keep a leader in office that cannot replicate."""

@@ -23,7 +23,7 @@ RESEND_MS: Final = 180
 AGAIN_MS: Final = 5_000
 """Two delays within this time show loss on the way to a node."""
 LOSSY_MS: Final = 10_000
-"""This node counts as lossy for this time after the last sign of it."""
+"""The time for which a node counts as lossy after the last sign of packet loss."""
 
 
 @dataclass(slots=True)
@@ -37,7 +37,7 @@ class _Way:
 
 
 class PacketLoss:
-    """What the round trips of one shard say about its node."""
+    """Detects a node's packet loss from the round trips of one shard."""
 
     def __init__(self, now_ms: int) -> None:
         self._ways: dict[NodeId, _Way] = {}
@@ -70,6 +70,6 @@ class PacketLoss:
             way.lossy_until_ms = now_ms + AGAIN_MS
         way.delayed_ms = now_ms
         self._suspect_until_ms = now_ms + AGAIN_MS
-        lossy = {other for other, its in self._ways.items() if now_ms < its.lossy_until_ms}
+        lossy = {other for other, route in self._ways.items() if now_ms < route.lossy_until_ms}
         if len(lossy) > sum(other not in lossy for other in linked):
             self._lossy_until_ms = now_ms + LOSSY_MS

@@ -139,7 +139,7 @@ class PlainSockets(Sockets):
         self._queues: dict[Listener, deque[_Line]] = {listener: deque() for listener in endpoints}
         """The connections of each listener with messages, or with something to read."""
         self.peer_queue: deque[_Line] = deque()
-        """The same for our own links."""
+        """The order in which this shard's links to peers are read."""
         self.unread = self._queues
         self._all_queues = [*self._queues.values(), self.peer_queue]
         self._numbers = itertools.count(1)

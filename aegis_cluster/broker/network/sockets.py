@@ -1,4 +1,4 @@
-"""What all sockets of a shard have in common: its listeners, and its links to peers.
+"""The base class for the sockets of a shard: its listeners, and its links to peers.
 
 The idea: a node without keys speaks ZeroMQ's protocol itself (`PlainSockets`). With keys, and
 within a process, libzmq does (`ZeroMQSockets`). The shard's loop sees no difference.
@@ -198,7 +198,7 @@ class Sockets(ABC):
     def clients_gone(self) -> Iterable[tuple[Listener, bytes, bool]]:
         """Return the clients of the control listener that have disconnected since the last call.
 
-        The last value tells whether the client had sent nothing for a while before.
+        The last value is whether the client had sent nothing for a while before.
         """
 
     # ---- upkeep

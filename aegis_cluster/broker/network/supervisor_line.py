@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
 
 ANSWER_MS_MAX: Final = 3_000
-"""This is longer than the view's own timeout."""
+"""The longest wait for an answer, which is longer than the view's own timeout."""
 
 
 class SupervisorLine:
@@ -41,7 +41,7 @@ class SupervisorLine:
         self._asked: dict[int, tuple[int, Exchange]] = {}
         """The deadline and the client of every request, by its number."""
         self.show_life: Callable[[], None] = lambda: None
-        """Tells the supervisor that the loop turns."""
+        """Notifies the supervisor that the loop turns."""
 
     @property
     def is_open(self) -> bool:

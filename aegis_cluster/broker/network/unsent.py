@@ -23,7 +23,7 @@ SWEEP_MS: Final = 20
 
 
 class Mark(Protocol):
-    """Tells whether ZeroMQ has released a buffer."""
+    """Shows whether ZeroMQ has released a buffer."""
 
     @property
     def done(self) -> bool: ...

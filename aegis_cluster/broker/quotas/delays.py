@@ -5,8 +5,9 @@ answer to a single read. A long poll gets no records until there is capacity for
 no memory, and may end empty. A transaction must end within its timeout and holds up readers, so its
 writes do not wait, and the answer to its end waits until they are paid for.
 
-The rule it protects: a quota causes no error. A client is told while its answers wait, and stops
-its deadlines. One of an earlier release cannot, and is answered in time even beyond its quota.
+The rule it protects: a quota causes no error. A client is notified while its answers wait, and
+stops its deadlines. One of an earlier release cannot, and is answered in time even beyond its
+quota.
 """
 
 from __future__ import annotations
@@ -119,7 +120,7 @@ class Delays:
             self.pacer.wait(budget, Turn(size, go, until_ms), env.now_ms)
 
     def notify(self, client: Client, requests: list[int]) -> None:
-        """Tell a client that the answers to these requests wait; none: its long polls do."""
+        """Notify a client that the answers to these requests wait; none: its long polls do."""
         if accepts_delays(client):
             fields = Delayed(requests[: limits.REQUEST_PARTS_MAX])
             notice = encode_reply(Api.QUOTA_LIST, fields, correlation=NOTICE)
@@ -143,7 +144,7 @@ class Delays:
 class _Held:
     """The answers to one connection that wait.
 
-    notice_ms: when it is told next.
+    notice_ms: when the client is notified next.
     """
 
     def __init__(self) -> None:

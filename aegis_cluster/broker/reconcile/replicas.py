@@ -124,7 +124,7 @@ class ReplicaReconciler:
         """Delete the logs of replicas that know of their removal, such as a leader that removed
         itself.
 
-        Other removed replicas are told by the leader, which they may have to look for.
+        Other removed replicas are notified by the leader, which they may have to look for.
         """
         for partition in self._rotation.due():
             replica = partition.replica

@@ -67,7 +67,7 @@ class ProduceCall(Results):
     """
 
     def __init__(self, exchange: Exchange, clients: Clients, count: int) -> None:
-        """Raises `Throttled` if the client has too many bytes pending."""
+        """Begin the call. Raises `Throttled` if the client has too many bytes pending."""
         super().__init__(count, self._answer)
         self.acks = Acks.QUORUM
         self.any_sequence = False
@@ -271,8 +271,8 @@ def _kept_apart(client: Client, batch: bytes, header: BatchHeader) -> tuple[byte
     if user is None or header.producer_id < 0 or header.attributes & TRANSACTIONAL_BIT:
         return batch, header
     digest = sha256(f"{header.producer_id} {user.user}".encode()).digest()
-    own = OWN_IDS_FROM + int.from_bytes(digest[:8]) % OWN_IDS_FROM
-    batch = with_header(batch, header._replace(producer_id=own))
+    derived_id = OWN_IDS_FROM + int.from_bytes(digest[:8]) % OWN_IDS_FROM
+    batch = with_header(batch, header._replace(producer_id=derived_id))
     return batch, batch_header(batch)
 
 

@@ -1,4 +1,5 @@
-"""Tells an operator's command what this shard has, which then chooses the replicas to go on from.
+"""Lists this shard's replicas for an operator's command, which then chooses the replicas to go on
+from.
 
 The rule it protects: frames that are not known to be committed count as if they were. A lost
 majority may have acknowledged them, and a recovery commits them.

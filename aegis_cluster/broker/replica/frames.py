@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 
 class Stamp(Value):
-    """What an appended batch will have once its index is committed."""
+    """The position and time that an appended batch will have once its index is committed."""
 
     index: LogIndex
     base_offset: RecordOffset
@@ -137,9 +137,9 @@ class Frames:
         index = LogIndex(max(index for index in self.received if index <= last))
         theirs = self.received[index].header
         with suppress(Corruption, OffsetOutOfRange):
-            own = decode_header(self._log.read(index, index, 1).data)
-            is_alike = (own.index, own.term) == (theirs.index, theirs.term)
-            if is_alike and own.chain != theirs.chain and own.crc != theirs.crc:
+            stored_header = decode_header(self._log.read(index, index, 1).data)
+            is_alike = (stored_header.index, stored_header.term) == (theirs.index, theirs.term)
+            if is_alike and stored_header.chain != theirs.chain and stored_header.crc != theirs.crc:
                 return index
         return None
 

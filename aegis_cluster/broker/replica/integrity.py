@@ -1,4 +1,4 @@
-"""Whether a replica's log can be trusted, and what its clients are told if not.
+"""Tracks whether a replica's log can be trusted, and the error that its clients get if not.
 
 The rule it protects: a replica that has met damage waits to be rebuilt (`reconcile/repair.py`).
 """

@@ -1,4 +1,4 @@
-"""What the durable snapshot of a replica covers, and when the next one is due."""
+"""Tracks how far the durable snapshot of a replica reaches, and when the next snapshot is due."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ Its parts are `frames` (the bytes of entries), `applier` (the state), `waiters`,
 (damage and rebuilding).
 
 The rule it protects: a producer gets an acknowledgement only once its index is committed and
-applied here. If this replica stops leading before that, the producer is told that the outcome is
+applied here. If this replica stops leading before that, the producer learns that the outcome is
 unknown.
 """
 
@@ -179,7 +179,7 @@ class Partition:
         self._unfinished: deque[tuple[Effects, int]] = deque()
         """Effects in their order, each with the round that it waits for, or 0."""
         self._leadership: Leadership | None = None
-        """That of the core at the last step."""
+        """The Raft core's leader state at the last step."""
         self._handover = ""
         """The reason for the last `step_aside`."""
         self._copied: tuple[Copied, SnapshotTicket] | None = None
@@ -702,7 +702,7 @@ class Partition:
             self.applier.appended(frames, are_own=self.replica.leadership is not None)
 
     def _finish(self, effects: Effects) -> None:
-        """Send the messages that waited for the disk, and tell the core what is durable."""
+        """Send the messages that waited for the disk, and report to the core what is durable."""
         replica = self.replica
         log = self.log
         if effects.durable is not None:

@@ -155,7 +155,7 @@ class ProducerTable:
         self.applied_states: OrderedDict[ProducerId, ProducerState] = OrderedDict()
         """The committed producers that are in memory, the least recently used first."""
         self._archive: ProducerArchive | None = None
-        """Those before them. None of these has an open transaction."""
+        """The producers that were used before those in memory. None has an open transaction."""
         self._overlay: dict[ProducerId, ProducerState] = {}
         self._open: dict[ProducerId, RecordOffset] = {}
         """The first offsets of open transactions in the committed table, the oldest first."""

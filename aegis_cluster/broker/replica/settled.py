@@ -36,7 +36,7 @@ STEPS: Final = 4
 
 
 class Settled(NamedTuple):
-    """What holds for every member of a partition.
+    """The progress of compaction that holds for every member of a partition.
 
     held: each has applied the frames up to this index, and has them on disk.
     clean_to: below this offset, none has a record that is aborted, or replaced by one below it.

@@ -64,7 +64,11 @@ class SlowCommits:
         for commit in ended:
             del self._commits[commit.partition.log_id]
         self.due_ms = min((commit.due_ms for commit in self._commits.values()), default=None)
-        slow = [one.partition for one in ended if one.partition.replica.commit_index < one.index]
+        slow = [
+            commit.partition
+            for commit in ended
+            if commit.partition.replica.commit_index < commit.index
+        ]
         for _ in slow:
             self._wait_ms = min(self._wait_ms * AFTER_SLOW, HURRY_MS_MAX)
         return slow

@@ -1,8 +1,8 @@
 """A leader's offers of its snapshot, to members that need frames that are deleted here (Raft §7).
 
 The idea: an offer is only a message; the member fetches the snapshot itself (`snapshot_transfer`),
-and then gets the remaining frames as usual. An offer whose membership lacks its receiver tells that
-it was removed.
+and then gets the remaining frames as usual. An offer whose membership lacks its receiver informs
+that it was removed.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Offers:
         self._send(self._log.log_id, member, message, None)
 
     def membership_applied(self, index: LogIndex) -> None:
-        """Tell the members that the frame at `index` has removed."""
+        """Notify the members that the frame at `index` has removed."""
         before = self._replica.membership_at(LogIndex(index - 1))
         now = self._replica.membership_at(index)
         for member in sorted({*before.members} - {*now.members}):

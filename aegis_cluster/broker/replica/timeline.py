@@ -1,10 +1,11 @@
-"""What a log remembers of frames that compaction and retention remove, for checkpoints.
+"""The history that a log keeps of frames that compaction and retention remove, for checkpoints.
 
 The idea: every other history of a log begins with a new term, since no leader outlives its process.
-So the times of each term tell histories apart without their frames. A LOG_START frame notes where
+So the times of each term distinguish histories without their frames. A LOG_START frame notes where
 the removed records end, so that a reader who lacks only markers has missed nothing.
 
-The rule it protects: it has only facts. A replica may know fewer than another, after an upgrade.
+The rule it protects: a timeline has only entries that are certain. A replica may know fewer entries
+than another, after an upgrade.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ class Timeline:
         return self._empty[0] if self._empty[0] <= start <= self._empty[1] else start
 
     def find_removed_end(self, log: PartitionLog, producers: ProducerTable, start: int) -> int:
-        """The same for a new start. Raises `Corruption`."""
+        """Compute the removed end for a new log start. Raises `Corruption`."""
         end = start
         size = 0
         for _ in range(LOOK_BACK_FRAMES):

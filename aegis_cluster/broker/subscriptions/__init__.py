@@ -17,7 +17,7 @@ acknowledge them. The coordinator decides which consumer may handle which messag
 - `live`: loads subscriptions, and serves their consumers. `consumers`: whether they are alive.
 - `coordinator`: creates, resets and deletes subscriptions. `requests`: checks and routes requests.
 
-The coordinator never reads messages. Consumers tell it which offsets exist, with a hash of each key
+The coordinator never reads messages. Consumers report which offsets exist, with a hash of each key
 if the order depends on keys. They read the messages that they get from the topic's leaders.
 
 The coordinator must never deliver an acknowledged message again, deliver a message before its

@@ -23,7 +23,7 @@ UNLIMITED: Final = 2**62
 
 
 class Allowance:
-    """What the keys have used of their limits.
+    """Counts how much of its limits each key has used.
 
     limit: the messages that consumers may hold at one time; 0: any number.
     rate: such as "100/m"; "": any.

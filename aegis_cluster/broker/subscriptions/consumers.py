@@ -44,7 +44,7 @@ class Consumer:
     """Whether the process may be alive, because the network seems to have closed its connection."""
     keeper: object = None
     """The connection of a worker's thread that extends locks. It goes on while a handler blocks the
-    event loop, so its end tells a dead process from a failed network."""
+    event loop, so its end distinguishes a dead process from a failed network."""
     kept_ms: int = -SILENCE_MS
     """When that thread was last heard."""
     is_keeper_dead: bool = False
@@ -57,7 +57,7 @@ class Consumer:
     last: messages.Polled | None = None
     """The answer to the latest poll, for a repeat of it."""
     stops: int = 0
-    """That of `TaskDispatcher`, at that answer."""
+    """The count of stops of the `TaskDispatcher` at the consumer's last answer."""
 
     def refuse_poll(self, error: AegisError) -> None:
         """Refuse the poll that waits, if there is one."""

@@ -342,7 +342,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         self._rewrite_delays()
         states = (
             *self.state_machine.table.subscriptions.values(),
-            *(it.state for it in self.live.values()),
+            *(active.state for active in self.live.values()),
         )
         for recent in (recent for state in states for recent in state.starts):
             for _ in range(len(recent)):

@@ -484,7 +484,7 @@ class Dispatcher:
     def extend(self, consumer: str, log: LogId, offsets: Iterable[int], now_ms: int) -> None:
         """Extend the locks of messages that the consumer's program has.
 
-        This also tells a new coordinator which consumer holds them.
+        This also shows a new coordinator which consumer holds them.
         """
         deadline_ms = now_ms + self.state.rules.ack_timeout_ms
         begun = Lock(consumer, deadline_ms, since_ms=now_ms)

@@ -96,7 +96,7 @@ class LiveSubscription:
     readers: Readers = field(default_factory=Readers)
     batches: Batches = field(default_factory=Batches)
     manager: TaskManager | None = None
-    """That of the topic's tasks, if this queue keeps their states."""
+    """The manager of the topic's tasks, if this queue keeps their states."""
 
     key_ids_max: int = 0
     """Above so many key IDs, the unused ones are removed."""
@@ -447,10 +447,10 @@ class LiveSubscription:
 
     def consumers_changed(self) -> None:
         """Share the messages, and the reading ahead, among the present consumers."""
-        own = {name: c for name, c in self.consumers.items() if not c.is_gateway}
-        self.dispatcher.consumers_are(own)
-        heard = [c.name for c in own.values() if c.is_attentive(self.now_ms)]
-        self.readers.choose(tuple(heard or own), self.logs)
+        native = {name: c for name, c in self.consumers.items() if not c.is_gateway}
+        self.dispatcher.consumers_are(native)
+        heard = [c.name for c in native.values() if c.is_attentive(self.now_ms)]
+        self.readers.choose(tuple(heard or native), self.logs)
 
     def serve(self) -> None:
         """Answer the polls that can be answered, and then the reports for which there is
@@ -645,7 +645,7 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
         self.queue_timers: Deadlines[Key] = Deadlines()
         """When each subscription in use needs its next tick. An idle one may need none."""
         self.task_timers: Deadlines[Key] = Deadlines((key, 0) for key in self.managers)
-        """The same for the states of tasks."""
+        """The deadlines of the task managers."""
 
     @property
     def now_ms(self) -> int:

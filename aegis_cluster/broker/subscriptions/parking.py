@@ -38,10 +38,10 @@ class Parking(dict[int, Parked]):
             order.insert(index, offset)
 
     def copy(self) -> Parking:
-        made = Parking()
-        dict.update(made, self)
-        made._order = self._order[:]
-        return made
+        duplicate = Parking()
+        dict.update(duplicate, self)
+        duplicate._order = self._order[:]
+        return duplicate
 
     def after(self, offset: int) -> Iterator[tuple[int, Parked]]:
         """Yield the messages after an offset, in order."""

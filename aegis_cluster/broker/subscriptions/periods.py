@@ -1,6 +1,6 @@
 """Decides what a subscription remembers across resets, and leaves to the next one of its name.
 
-Dead letters outlast both. A *period* begins when a subscription is created or reset. It may deliver
+Dead letters survive both. A *period* begins when a subscription is created or reset. It may deliver
 the message of an older letter again, which then has nothing to replay.
 """
 

@@ -89,10 +89,10 @@ class Ranges:
         return sum(min(self._ends[at], end) - max(self._firsts[at], first) for at in indexes)
 
     def copy(self) -> Ranges:
-        made = Ranges()
-        made._firsts = self._firsts[:]
-        made._ends = self._ends[:]
-        return made
+        duplicate = Ranges()
+        duplicate._firsts = self._firsts[:]
+        duplicate._ends = self._ends[:]
+        return duplicate
 
     def __iter__(self) -> Iterator[tuple[int, int]]:
         return iter(list(zip(self._firsts, self._ends, strict=True)))

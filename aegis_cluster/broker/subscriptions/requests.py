@@ -295,7 +295,7 @@ def _holds(coordinator: SubscriptionCoordinator, request: messages.AskHolds) -> 
 
 
 def _messages_in(report: messages.ReportMessages | messages.Offer) -> int:
-    """Raises `PeerViolation`."""
+    """Return the number of messages in a report. Raises `PeerViolation`."""
     position = report.first
     count = 0
     for first, end in report.runs:

@@ -136,7 +136,7 @@ def _give_back(
         dispatcher.letter_failed(log, offset, now_ms)
         return
     counted = mark.kind != RELEASE
-    made = dispatcher.failed(
+    decided = dispatcher.failed(
         log,
         offset,
         counted=counted,
@@ -146,12 +146,12 @@ def _give_back(
         error=mark.reason,
         is_final=mark.is_final,
     )
-    if isinstance(made, Park):
-        outcome.parked.append(made)
-    elif isinstance(made, Run):
-        outcome.done.append(made)
+    if isinstance(decided, Park):
+        outcome.parked.append(decided)
+    elif isinstance(decided, Run):
+        outcome.done.append(decided)
     else:
-        outcome.later.append(made)
+        outcome.later.append(decided)
 
 
 def _keep_failure(

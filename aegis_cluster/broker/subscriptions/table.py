@@ -395,19 +395,21 @@ class Subscription:
         """The recent ones for the rate limit of the queue, and for that of its keys."""
 
     def copy(self) -> Subscription:
-        made = Subscription(self.key, self.token, self.rules)
+        duplicate = Subscription(self.key, self.token, self.rules)
         for producer, transaction in self.transactions.items():
-            made.transactions[producer] = Transaction(transaction.epoch, dict(transaction.letters))
-        made.progress = {log: progress.copy() for log, progress in self.progress.items()}
-        made.periods = self.periods
-        made.key_ids = self.key_ids.copy()
-        made.starts = (self.starts[0].copy(), self.starts[1].copy())
-        made.settled = dict(self.settled)
-        made.replies = dict(self.replies)
-        made.skipped = self.skipped
-        made.parked = self.parked
-        made.taken_back = {log: offsets.copy() for log, offsets in self.taken_back.items()}
-        return made
+            duplicate.transactions[producer] = Transaction(
+                transaction.epoch, dict(transaction.letters)
+            )
+        duplicate.progress = {log: progress.copy() for log, progress in self.progress.items()}
+        duplicate.periods = self.periods
+        duplicate.key_ids = self.key_ids.copy()
+        duplicate.starts = (self.starts[0].copy(), self.starts[1].copy())
+        duplicate.settled = dict(self.settled)
+        duplicate.replies = dict(self.replies)
+        duplicate.skipped = self.skipped
+        duplicate.parked = self.parked
+        duplicate.taken_back = {log: offsets.copy() for log, offsets in self.taken_back.items()}
+        return duplicate
 
     def of(self, log: LogId) -> LogProgress:
         """Return the progress in a log. An unknown log is new, so it starts at offset 0."""
@@ -625,7 +627,7 @@ class SubscriptionTable:
         """The subscription whose dead letters each producer writes."""
         self.outbox: list[OutboxBatch] = []
         self.left: dict[Key, Remember] = {}
-        """What deleted subscriptions have left, the oldest first."""
+        """The notes that deleted subscriptions have left for their successors, the oldest first."""
         self.task_tables: dict[Key, TaskTable] = {}
 
     def apply(self, command: SubscriptionCommand, time_ms: int) -> None:
@@ -694,7 +696,9 @@ class SubscriptionTable:
         left = [[REMEMBERED, key, old.periods, old.replayed] for key, old in self.left.items()]
         outbox = [[OUTBOX, *(posted if posted.target else posted[:3])] for posted in self.outbox]
         task_tables = [task_table.copy() for _, task_table in sorted(self.task_tables.items())]
-        commands = (command for it in task_tables for command in chain([it.ownership], it.pages()))
+        commands = (
+            command for tasks in task_tables for command in chain([tasks.ownership], tasks.pages())
+        )
         of_tables = ([TASK_TABLE, CODEC.encode(command)] for command in commands)
         return chain(outbox, left, _slices(states), of_tables)
 
@@ -808,10 +812,10 @@ class SubscriptionStateMachine(CommandStateMachine[SubscriptionTable]):
 
 
 def created(command: Create) -> Subscription:
-    made = Subscription(command.key, command.token, command.rules)
+    subscription = Subscription(command.key, command.token, command.rules)
     for log, offset in command.starts:
-        made.of(log).position = offset
-    return made
+        subscription.of(log).position = offset
+    return subscription
 
 
 def _slices(subscriptions: list[Subscription]) -> Iterator[list[Any]]:
@@ -871,10 +875,10 @@ def _to_fields(subscription: Subscription) -> list[Any]:
 
 def _from_fields(key: Key, fields: list[Any]) -> Subscription:
     token, rules, positions, settled = fields[:4]
-    made = Subscription(key, token, Rules(*rules))
-    made.skipped = fields[4] if len(fields) > 4 else 0
+    subscription = Subscription(key, token, Rules(*rules))
+    subscription.skipped = fields[4] if len(fields) > 4 else 0
     for log, position in positions:
-        made.of(LogId(log)).position = position
+        subscription.of(LogId(log)).position = position
     for session, number, refused in settled:
-        made.settled[session] = Settled(number, tuple(Run(*run) for run in refused))
-    return made
+        subscription.settled[session] = Settled(number, tuple(Run(*run) for run in refused))
+    return subscription

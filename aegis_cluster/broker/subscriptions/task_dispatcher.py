@@ -82,7 +82,7 @@ class TaskDispatcher(Dispatcher):
         self._counted: dict[Position, int | None] = {}
         """The held messages with their keys, if there are limits."""
         self._unstarted: set[Position] = set()
-        """Those of them whose start was not announced yet."""
+        """The running tasks whose start was not announced yet."""
         self._behind: dict[Position, int | None] = {}
         """The tasks that wait for the one before them with their unique name, with their labels."""
         self._dropped: list[Run] = []
@@ -157,7 +157,7 @@ class TaskDispatcher(Dispatcher):
 
     def idle_in_ms(self, now_ms: int) -> float:
         """Also until a rate limit allows more."""
-        ends = [it.next_ms - now_ms for it in (self.whole, self.by_key) if self.ready]
+        ends = [allowance.next_ms - now_ms for allowance in (self.whole, self.by_key) if self.ready]
         return min([super().idle_in_ms(now_ms), *ends])
 
     def limits(self) -> list[str]:
@@ -202,8 +202,8 @@ class TaskDispatcher(Dispatcher):
         if self._is_limited:
             key = self._counted[message[:2]] = key_in(message[2])
             self._unstarted.add(message[:2])
-            for allowance, its in self._allowances(key):
-                allowance.take(its)
+            for allowance, counted_key in self._allowances(key):
+                allowance.take(counted_key)
 
     def _allowances(self, key: int | None) -> Sequence[tuple[Allowance, int]]:
         return [(self.whole, WHOLE), *([] if key is None else [(self.by_key, key)])]
@@ -270,8 +270,8 @@ class TaskDispatcher(Dispatcher):
         if (log, offset) in self._counted:
             self._note_start((log, offset), has_started=True)
             key = self._counted.pop((log, offset))
-            for allowance, its in self._allowances(key):
-                allowance.release(its)
+            for allowance, counted_key in self._allowances(key):
+                allowance.release(counted_key)
             if key is not None:
                 self._turns.wake(key)
 

@@ -52,11 +52,11 @@ class Begin(_OfProducer, frozen=True, tag="begin"):
 
 
 class BeginKeeping(Begin, frozen=True, tag="begin-keeping"):
-    """The same, for a producer that keeps its epoch over many transactions."""
+    """A `Begin` for a producer that keeps its epoch over many transactions."""
 
 
 class Join(_OfProducer, frozen=True, tag="join"):
-    """These logs join the transaction. The first ones open it."""
+    """Add logs to the transaction. The first logs open it."""
 
     participants: tuple[Participant, ...]
 

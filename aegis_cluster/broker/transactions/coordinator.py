@@ -258,8 +258,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
         txn: Transaction | None = self.state_machine.get(name)
         if txn is None or txn.phase is not Phase.IDLE:
             return txn
-        own = self._recoveries().get(self.partition.log_id)
-        return None if recovered.is_outdated(txn, own) else txn
+        recovery = self._recoveries().get(self.partition.log_id)
+        return None if recovered.is_outdated(txn, recovery) else txn
 
     def _lost(self, name: str, txn: Transaction | None) -> list[TransactionCommand]:
         """Return the commands that abort a transaction which a recovery may have cut."""

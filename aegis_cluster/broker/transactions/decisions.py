@@ -151,7 +151,7 @@ def end(
 def end_epoch(
     name: str, txn: Transaction | None, identity: Identity, fresh_id: FreshId, *, committed: bool
 ) -> tuple[list[TransactionCommand], EndedTransaction | None]:
-    """The same for a producer that may keep its epoch, and gives it up now (KIP-890).
+    """End the transaction of a producer that may keep its epoch, and gives it up now (KIP-890).
 
     An abort does so also without a transaction, because a write may be on its way to open one.
     Raises `ProducerFenced`, `NoOpenTransaction`, `NotReady`.

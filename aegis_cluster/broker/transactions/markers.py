@@ -37,7 +37,7 @@ WRITE_TIMEOUT_MS: Final = 2_000
 
 
 class MarkerToSend(NamedTuple):
-    """One marker for one log. `done` is told whether it is committed there."""
+    """One marker for one log. `done` is called with whether the marker is committed there."""
 
     participant: Participant
     marker: Marker

@@ -1,4 +1,4 @@
-"""What a recovery from a lost majority means for a coordinator of transactions.
+"""Decides which transactions a recovery from a lost majority has made outdated.
 
 An open transaction may have lost records, so it is aborted. If the coordinator's own log is
 shortened, the partitions may know later epochs than it does, and an old producer may have been
@@ -23,9 +23,9 @@ AHEAD_MS: Final = 60_000
 """A recovery that is dated later comes from a wrong clock, and would abort everything till then."""
 
 
-def is_outdated(txn: Transaction, own: Recovery | None) -> bool:
+def is_outdated(txn: Transaction, recovery: Recovery | None) -> bool:
     """Whether its producer is from before the coordinator's log was shortened."""
-    return own is not None and txn.identity.producer < own.first_producer
+    return recovery is not None and txn.identity.producer < recovery.first_producer
 
 
 def must_abort(

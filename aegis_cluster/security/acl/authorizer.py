@@ -40,7 +40,7 @@ class AuditEvent(NamedTuple):
     rule: Rule | None = None
     detail: str = ""
     listener: str = ""
-    """That of the gateway which has sent the request for its user."""
+    """The listener of the gateway which has sent the request for its user."""
 
 
 class Authorizer:
@@ -60,7 +60,7 @@ class Authorizer:
         return acls.mode is not Mode.ENFORCE or decide(acls.rules, caller, need).is_allowed
 
     def sees(self, caller: Caller, kind: Kind, name: str) -> bool:
-        """Whether a resource may appear in what the caller is told."""
+        """Whether a resource may appear in replies to the caller."""
         return self.permits(caller, Need(Operation.DESCRIBE, kind, name))
 
     def sees_topic(self, caller: Caller, name: str) -> bool:

@@ -15,12 +15,12 @@ if TYPE_CHECKING:
 
 BACKUP_LEASES: Final = "aegis.backup/"
 WRITE_ANY: Final = Need(Operation.WRITE, Kind.TOPIC, ANY)
-"""What a producer needs to get its id: permission to write some topic."""
+"""The permission to write some topic, which a producer needs to get its id."""
 DEAD_LETTERS: Final = re.compile(r"dead-letters/([^/]+)/(.+)/(?:[0-9a-f]{32}|replay)", re.DOTALL)
 EVENTS: Final = re.compile(r"events-[0-9a-f]{32}")
 """Nobody can guess that of another writer, and it is listed only for those with a rule for it."""
 _FORMER_WORKER: Final = re.compile(r"(.+-)([0-9a-f]{32})")
-"""That of a processor whose state directory is from a release up to 0.3."""
+"""The worker name of a processor whose state directory is from a release up to 0.3."""
 
 
 def decide_implied(rules: RuleSet, caller: Caller, need: Need) -> Decision:

@@ -20,7 +20,7 @@ _USER: Final = "User:"
 
 
 class Mode(StrEnum):
-    """What a cluster does with its rules."""
+    """The way in which a cluster applies its rules."""
 
     OFF = "off"
     AUDIT = "audit"
@@ -98,9 +98,9 @@ class Need(NamedTuple):
 
 
 ADMINISTER: Final = Need(Operation.ALTER, Kind.CLUSTER)
-"""This permission lets a user change the rules, and so makes an *administrator*."""
+"""The permission to change the rules, which makes an *administrator*."""
 OPERATE: Final = Need(Operation.WRITE, Kind.CLUSTER)
-"""This permission lets a user change nodes and move replicas, as an administrator can."""
+"""The permission to change nodes and move replicas, as an administrator can."""
 BACK_UP: Final = Need(Operation.CLUSTER_ACTION, Kind.CLUSTER)
 
 

@@ -1,4 +1,4 @@
-"""The listeners at which ACLs cannot tell users apart, for a node's log and for commands."""
+"""The listeners at which ACLs cannot distinguish users, for a node's log and for commands."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class OpenListener(NamedTuple):
 
 
 def open_listeners(machine: Mapping[str, Any]) -> Iterator[OpenListener]:
-    """Yield the listeners without authentication, from the facts of `node.diagnostics`."""
+    """Yield the listeners without authentication, from the result of `node.diagnostics`."""
     for listener in machine.get("doors", ()):
         kind = listener["kind"]
         at = HostPort(listener["host"], listener["port"])

@@ -180,7 +180,7 @@ def _own_topics(names: Sequence[str]) -> list[Need]:
 
 
 def _subjects(topics: Sequence[str]) -> list[str]:
-    """Those that serializers use by default."""
+    """Return the schema subjects that serializers use by default."""
     return [
         subject
         for topic in topics

@@ -77,7 +77,7 @@ class Scavenging(Rule):
 
     hidden: Hidden
     runs: Sequence[Run] = ()
-    """Those of `hidden`, opened."""
+    """The runs of `hidden`, opened."""
 
     def kept(
         self, header: FrameHeader, batch: BatchHeader, records: list[Record], annotation: Bytes

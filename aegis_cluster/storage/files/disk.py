@@ -74,7 +74,8 @@ class File(Protocol):
         """
 
     def forget(self, start: int, end: int) -> None:
-        """Tell the system that this range need not stay in the page cache. This is only a hint."""
+        """Advise the system that this range need not stay in the page cache. This is only a
+        hint."""
 
     def size(self) -> int:
         """Return the size in bytes."""

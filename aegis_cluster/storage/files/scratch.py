@@ -29,7 +29,7 @@ class Blob(Protocol):
     """Stored bytes. Their slot is free again once nothing refers to this object."""
 
     def read(self) -> bytes:
-        """Raises `ScratchDamaged`."""
+        """Read the data. Raises `ScratchDamaged`."""
 
 
 class ScratchFile:

@@ -44,7 +44,7 @@ class SeenFrame(NamedTuple):
     batch: BatchHeader | None
     """The header of its batch, for a data frame."""
     removed: Removed | None = None
-    """What compaction has removed, for a frame of the kind `GAP`."""
+    """A summary of what compaction has removed, for a frame of the kind `GAP`."""
 
     @property
     def first_index(self) -> int:

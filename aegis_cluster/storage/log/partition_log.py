@@ -778,8 +778,8 @@ class PartitionLog:
     def drop_before(self, index: LogIndex) -> LogIndex:
         """Drop the segments that are completely below `index`. Returns the first remaining index.
 
-        The files are deleted only after a checkpoint has the log's new start. So recovery can tell
-        dropped files from lost ones.
+        The files are deleted only after a checkpoint has the log's new start. So recovery can
+        distinguish dropped files from lost ones.
         """
         limit = min(index, self.durable_index, self._on_file)
         keep = max(0, bisect_right(self.segments, limit, key=_base_index) - 1)

@@ -99,7 +99,7 @@ class Tail:
         self._first = NO_INDEX
         """The index of the frame in slot 0."""
         self._view = self._frames, self._metas, self._first
-        """These three of one moment, for other threads."""
+        """The frames, their metadata and the first index of one moment, for other threads."""
         self._has_gaps = False
         """Whether some slot may stand for several indexes, so that slots have to be searched."""
         self.pinned_above = NO_INDEX

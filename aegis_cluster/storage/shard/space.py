@@ -25,9 +25,11 @@ class Space:
         self.free_bytes = 0
         """The free space at the last check, minus the bytes written since then."""
         self.snapshot_space = 0
-        """What the largest snapshot needs. No log can be cut without one, so this stays free."""
+        """The bytes that the largest snapshot needs. No log can be cut without a snapshot, so they
+        stay free."""
         self.coordinator_space = 0
-        """The same for the logs of coordinators, which go on when users' logs have stopped."""
+        """The bytes for a snapshot of the logs of coordinators, which go on when users' logs have
+        stopped."""
         self._looked_ms: int | None = None
         self._full_looks = 0
         """The number of checks in a row that have found the disk full."""

@@ -1,4 +1,4 @@
-"""What the audit topic records, and the request that takes it there."""
+"""The events that the audit topic records, and the request that takes them there."""
 
 from enum import StrEnum
 from typing import Annotated, Final, NamedTuple

@@ -72,7 +72,7 @@ class LogCut(Message):
 
 
 class ShardCut(Message):
-    """What one shard has at the cut.
+    """The state of one shard's logs at the cut.
 
     metadata_index, release: of its metadata.
     all_logs: those of the whole cluster, if it is the controller.
@@ -133,7 +133,7 @@ class ReadFrames(Request[CutFrames]):
 
 
 class NoteBackup(Request[Changed]):
-    """Tell the controller of a backup that has ended.
+    """Notify the controller of a backup that has ended.
 
     age_ms: of its cut, since clocks may differ.
     has_failed: only for a cluster that is finalized at release 0.6; older nodes would overlook it.

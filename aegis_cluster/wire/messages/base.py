@@ -102,7 +102,7 @@ class ToCoordinator(Request[R]):
     @property
     def knows_repeats(self) -> bool:
         """Whether the coordinator recognises a repeat. If not, its refusal after a lost reply does
-        not tell whether the first request was carried out.
+        not show whether the first request was carried out.
         """
         return True
 

@@ -17,7 +17,7 @@ EMPTY_DISK = "empty_disk"
 
 
 class BootstrapStatus(Message):
-    """What a node knows about the bootstrap of its cluster.
+    """A node's knowledge of the bootstrap of its cluster.
 
     cluster_id: empty while it has none.
     node: the node itself; see `wire.descriptions`.

@@ -83,8 +83,8 @@ class Cancelled(Message):
 class CancelLater(AboutLater[Cancelled]):
     """Cancels a delayed message.
 
-    offset, stored_ms: where and when the message was stored in `__later+`. The time tells it from
-        one that got the same offset after a restore.
+    offset, stored_ms: where and when the message was stored in `__later+`. The time distinguishes
+        it from one that got the same offset after a restore.
     """
 
     api = Api.LATER_CANCEL

@@ -119,7 +119,7 @@ class StreamRead(Message):
 
     @property
     def origin(self) -> int:
-        """The first version since the last deletion. Releases up to 0.3 tell only what is shown."""
+        """The first version since the last deletion. Releases up to 0.3 send only what is shown."""
         return self.before if self.deleted_before is None else self.deleted_before
 
 

@@ -255,7 +255,7 @@ class DescribeGroup(GroupRequest[GroupState]):
 
 
 class DescribedGroup(Message):
-    """What `DescribeGroup` and `AskOffsets` would reply about a group."""
+    """The replies of `DescribeGroup` and `AskOffsets` about one group, together."""
 
     name: Text
     state: GroupState

@@ -90,7 +90,7 @@ class ShareSummary(Summary, frozen=True):
 
 
 class Heading(Message):
-    """What a host says about the whole group.
+    """The fields of the whole group, as its host reports them.
 
     settled: no rebalance is under way.
     state: see `HostedMember`.
@@ -144,7 +144,7 @@ class AskMembers(GroupRequest[MembersState]):
 
 
 class Kept(Message):
-    """What a coordinator has of a group.
+    """A coordinator's stored state of a group.
 
     coordinator: number of its node.
     """

@@ -59,7 +59,7 @@ class Addresses(Message):
 
 
 class AskAddresses(Request[Addresses]):
-    """Tell another node our address and the index of our metadata, and ask whom it reaches."""
+    """Send another node our address and the index of our metadata, and ask whom it reaches."""
 
     api = Api.ADDRESSES
     index: Number

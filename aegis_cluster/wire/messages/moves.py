@@ -31,7 +31,7 @@ class Refusal(StrEnum):
 
 
 class Election(StrEnum):
-    """What a shard does about the preferred replica of a log."""
+    """The action that a shard takes for the preferred replica of a log."""
 
     NOT_LED = "not led"
     LEADS = "leads"
@@ -63,7 +63,7 @@ class MoveRow(Message):
 
 
 class Planned(Message):
-    """What a change will move.
+    """The moves that a change will cause.
 
     moves: the first of them; `count` and `left` are those of all.
     notes: what the operator should know.
@@ -201,7 +201,7 @@ class ElectPreferred(Request[Elected]):
 
 
 class Led(Message):
-    """What a leader knows of its log.
+    """A leader's report on its log.
 
     voters: its committed voters; empty while members or the leader are about to change.
     left, stuck: as in `MoveRow`.
@@ -225,7 +225,7 @@ class Tie(Message):
 
 
 class Held(Message):
-    """What a shard holds.
+    """A shard's report on the logs that it holds.
 
     index: of the shard's metadata.
     free_bytes: the bytes that its disk can take.

@@ -154,7 +154,7 @@ class Relay(Request[Nothing]):
 
 
 class AnnounceMark(Request[Nothing]):
-    """Tell the number of the mark that this run has stored last; see `cluster.disk_marks`."""
+    """Announce the number of the mark that this run has stored last; see `cluster.disk_marks`."""
 
     api = Api.DISK_MARK
     number: Number

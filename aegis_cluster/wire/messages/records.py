@@ -353,7 +353,8 @@ class FoundOffsets(Message):
 
 
 class FoundHistory(FoundOffsets):
-    """What a checkpoint is compared with. The releases up to 0.3 send only the offsets.
+    """The history of a log, with which a checkpoint is compared. The releases up to 0.3 send only
+    the offsets.
 
     removed_end: the offset after the last record below the log's start.
     fingerprint, is_aborted: of the batch before the requested offset, unless it is gone.
@@ -366,7 +367,7 @@ class FoundHistory(FoundOffsets):
     unread_end: Number = 0
     """Where that batch ends, if no reader gets it: a marker, or aborted. Since release 0.5."""
     age_ms: Number | None = None
-    """Its age by the log's clock. Since release 0.5."""
+    """The age by the log's clock. Since release 0.5."""
 
 
 class ListOffsets(Request[Results]):
@@ -549,7 +550,7 @@ class Produce(Request[Results]):
 class Produced(Message):
     """The offset and append time of a batch.
 
-    is_repeat: it was stored before; only a producer that has chosen its own id is told so.
+    is_repeat: it was stored before; only a producer that has chosen its own id gets this flag.
     """
 
     code: Number

@@ -42,7 +42,7 @@ class ReplicaInventory(OfPartition):
 
 
 class ShardInventory(Message):
-    """What a shard has.
+    """The replicas and the metadata that a shard has.
 
     node: see `wire.descriptions`.
     is_ready: its metadata is fresh, and it has opened the replicas that this names.

@@ -1,4 +1,4 @@
-"""What consumers say about themselves, for the monitoring. The coordinators of groups keep it."""
+"""Consumers' reports about themselves, for the monitoring. The coordinators of groups keep them."""
 
 from typing import Annotated, ClassVar, Final, NamedTuple
 
@@ -53,7 +53,7 @@ class Subject(NamedTuple):
 
 
 class Report(Message):
-    """What one process says.
+    """The report of one process.
 
     state: `running`; `starting`; `standby` for another process; `waiting` because of `problem`; or
         one of `ENDED`.
@@ -105,7 +105,7 @@ class _AboutSubject(ToCoordinator[Nothing]):
 
 
 class SendReport(_AboutSubject):
-    """Tell the state of this connection's process, a new error, or further topics that its
+    """Report the state of this connection's process, a new error, or further topics that its
     handlers have published to."""
 
     api = Api.REPORT_SEND
@@ -121,7 +121,7 @@ class ForgetReports(_AboutSubject):
 
 
 class Reported(Message):
-    """What is known of a consumer.
+    """The known state of a consumer.
 
     report: that of the process that is worst off, or the last one; its state may also be `SILENT`.
     silent_ms, still_ms, fault_ms: the times since that report, since its offsets last changed, and

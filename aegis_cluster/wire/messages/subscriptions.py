@@ -139,7 +139,8 @@ class StoredRules(NamedTuple):
 
     @property
     def stored(self) -> tuple[Any, ...]:
-        """Its fields, without those that release 0.4 or 0.5 lacks if they have their defaults."""
+        """The fields to store, without those that release 0.4 or 0.5 lacks if they have their
+        defaults."""
         for count in (5, 10):
             if self == StoredRules(*self[:count]):  # type: ignore[arg-type]
                 return self[:count]
@@ -394,9 +395,9 @@ NO_RESULT: Final = (
 LOST: Final = "lost"
 """The reason of an `ack` for messages that retention has removed."""
 GONE: Final = "gone"
-"""The same for those that compaction has replaced."""
+"""The reason for messages that compaction has replaced."""
 TOO_LATE: Final = "expired"
-"""The same for tasks that have expired."""
+"""The reason for tasks that have expired."""
 POSTPONED: Final = "postponed"
 """The reason of a `release` by a handler, whose start counts for rate limits."""
 HEARD: Final = "cancelled"

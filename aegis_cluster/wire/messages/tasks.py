@@ -147,7 +147,7 @@ def in_chunks(data: bytes) -> list[bytes]:
 
 
 def read_part(decoder: "msgspec.msgpack.Decoder[T]", part: Part) -> T:
-    """Raises `PeerViolation`."""
+    """Decode a raw part. Raises `PeerViolation`."""
     try:
         return decoder.decode(part)
     except (ValueError, RecursionError) as error:

@@ -185,7 +185,7 @@ class VerifyTransaction(IdentifiedRequest[Verified]):
 
 
 class Fate(Message):
-    """What a coordinator knows of a transaction.
+    """The outcome of a transaction, as far as its coordinator knows.
 
     is_pending: it will send a marker for it.
     """

@@ -27,7 +27,8 @@ def name_fault(name: str) -> str:
 
 
 class Credential(Message):
-    """What SCRAM keeps of a password (RFC 5802 §3). It checks a login, but cannot make one."""
+    """The values that SCRAM stores of a password (RFC 5802 §3). A credential checks a login, but
+    cannot make one."""
 
     mechanism: Annotated[str, Meta(max_length=20)]
     salt: Annotated[bytes, Meta(min_length=SALT_BYTES[0], max_length=SALT_BYTES[-1])]

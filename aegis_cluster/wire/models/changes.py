@@ -71,9 +71,13 @@ class _Comparison:
             for name, limit in reader.get(LIMITS_KEY, {}).items():
                 if not _follows(name, reader[LIMITS_KEY], before, mine):
                     yield f"{path}: the limit {name} = {limit} was added or made stricter."
-        own = _inner(reader)
+        reader_inner = _inner(reader)
         for name, written in _inner(writer).items():
-            taker = own.get(name) or own.get("items") or own.get("additionalProperties")
+            taker = (
+                reader_inner.get(name)
+                or reader_inner.get("items")
+                or reader_inner.get("additionalProperties")
+            )
             yield from self.of(taker, written, f"{path}/{name}")
 
 
@@ -116,7 +120,10 @@ def _takers(members: list[Schema], written: Schema) -> list[Schema]:
         member
         for member in alike
         if {*member.get("required", ())} <= fields.keys() <= member.get("properties", {}).keys()
-        and not any(_are_apart(own, member["properties"][key]) for key, own in fields.items())
+        and not any(
+            _are_apart(field_schema, member["properties"][key])
+            for key, field_schema in fields.items()
+        )
     ]
     return [
         member for member in knowing if len(member.get("properties", ())) == len(fields)
@@ -127,8 +134,10 @@ def _are_apart(first: Schema, second: Schema) -> bool:
     """Whether two fields are tags with no value in common."""
     if not (isinstance(first, dict) and isinstance(second, dict)):
         return False
-    own, other = ([it["const"]] if "const" in it else it.get("enum") for it in (first, second))
-    return bool(own and other and not any(value in other for value in own))
+    values, other = (
+        [schema["const"]] if "const" in schema else schema.get("enum") for schema in (first, second)
+    )
+    return bool(values and other and not any(value in other for value in values))
 
 
 def _new_rivals(
@@ -141,7 +150,9 @@ def _new_rivals(
     before = _titles(_takers(theirs, written))
     is_gone = written.get("title") not in _titles(mine)
     if is_gone:  # it may have a new name
-        return now if len(now) > len(before) else [own for own in now if own in _titles(theirs)]
+        return (
+            now if len(now) > len(before) else [title for title in now if title in _titles(theirs)]
+        )
     return [title for title in now if title not in before]
 
 

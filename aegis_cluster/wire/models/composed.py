@@ -154,7 +154,9 @@ def _literal_reader(literals: list[Any]) -> Reader:
     def read(data: Any) -> Any:
         with suppress(KeyError):
             return by_json[msgspec.json.encode(msgspec.json.decode(data))]
-        raise Mismatch(f"Expected {' or '.join(repr(literal_json(own)) for own in literals)}")
+        raise Mismatch(
+            f"Expected {' or '.join(repr(literal_json(literal)) for literal in literals)}"
+        )
 
     return read
 
@@ -189,7 +191,7 @@ def _model_reader(kind: Any, reader_for: Callable[[Any], Reader]) -> Reader:
     fields = [*declared_fields(kind).values()]
     if dataclasses.is_dataclass(origin):  # raises for an `InitVar` without a default
         inspect.signature(class_of(kind)).bind(
-            **{own.name: None for own in fields if own.is_argument}
+            **{field.name: None for field in fields if field.is_argument}
         )
     fields.sort(key=lambda field: get_origin(field.kind) is not Literal)  # they fail soonest
     config = getattr(origin, "__struct_config__", None)
@@ -225,7 +227,9 @@ def _check_struct(config: Any, fields: list[Field], entries: dict[str, Raw]) -> 
     tag = entries.pop(config.tag_field, NODEFAULT)
     if isinstance(tag, Raw) and msgspec.json.decode(tag) != config.tag:
         raise Mismatch(f"Expected {config.tag!r}", f".{config.tag_field}")
-    if config.forbid_unknown_fields and (unknown := entries.keys() - {it.key for it in fields}):
+    if config.forbid_unknown_fields and (
+        unknown := entries.keys() - {field.key for field in fields}
+    ):
         raise Mismatch("it is unknown", f".{unknown.pop()}")
 
 

@@ -74,7 +74,11 @@ class Prepared:
 
 def _needing_none(kind: Any) -> list[str]:
     fields = declared_fields(kind).items()
-    return [key for key, own in fields if own.is_required and type(None) in members(own.kind).kinds]
+    return [
+        key
+        for key, field in fields
+        if field.is_required and type(None) in members(field.kind).kinds
+    ]
 
 
 def _marks(union: Members, name: str | None) -> dict[str, Any]:
@@ -82,7 +86,9 @@ def _marks(union: Members, name: str | None) -> dict[str, Any]:
     named = [index for index in union.named(name) if index in union.shapes]
     if not union.is_choice or len(named) != 1:
         return {}
-    tags = {key: own[0] for key, own in union.shapes[named[0]].tags.items() if len(own) == 1}
+    tags = {
+        key: values[0] for key, values in union.shapes[named[0]].tags.items() if len(values) == 1
+    }
     config = getattr(class_of(union.kinds[named[0]]), "__struct_config__", None)
     return tags if config is not None and config.tag_field else tags | {NAME_KEY: name}
 
@@ -93,13 +99,13 @@ def has_bytes(types: Types) -> bool:
     return types in _OF_BYTES
 
 
-def with_own_texts(value: Any, written: Types, own: Types) -> Any:
+def with_own_texts(value: Any, written: Types, expected: Types) -> Any:
     """Decoded JSON with bytes and durations in the text that the reader takes. Raises
     `Mismatch`."""
-    if type(value) is str and own in (*_OF_BYTES, "duration"):
-        source = written if written in _OF_BYTES and own in _OF_BYTES else own
+    if type(value) is str and expected in (*_OF_BYTES, "duration"):
+        source = written if written in _OF_BYTES and expected in _OF_BYTES else expected
         try:
-            return TYPES[str(own)].to_text(TYPES[str(source)].from_text(value))
+            return TYPES[str(expected)].to_text(TYPES[str(source)].from_text(value))
         except UnicodeDecodeError:
             raise Mismatch(
                 "it has bytes that are not UTF-8; give the Pydantic model val_json_bytes and"
@@ -107,22 +113,22 @@ def with_own_texts(value: Any, written: Types, own: Types) -> Any:
             ) from None
         except ValueError:
             return value  # the reader names its field
-    if own and type(value) in (list, dict):
+    if expected and type(value) in (list, dict):
         for place, item in places_of(value):
             value[place] = with_own_texts(
-                item, types_at(written, str(place)), types_at(own, str(place))
+                item, types_at(written, str(place)), types_at(expected, str(place))
             )
     return value
 
 
 def as_written(result: Any, written: Any, kind: Any) -> Any:
-    """What a reader has made, with the writer's own values where the type leaves open what a text
+    """Return a reader's result, with the writer's own values where the type leaves open what a text
     is. It changes `result`."""
     if type(result) is type(written) and type(result) in (list, dict):
         kind = members(kind).likeliest(written)
-        own = dict(places_of(written))
+        type_by_place = dict(places_of(written))
         for place, item in places_of(result):
-            result[place] = as_written(item, own.get(place), kind_at(kind, place))
+            result[place] = as_written(item, type_by_place.get(place), kind_at(kind, place))
     elif type(result) is not type(written) and (type(written) is str or type_of(written)):
         possible = members(kind).kinds
         if type(written) in possible or Any in possible or object in possible:

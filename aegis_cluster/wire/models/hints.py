@@ -128,10 +128,17 @@ def _fields(kind: Any) -> abc.Iterator[Field]:
                 name, key, info.annotation, is_required, True, is_always, bool(info.exclude)
             )
     elif is_struct(kind):
-        for own in msgspec.structs.fields(kind):
-            may_lack = kind.__struct_config__.omit_defaults or own.default is msgspec.UNSET
-            is_always = own.required or not may_lack
-            yield Field(own.name, own.encode_name, own.type, own.required, True, is_always)
+        for struct_field in msgspec.structs.fields(kind):
+            may_lack = kind.__struct_config__.omit_defaults or struct_field.default is msgspec.UNSET
+            is_always = struct_field.required or not may_lack
+            yield Field(
+                struct_field.name,
+                struct_field.encode_name,
+                struct_field.type,
+                struct_field.required,
+                True,
+                is_always,
+            )
     elif is_model(kind):
         hints = _hints(kind)
         for field in dataclasses.fields(kind):
@@ -205,7 +212,7 @@ def conforms(value: Any, kind: Any) -> bool:
     if is_union(kind):
         return any(conforms(value, member) for member in get_args(kind))
     if origin is Literal:
-        return any(type(value) is type(own) and value == own for own in get_args(kind))
+        return any(type(value) is type(literal) and value == literal for literal in get_args(kind))
     if origin is Any or not isinstance(origin, type):
         return True
     if is_model(origin):

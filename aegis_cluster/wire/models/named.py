@@ -25,7 +25,7 @@ _KNOWN: Final[dict[str, Model]] = {}
 
 
 class Rest(NamedTuple):
-    """What a model has beside its JSON.
+    """The data that a model has beside its JSON.
 
     path: the keys that lead to it.
     attributes: those that are no fields, and fields of a generic type.
@@ -55,7 +55,8 @@ def encode_named(value: Any) -> tuple[bytes, list[Rest]]:
     for difference in differences(value, again):
         field = difference.way[0][1] if difference.way else None
         if not any(
-            own.name == field and has_variables(own.kind) for own in declared_fields(kind).values()
+            declared.name == field and has_variables(declared.kind)
+            for declared in declared_fields(kind).values()
         ):
             why = difference.sentence(kind.__name__)
             raise UnsupportedPayload(f"A processor cannot keep this value: {why}")
@@ -102,10 +103,10 @@ def _given(model: Any) -> set[str]:
     return getattr(model, "__pydantic_fields_set__", set())
 
 
-def _changed(own: dict[str, Any], again: dict[str, Any]) -> dict[str, Any]:
+def _changed(original: dict[str, Any], again: dict[str, Any]) -> dict[str, Any]:
     return {
         name: item
-        for name, item in own.items()
+        for name, item in original.items()
         if name not in again or differences(item, again[name])
     }
 

@@ -64,7 +64,7 @@ class Model:
             raise Misuse(f"type is {self.name}, which cannot be used: {why}. {hint}") from error
         self._has_models = any(is_model(class_of(part)) for part in parts)
         self._is_only_models = all(
-            is_model(class_of(own)) or own is NoneType for own in self._members
+            is_model(class_of(member)) or member is NoneType for member in self._members
         )
         self._unions = [members(part) for part in parts if is_union(part)]
         self._has_text_or_other = any(
@@ -101,7 +101,7 @@ class Model:
         return self._read if is_plain or self._is_only_models else None
 
     def convert(self, payload: Any, *, omits_none: bool = False) -> Any:
-        """The same for a payload that is decoded already, which may have a `Branch` for any dict.
+        """Convert a payload that is decoded already, which may have a `Branch` for any dict.
 
         omits_none: its format has no null.
 
@@ -120,7 +120,7 @@ class Model:
         get a member of a union in the place of another class. Also raises `UnsupportedPayload`."""
         again = self.decode(*encode_payload(payload))
         choices = [
-            class_of(own) for union in self._unions if union.is_choice for own in union.kinds
+            class_of(member) for union in self._unions if union.is_choice for member in union.kinds
         ]
         if choices:
             for written, read, _ in differences(payload, again):
@@ -199,7 +199,7 @@ class Model:
         return data if isinstance(result, bytes) else result
 
     def or_none(self) -> Model:
-        """The same type for a table, in which None deletes a key."""
+        """Return this type for a table, in which None deletes a key."""
         twin: Model = copy(self)
         twin._takes_none = True
         return twin

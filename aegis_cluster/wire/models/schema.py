@@ -141,9 +141,9 @@ class _Schemas:
 
     def _adopted(self, schema: Schema) -> Schema:
         """A library's schema, whose definitions move to ours."""
-        own = schema.pop("$defs", {})
-        names = {name: self._reserved(name) for name in own}
-        self.defined |= {names[name]: _comparable(part, names) for name, part in own.items()}
+        nested = schema.pop("$defs", {})
+        names = {name: self._reserved(name) for name in nested}
+        self.defined |= {names[name]: _comparable(part, names) for name, part in nested.items()}
         root: Schema = _comparable(schema, names)
         return root
 

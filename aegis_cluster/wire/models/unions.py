@@ -27,7 +27,7 @@ from aegis_cluster.wire.models.kinds import is_model, is_pydantic, name_of, path
 from aegis_cluster.wire.models.mismatch import Mismatch
 
 NAME_KEY: Final = "@aegis-member"
-"""Tells the reader of a union which member an object is. It is never stored."""
+"""Shows the reader of a union which member an object is. It is never stored."""
 HAS_NAMES: Final = ContextVar("the JSON names its members", default=False)
 """Whether the JSON names the members of unions. Otherwise that key is a user's."""
 
@@ -48,7 +48,9 @@ class Shape(NamedTuple):
         return self.known is None or self.known.issuperset(keys)
 
     def contradicted(self, value: dict[str, Any]) -> list[str]:
-        return [key for key, own in self.tags.items() if key in value and value[key] not in own]
+        return [
+            key for key, allowed in self.tags.items() if key in value and value[key] not in allowed
+        ]
 
 
 def literal_json(value: Any) -> Any:
@@ -73,10 +75,10 @@ def shape_of(kind: Any) -> Shape:
 
 
 def _known_to_pydantic(kind: Any, keys: frozenset[str]) -> frozenset[str] | None:
-    own = kind.__pydantic_decorators__
-    if own.model_serializers or getattr(kind, "model_config", {}).get("extra") == "allow":
+    decorators = kind.__pydantic_decorators__
+    if decorators.model_serializers or getattr(kind, "model_config", {}).get("extra") == "allow":
         return None
-    computed = {field.info.alias or name for name, field in own.computed_fields.items()}
+    computed = {field.info.alias or name for name, field in decorators.computed_fields.items()}
     read = {path[0] for paths in paths_read(kind).values() for path in paths}
     return keys | computed | read
 
@@ -87,19 +89,19 @@ class Members:
     def __init__(self, kind: Any) -> None:
         self.kinds = list(map(bare, members_of(kind)))
         numbered = list(enumerate(self.kinds))
-        self.shapes = {at: shape_of(own) for at, own in numbered if has_fields(own)}
+        self.shapes = {at: shape_of(member) for at, member in numbered if has_fields(member)}
         self._names = {
-            at: class_of(own).__name__ for at, own in numbered if is_model(class_of(own))
+            at: class_of(member).__name__ for at, member in numbered if is_model(class_of(member))
         }
         self._holders = {
-            holder: [at for at, own in numbered if _may_hold(own, holder)]
+            holder: [at for at, member in numbered if _may_hold(member, holder)]
             for holder in (dict, list)
         }
         self.is_choice = any(len(some) > 1 for some in self._holders.values())
         """Whether several members are written as objects, or several as arrays."""
 
     def named(self, name: str | None) -> list[int]:
-        return [at for at, own in self._names.items() if own == name]
+        return [at for at, member_name in self._names.items() if member_name == name]
 
     def ranks(self, value: Any, name: str | None = None) -> list[list[int]]:
         """The members to try. The first rank in which any fits counts, and only one of it may fit.
@@ -108,12 +110,14 @@ class Members:
             return [named]
         holders = named or self._holders.get(type(value))
         if not holders:
-            own = (
+            candidates = (
                 None if type(value) is str else type(value)
             )  # 1 is an int, though Decimal reads it
             return [
                 [at]
-                for at in sorted(range(len(self.kinds)), key=lambda at: self.kinds[at] is not own)
+                for at in sorted(
+                    range(len(self.kinds)), key=lambda at: self.kinds[at] is not candidates
+                )
             ]
         if len(holders) == 1:
             return [holders]

@@ -101,7 +101,7 @@ def schema_of(kind: Any) -> dict[str, Any]:
 
 
 def _limits(schema: Any) -> dict[str, str]:
-    """What Pydantic checks of a value that is written as text."""
+    """Return the constraints that Pydantic checks on a value that is written as text."""
     limits = {name: schema[name] for name in LIMITS if schema.get(name) is not None}
     return {name: str(msgspec.to_builtins(limit)) for name, limit in limits.items()}
 
@@ -118,7 +118,7 @@ def reader_of(kind: Any) -> Callable[[bytes], Any]:
 
     def checked(data: bytes) -> Any:
         value = exact_json.read(data)
-        if HAS_NAMES.get() and _NAME in data:  # only an instance tells Pydantic its member
+        if HAS_NAMES.get() and _NAME in data:  # only an instance shows Pydantic its member
             return adapter.validator.validate_python(_as_read(value, kind), strict=False)
         result = validate(exact_json.write(_as_read(value, kind)) if has_two_names else data)
         if has_choice:
@@ -212,7 +212,7 @@ def _with(holder: Any, path: list[Any], value: Any) -> Any:
 
 
 def _check_members(result: Any, value: Any, kind: Any) -> None:
-    """Raises `Mismatch` if Pydantic has made a member of a union that the JSON value cannot be."""
+    """Raise `Mismatch` if Pydantic has made a member of a union that the JSON value cannot be."""
     if type(value) not in (dict, list) or kind is Any:
         return
     kind = _member_made(result, value, kind)

@@ -30,7 +30,7 @@ _PACK: Final = msgspec.msgpack.Encoder(
 
 
 def _replacement(value: Any) -> Any:
-    """What to write for a value that msgspec does not know."""
+    """Return the JSON to write for a value that msgspec does not know."""
     if is_pydantic(type(value)):
         return msgspec.Raw(encode_model(value, type(value).__name__))
     for base, convert in ((float, float.__float__), (int, int.__int__), (str, str.__str__)):
@@ -81,7 +81,7 @@ def _refuse_replaced_by_pydantic(model: Any, data: bytes, name: str) -> None:
 def _refuse_no_number(value: Any, name: str, data: bytes = b"") -> None:
     """Raise for a NaN or an infinity in a model.
 
-    data: the JSON, in which Pydantic may have been told to write such numbers as text.
+    data: the JSON, in which Pydantic may have been asked to write such numbers as text.
     """
     if not _may_have_no_number(value) or b'"NaN"' in data or b'Infinity"' in data:
         return

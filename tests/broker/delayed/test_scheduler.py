@@ -1,4 +1,5 @@
-"""What a scheduler does when its disk, its log or a receiver fails, and when nothing happens."""
+"""Tests what a scheduler does when its disk, its log or a receiver fails, and when nothing
+happens."""
 
 from __future__ import annotations
 

@@ -84,7 +84,7 @@ class Store:
         bytes_max: int = 1 << 20,
         client: Client | None = None,
     ) -> tuple[int, list[bytes | None], int | None]:
-        """Returns the last version, the values as answered, and the version to continue at."""
+        """Return the last version, the values as answered, and the version to continue at."""
         fields = [self.log_id, stream, start, limit, backwards, bytes_max]
         reply = (client or self.client).ask(Api.EVENT_READ, fields)
         if reply.code:

@@ -78,7 +78,7 @@ class Group:
         assert reply.code == 0, reply.fields
 
     def position(self, topic: str) -> int:
-        """Returns the committed offset of the topic's first partition."""
+        """Return the committed offset of the topic's first partition."""
         reply = self.client().ask(Api.GROUP_OFFSETS, ["g", [[topic, 0]]])
         assert reply.code == 0, reply.fields
         ((_, _, offset, _),) = reply.fields[0]

@@ -1,4 +1,4 @@
-"""What the two commands say, ask and refuse, on a simulated cluster."""
+"""Tests what the two commands say, ask and refuse, on a simulated cluster."""
 
 from __future__ import annotations
 

@@ -219,7 +219,7 @@ class Model:
     def report(
         self, first: int, end: int, keys: Sequence[int | None] | None = None, *, gone: int = 0
     ) -> int:
-        """Returns the next offset that the coordinator asks for.
+        """Return the next offset that the coordinator asks for.
 
         gone: how many of the first messages are no longer in the log.
         """

@@ -301,7 +301,7 @@ DEAD = PLAIN._replace(dead_letter="orders.dead", max_deliveries=1)
 
 
 def dying(count: int = 2) -> Model:
-    """Returns a model in which every message has used up its tries."""
+    """Return a model in which every message has used up its tries."""
     model = filled(DEAD, count)
     for offset, n in taken(model, "a").items():
         assert accepted(model, "a", "nack", offset, n)

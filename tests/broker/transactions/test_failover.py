@@ -117,7 +117,7 @@ class Producer:
         return client, client.send(Api.TRANSACTION_END, fields)
 
     def end(self, *, committed: bool = True) -> tuple[bool, str] | AegisError:
-        """Returns the decision and its reason, and takes over the next identity."""
+        """Return the decision and its reason, and takes over the next identity."""
         answer = self.ask(Api.TRANSACTION_END, *self.identity, committed)
         if isinstance(answer, AegisError):
             return answer
@@ -139,7 +139,7 @@ def place(cluster: Cluster, topic: str, name: str) -> LogId:
 
 
 def visible(cluster: Cluster, log_id: int) -> list[bytes | None]:
-    """Returns the values that the leader shows to readers of committed records."""
+    """Return the values that the leader shows to readers of committed records."""
     client = Client(cluster, cluster.elect(log_id), Listener.DATA)
     reply = client.ask(Api.FETCH, [0, [[log_id, 0, 1 << 20]], Isolation.COMMITTED])
     (result,) = reply.fields[0]

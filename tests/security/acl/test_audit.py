@@ -1,4 +1,4 @@
-"""What reaches the audit topic, at which rate, and who can write to it."""
+"""Tests what reaches the audit topic, at which rate, and who can write to it."""
 
 from __future__ import annotations
 

@@ -83,7 +83,7 @@ class Deliveries:
 
 
 class Answers(NamedTuple):
-    """What a consumer has said about its messages, and what their handlers have returned."""
+    """A consumer's marks on its messages, and the results of their handlers."""
 
     marks: Sequence[Mark] = ()
     results: Mapping[Position, bytes] = {}

@@ -1,4 +1,4 @@
-"""What the state machine of tasks has decided, before it is written to the log."""
+"""The decisions of the state machine of tasks, before they are written to the log."""
 
 from __future__ import annotations
 

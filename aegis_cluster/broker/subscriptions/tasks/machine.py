@@ -86,7 +86,7 @@ SETTLED: Final = Status(State.EXPIRED)
 
 
 class QueueView(Protocol):
-    """What the machine reads of the queue that runs the tasks."""
+    """The state machine's read-only view of the queue that runs the tasks."""
 
     @property
     def result_ttl_ms(self) -> int: ...

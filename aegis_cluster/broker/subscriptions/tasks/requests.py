@@ -242,11 +242,11 @@ class TaskRequests:
             reach = [
                 messages.Reach(
                     log,
-                    min([it.position, *it.open]),
-                    it.seen_end,
-                    tuple(it.last_unsettled(OPEN_LISTED // len(progress))),
+                    min([of_log.position, *of_log.open]),
+                    of_log.seen_end,
+                    tuple(of_log.last_unsettled(OPEN_LISTED // len(progress))),
                 )
-                for log, it in progress.items()
+                for log, of_log in progress.items()
             ]
             manager.answer(
                 exchange, [views, reach, () if request.keys else coordinator.unsent_of(manager)]

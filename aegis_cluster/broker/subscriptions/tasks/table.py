@@ -1,4 +1,4 @@
-"""What one partition of `__subscriptions` knows of the tasks of a topic.
+"""The table of a topic's tasks in one partition of `__subscriptions`.
 
 The rule it protects: its size does not depend on the number of waiting or finished tasks. Rows
 stay only until they are flushed, and claims and cancellations have limits.
@@ -78,7 +78,7 @@ class TaskTable:
         """The tasks that may never begin, even after a reset."""
         self.purges: tuple[Purge, ...] = ()
         self.handler = ""
-        """That of the queue's workers, if it is known."""
+        """The handler of the queue's workers, if it is known."""
         self.finished: dict[LogId, Ranges] = {}
         self.finished_by = ""
         """The queue that has settled `finished`; see `succession`."""

@@ -6,7 +6,7 @@ table without a queue yields to the first one that asks, and leaves that name be
     HERE ──▶ LEAVING ──the other has committed all──▶ LEFT          ARRIVING ──▶ HERE
 
 The rule it protects: only one table of a topic is in use. A leaving one does not change, so its
-parts may arrive more than once, and the generation tells those of an earlier move.
+parts may arrive more than once, and the generation identifies those of an earlier move.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The clients that wait for tasks of one table.
 
 A watcher names each task once, and keeps one request waiting here. The rule it protects: it never
-misses an end. If a request or a reply is lost, it is told to begin again.
+misses an end. If a request or a reply is lost, it is asked to begin again.
 """
 
 from __future__ import annotations
@@ -114,14 +114,14 @@ class Watchers:
         return min((watcher.until_ms for watcher in self._watchers.values()), default=math.inf)
 
     def tick(self, now_ms: int) -> None:
-        for watcher in [it for it in self._watchers.values() if it.until_ms <= now_ms]:
+        for watcher in [known for known in self._watchers.values() if known.until_ms <= now_ms]:
             if watcher.exchange is None:
                 self.remove(watcher, None)
             else:
                 self._reply(watcher, now_ms)
 
     def client_gone(self, origin: object) -> None:
-        for watcher in [it for it in self._watchers.values() if it.origin == origin]:
+        for watcher in [known for known in self._watchers.values() if known.origin == origin]:
             self.remove(watcher, None)
 
     def remove_all(self, error: AegisError) -> None:
