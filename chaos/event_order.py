@@ -15,7 +15,8 @@ from aegis_cluster.broker.events import reads
 from aegis_cluster.event import Event, EventStore, Projection, ProjectionRunner
 from aegis_cluster.testing.load.workload import Workload
 from aegis_cluster.testing.plan import CLOCK_FAULTS, draw_plan
-from aegis_cluster.testing.simulation import Report, Simulation
+from aegis_cluster.testing.report import Report
+from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.scheduler import SECOND
 
 if TYPE_CHECKING:

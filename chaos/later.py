@@ -20,7 +20,8 @@ from aegis_cluster.client.message import from_ms, now_ms
 from aegis_cluster.errors import AegisError, OutcomeUnknown
 from aegis_cluster.testing.load.workload import Workload
 from aegis_cluster.testing.plan import add_wrong_clocks, draw_plan
-from aegis_cluster.testing.simulation import Report, Simulation
+from aegis_cluster.testing.report import Report
+from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 
 if TYPE_CHECKING:

@@ -20,7 +20,8 @@ from aegis_cluster.client.admin.status import client_for
 from aegis_cluster.cluster import moves as decisions
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import METADATA_LOG, NodeId
-from aegis_cluster.testing.simulation import Simulation, replaced
+from aegis_cluster.testing.knobs import replaced
+from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.node import bootstrap_of
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from aegis_cluster.wire.messages.moves import Assignment, ChangeNode, Reassign, Rebalance
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.testing.load.clients import LoadTopic
     from aegis_cluster.testing.plan import Plan
-    from aegis_cluster.testing.simulation import Report
+    from aegis_cluster.testing.report import Report
     from aegis_cluster.testing.simulator.node import SimulatedNode
     from aegis_cluster.testing.simulator.process import SimulatedProcess
     from aegis_cluster.wire.messages.base import Request

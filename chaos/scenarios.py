@@ -10,7 +10,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.testing.plan import Plan, add_transactions, add_wrong_clocks, draw_plan
-from aegis_cluster.testing.simulation import Report, Simulation
+from aegis_cluster.testing.report import Report
+from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.network import NetworkFaults
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 

@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.errors import InvariantBroken
-from aegis_cluster.testing.simulation import Report, Verdict
+from aegis_cluster.testing.report import Report, Verdict
 from aegis_cluster.testing.simulator.scheduler import Runaway
 from chaos.age import run as old_age
 from chaos.age.plan import KINDS, can_lower_limits

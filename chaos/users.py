@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.security.key_owner import KeyFile, KeyOwner
-from aegis_cluster.testing.simulation import replaced
+from aegis_cluster.testing.knobs import replaced
 from aegis_cluster.testing.simulator.machine import Machine
 from aegis_cluster.testing.simulator.network import CLIENTS_FROM
 from aegis_cluster.testing.simulator.process import SimulatedProcess

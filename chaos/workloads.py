@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.testing import simulation
 from aegis_cluster.testing.load.workloads import WORKLOADS as OF_CLIENTS
-from aegis_cluster.testing.simulation import Report
+from aegis_cluster.testing.report import Report
 from chaos import (
     event_order,
     growth,

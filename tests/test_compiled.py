@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from aegis_cluster.cli import app
-from aegis_cluster.testing import simulation
+from aegis_cluster.testing.knobs import knobs
 from aegis_cluster.testing.plan import Plan
 from aegis_cluster.versions import PROGRAM
 from aegis_cluster.wire.codec import codec
@@ -37,7 +37,7 @@ def test_programs_that_tests_start_have_the_same_modules(tmp_path: Path) -> None
 
 def test_constants_that_simulations_replace_are_not_final() -> None:
     """Compiled code does not look up `Final` names, and its own functions and classes."""
-    wanted = simulation.knobs(Plan(events=True, producers_known=2, slice_rows=2))
+    wanted = knobs(Plan(events=True, producers_known=2, slice_rows=2))
     found = [(module.__name__, name) for module, name, _ in wanted if module.__name__ in HOT]
     assert found
     for module, name in found:

@@ -11,30 +11,19 @@ from the seed, and `Report.trace` is a hash of everything that was delivered.
 from __future__ import annotations
 
 import random
-from collections import defaultdict
-from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
-from enum import IntEnum
+from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.broker import machine_clock
-from aegis_cluster.broker.events import backing, disk_dict, maintenance, table
-from aegis_cluster.broker.groups import table as group_table
-from aegis_cluster.broker.maintenance import compaction, scavenging
-from aegis_cluster.broker.replica import (
-    last_snapshot,
-    producer_archive,
-    producer_memory,
-    producers,
-    replicas,
-)
-from aegis_cluster.broker.subscriptions import table as subscription_table
-from aegis_cluster.broker.transactions import table as transaction_table
 from aegis_cluster.client.topics import TopicConfig
-from aegis_cluster.cluster import controller, metadata_table
 from aegis_cluster.errors import InvariantBroken
-from aegis_cluster.storage.files import runs
+from aegis_cluster.testing.convergence import (
+    describe_replicas,
+    flow_control_us,
+    log_starts,
+    nothing_is_kept,
+    replicas_agree,
+)
+from aegis_cluster.testing.knobs import knobs, replaced
 from aegis_cluster.testing.load.clients import Asker, LoadTopic, Producer, ReadingClient, TopicMaker
 from aegis_cluster.testing.load.events import EVENTS, EventWriter, lost_event, stored_events
 from aegis_cluster.testing.load.lease import Holder, LeaseService
@@ -42,9 +31,9 @@ from aegis_cluster.testing.load.passing import PASSING, PassingTopic
 from aegis_cluster.testing.load.transactions import TransactionRun
 from aegis_cluster.testing.load.workloads import WORKLOADS
 from aegis_cluster.testing.plan import Plan, draw_additions, draw_plan
+from aegis_cluster.testing.report import VIOLATIONS_SHOWN, Report, Verdict, traceback_lines
 from aegis_cluster.testing.simulator.faults import Adversary
 from aegis_cluster.testing.simulator.gateways import add_gateways
-from aegis_cluster.testing.simulator.members import members_named
 from aegis_cluster.testing.simulator.network import Network, Repeats
 from aegis_cluster.testing.simulator.node import SimulatedNode, bootstrap_of, new_nodes
 from aegis_cluster.testing.simulator.operations import Operations
@@ -58,15 +47,12 @@ from aegis_cluster.testing.verdicts.transactions import check_transactions
 from aegis_cluster.wire.descriptions import EVENT_STORE
 
 if TYPE_CHECKING:
-    from types import ModuleType
-
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.testing.load.workload import Workload
     from aegis_cluster.testing.simulator.process import SimulatedProcess
 
 
 BOOTSTRAP_US: Final = 30 * SECOND
-VIOLATIONS_SHOWN: Final = 8
 READ_US: Final = 10 * SECOND
 """The time limit for the last reads, after all transactions have ended."""
 EXPIRY_US: Final = 5 * SECOND
@@ -77,67 +63,6 @@ IDLE_ASK_US: Final = 2 * SECOND
 """The time between two requests for offsets once the load has ended."""
 SCAVENGED_US: Final = 2 * SECOND
 """The time in which hidden events are deleted: ten passes."""
-SCAVENGING_MS: Final = 200
-"""How often runs with streams of events check whether scavenging is due. It is short, so that many
-passes meet a fault."""
-EVENT_SEGMENT_BYTES: Final = 2 * 1024
-"""The segment size of logs of events, so small that most segments are closed."""
-SLICES: Final = (
-    (producers, "SLICE_PRODUCERS"),
-    (producers, "SLICE_ABORTED"),
-    (table, "SLICE_ROWS"),
-    (group_table, "SLICE_GROUPS"),
-    (group_table, "SLICE_POSITIONS"),
-    (subscription_table, "SLICE_ROWS"),
-    (transaction_table, "SLICE_ROWS"),
-    (metadata_table, "SLICE_ENTRIES"),
-)
-"""The constants that limit the size of one slice of a state, for each kind of state."""
-TINY_CACHE: Final = (
-    (backing, "CACHE_ROWS", 0),
-    (backing, "SHARE_ROWS_MIN", 4),
-    (disk_dict, "MERGE_STEP_ROWS", 4),
-    (maintenance, "SNAPSHOT_ROWS", 16),
-    (runs, "BLOCK_ROWS", 2),
-)
-"""The constants with which a few streams are written to runs, merged, and read from there."""
-INTERNAL_PARTITIONS: Final = 2
-"""The number of partitions of each internal topic: few, but more than one."""
-
-
-class Verdict(IntEnum):
-    """How a run ended; the value is the exit code of the tool that ran it."""
-
-    OK = 0
-    RUNAWAY = 126
-    """The run was stopped because its work or memory grew without bound."""
-    CRASH = 127
-    LIVENESS = 128
-    SAFETY = 129
-
-
-@dataclass(slots=True)
-class Report:
-    """The result of a run."""
-
-    seed: int
-    verdict: Verdict = Verdict.OK
-    problems: list[str] = field(default_factory=list)
-    trace: str = ""
-    events: int = 0
-    counts: dict[str, int] = field(default_factory=dict)
-    acts: list[str] = field(default_factory=list)
-    """The faults that the adversary caused, and why processes ended."""
-
-    def fail(self, verdict: Verdict, problems: list[str]) -> None:
-        """Add problems; the worst verdict is kept."""
-        self.verdict = max(self.verdict, verdict)
-        self.problems += problems
-
-    def check(self, problems: list[str]) -> None:
-        """Add the broken promises that a check has found, if any."""
-        if problems:
-            self.fail(Verdict.SAFETY, problems[:VIOLATIONS_SHOWN])
 
 
 class Simulation:
@@ -238,11 +163,12 @@ class Simulation:
                 self._run()
         except (Runaway, MemoryError) as error:
             self.report.fail(
-                Verdict.RUNAWAY, [f"{type(error).__name__}: {error}", *self._describe()]
+                Verdict.RUNAWAY,
+                [f"{type(error).__name__}: {error}", *describe_replicas(self.nodes)],
             )
         except (InvariantBroken, Exception) as error:  # noqa: BLE001 - each is a finding of this run
             what = f"{type(error).__name__}: {error}"
-            self.report.fail(Verdict.CRASH, [what, *_traceback_lines(error)])
+            self.report.fail(Verdict.CRASH, [what, *traceback_lines(error)])
         if failures := self._gateway_failures():
             self.report.fail(Verdict.CRASH, failures[:VIOLATIONS_SHOWN])
         self.report.check(self.watch.violations)
@@ -579,25 +505,11 @@ class Simulation:
 
     def _stuck(self, what: str) -> None:
         if not (self._is_broken() or self._gateway_failures()):
-            self.report.fail(Verdict.LIVENESS, [what, *self._describe()])
+            self.report.fail(Verdict.LIVENESS, [what, *describe_replicas(self.nodes)])
 
     def _gateway_failures(self) -> list[str]:
         gateways = (gateway for node in self.nodes for gateway in node.gateways)
         return [what for gateway in gateways for what in gateway.failures]
-
-    def _describe(self) -> list[str]:
-        """A line about each replica, for a run without progress."""
-        lines = []
-        for node in self.nodes:
-            for log_id, partition in node.partitions():
-                replica = partition.replica
-                lines.append(
-                    f"node {node.number} log {log_id}: {replica.role.value} term {replica.term}"
-                    f" log {replica.log.last_index} commit {replica.commit_index} applied"
-                    f" {partition.applied} quiet {replica.quiet} damaged {replica.damaged}"
-                    f" members {members_named(replica.membership)}"
-                )
-        return lines
 
     def _read_back(self, deadline_us: int) -> None:
         """Check that a new reader gets everything up to the high watermarks, and that logs
@@ -619,7 +531,7 @@ class Simulation:
             return
         asker.every_us = IDLE_ASK_US
         if self.plan.expires:
-            self.history.starts = self._log_starts()
+            self.history.starts = log_starts(self.history)
         self.history.final = {p: [] for p in everything}
         for read in self.history.reads:
             if read.reader == reader.number:
@@ -632,29 +544,18 @@ class Simulation:
         if retention_ms is None or self.report.verdict is not Verdict.OK:
             return
         if not self._wait(
-            self.scheduler.now_us + 2 * retention_ms * MS + EXPIRY_US, self._nothing_is_kept
+            self.scheduler.now_us + 2 * retention_ms * MS + EXPIRY_US,
+            lambda: nothing_is_kept(self.operations, self.topic.log_ids),
         ):
             self._stuck("old records are never deleted")
-
-    def _nothing_is_kept(self) -> bool:
-        return all(
-            any(copy.serving and copy.log_start_offset == copy.high_watermark for copy in members)
-            for members in map(self.operations.members, self.topic.log_ids)
-        )
-
-    def _log_starts(self) -> dict[int, int]:
-        """The highest log start of each partition that any client has learned."""
-        starts: defaultdict[int, int] = defaultdict(int)
-        known = [(gone.partition, gone.start) for gone in self.history.gone]
-        known += [(mark.partition, mark.start) for mark in self.history.watermarks]
-        for partition, start in known:
-            starts[partition] = max(starts[partition], start)
-        return starts
 
     def _compare_replicas(self, deadline_us: int) -> None:
         if not self._wait(deadline_us, self.operations.is_whole):
             self._stuck("not every log has the members that it should have")
-        elif not self._wait(deadline_us + self._flow_control_us(), self._replicas_agree):
+        elif not self._wait(
+            deadline_us + flow_control_us(self.operations, self.nodes, self.plan),
+            lambda: replicas_agree(self.operations),
+        ):
             self._stuck("replicas did not catch up")
         elif not self._wait(deadline_us, self._deleted_are_gone):
             self._stuck("a deleted topic still has replicas")
@@ -665,22 +566,6 @@ class Simulation:
             self.report.check(problems + check_states(self.nodes, log_id))
         if self.event_writer is not None:
             self._check_events(self.event_writer)
-
-    def _flow_control_us(self) -> int:
-        """The time that the plan's small appends need for the largest backlog of a replica.
-
-        Each append may be half empty, and wait for the syncs of a segment, the journal and a
-        checkpoint. A backlog below half an append adds no time.
-        """
-        backlog = 0
-        for log_id in self.operations.log_ids:
-            sizes = [
-                sum(segment.end for segment in partition.log.segments)
-                for partition in self.operations.members(log_id)
-            ]
-            backlog = max(backlog, max(sizes, default=0) - min(sizes, default=0))
-        appends = 2 * backlog // self.plan.raft.append_bytes_max
-        return appends * 3 * max(node.traits.sync_us for node in self.nodes)
 
     def _check_events(self, writer: EventWriter) -> None:
         logs = whole_logs(self.nodes, self.events.log_ids[0])
@@ -699,76 +584,6 @@ class Simulation:
     def _deleted_are_gone(self) -> bool:
         present = {log_id for node in self.nodes for log_id, _ in node.partitions()}
         return not present & self.watch.deleted
-
-    def _replicas_agree(self) -> bool:
-        """Whether all undamaged members of each log have applied their whole logs, to the same
-        index."""
-        for log_id in self.operations.log_ids:
-            ends = {
-                (partition.applied, partition.log.last_index)
-                for partition in self.operations.members(log_id)
-                if not partition.replica.damaged
-            }
-            if len(ends) != 1 or any(applied != last for applied, last in ends):
-                return False
-        return True
-
-
-def knobs(plan: Plan) -> list[tuple[ModuleType, str, object]]:
-    """The constants of the product that the plan replaces, as `replaced` takes them.
-
-    They are not `Final`, since compiled modules do not look up the value of a `Final` name.
-    """
-    wanted: list[tuple[ModuleType, str, object]] = [
-        (machine_clock, "DOUBT_TIMEOUT_MS", plan.wall_patience_ms),
-        (last_snapshot, "SNAPSHOT_FRAMES", plan.snapshot_frames),
-        (controller, "INTERNAL_PARTITIONS", INTERNAL_PARTITIONS),
-        (replicas, "new_config", lambda **chosen: replace(plan.raft, **chosen)),
-    ]
-    if plan.events:
-        wanted += [
-            (compaction, "EVERY_MS", SCAVENGING_MS),
-            (scavenging, "SEGMENT_BYTES", EVENT_SEGMENT_BYTES),
-        ]
-    if plan.producers_known:
-        wanted += [(producers, "PRODUCERS_MAX", plan.producers_known)]
-    if plan.slice_rows or plan.producers_known:
-        wanted += [
-            (producer_archive, "PAGE_PRODUCERS", 3),
-            (producer_memory, "IDLE_MS", 100),
-            (producer_memory, "CAPACITY", 4),
-        ]
-    if plan.slice_rows:
-        wanted += [(module, name, plan.slice_rows) for module, name in SLICES]
-        wanted += TINY_CACHE
-    return wanted
-
-
-@contextmanager
-def replaced(wanted: Sequence[tuple[Any, str, object]]) -> Iterator[None]:
-    """Replace attributes within the block.
-
-    wanted: (module, name, value) of each.
-    """
-    before = [getattr(module, name) for module, name, _ in wanted]
-    for module, name, value in wanted:
-        setattr(module, name, value)
-    try:
-        yield
-    finally:
-        for (module, name, _), value in zip(wanted, before, strict=True):
-            setattr(module, name, value)
-
-
-def _traceback_lines(error: BaseException) -> list[str]:
-    """The file, line and function of each frame of an error's traceback, the innermost last."""
-    lines = []
-    trace = error.__traceback__
-    while trace is not None:
-        code = trace.tb_frame.f_code
-        lines.append(f"  {code.co_filename.rpartition('/')[2]}:{trace.tb_lineno} {code.co_name}")
-        trace = trace.tb_next
-    return lines[-8:]
 
 
 def run_seed(seed: int, plan: Plan | None = None) -> Report:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from aegis_cluster.testing.simulation import Verdict
+from aegis_cluster.testing.report import Verdict
 
 CHECKERS: Final = {
     "alive": Verdict.LIVENESS,

@@ -18,7 +18,7 @@ from aegis_cluster.cluster import controller
 from aegis_cluster.kafka import leaders
 from aegis_cluster.kafka.groups import membership
 from aegis_cluster.raft import log as raft_log
-from aegis_cluster.testing.simulation import replaced
+from aegis_cluster.testing.knobs import replaced
 from chaos.age import absences, kafka_users, outages, residents, visitors
 from chaos.age.growth import USAGES_MIN
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import InvariantBroken
-from aegis_cluster.testing.simulation import Report, Verdict
+from aegis_cluster.testing.report import Report, Verdict
 from aegis_cluster.testing.simulator.gateways import SimulatedGateway
 from aegis_cluster.testing.simulator.scheduler import Runaway
 from aegis_cluster.testing.world import simulated

@@ -16,8 +16,8 @@ from aegis_cluster.broker.maintenance import compaction
 from aegis_cluster.cli.app import app
 from aegis_cluster.cluster import controller
 from aegis_cluster.errors import GroupNotEmpty, SubscriptionInUse
+from aegis_cluster.testing.knobs import replaced
 from aegis_cluster.testing.load.clients import LoadTopic
-from aegis_cluster.testing.simulation import replaced
 from aegis_cluster.testing.simulator.machine import new_disk
 from aegis_cluster.testing.simulator.node import bootstrap_of
 from aegis_cluster.testing.simulator.operations import Operations

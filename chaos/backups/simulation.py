@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.testing.load.workload import Workload
     from aegis_cluster.testing.plan import Plan
-    from aegis_cluster.testing.simulation import Report
+    from aegis_cluster.testing.report import Report
     from aegis_cluster.testing.simulator.node import SimulatedNode
 
 FAULTS: Final = {"kill": 2, "power": 1, "step_down": 3, "cut_leader": 2, "pause": 1, "move": 2}

@@ -20,7 +20,8 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import METADATA_VOTERS
 from aegis_cluster.node.bootstrap.initializing import initialize
 from aegis_cluster.testing.plan import Plan
-from aegis_cluster.testing.simulation import Report, Simulation
+from aegis_cluster.testing.report import Report
+from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.node import bootstrap_of
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from aegis_cluster.testing.simulator.watch import ReplicaWatch

@@ -19,7 +19,7 @@ from chaos.gateways.workload import GatewayWorkload
 
 if TYPE_CHECKING:
     from aegis_cluster.testing.load.workload import Workload
-    from aegis_cluster.testing.simulation import Report
+    from aegis_cluster.testing.report import Report
 
 THROUGH_GATEWAYS: Final[dict[str, type[Workload]]] = {
     "kafka_groups": KafkaGroups,

@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.testing.simulation import Verdict as Outcome
+from aegis_cluster.testing.report import Verdict as Outcome
 from chaos.keys import about_keys, add_keys_option
 from chaos.processes.checks import Judgement, Verdict, overall
 from chaos.processes.run import Run, describe, recheck

@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING
 
-from aegis_cluster.testing.simulation import Verdict as Outcome
+from aegis_cluster.testing.report import Verdict as Outcome
 from chaos.keys import about_keys
 from chaos.processes.run import describe
 from chaos.processes.soak import KEPT, outcome

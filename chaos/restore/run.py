@@ -31,8 +31,8 @@ from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY
 from aegis_cluster.node_config import NodeConfig
 from aegis_cluster.storage.files.disk import make_dir_durable
 from aegis_cluster.testing import simulated
+from aegis_cluster.testing.knobs import TINY_CACHE, replaced
 from aegis_cluster.testing.plan import SMALL_STORE
-from aegis_cluster.testing.simulation import TINY_CACHE, replaced
 from aegis_cluster.testing.simulator.disk import SimulatedCrash, SimulatedDisk
 from aegis_cluster.testing.simulator.machine import NODE_DIR, Machine, new_disk
 from aegis_cluster.testing.simulator.scheduler import SECOND

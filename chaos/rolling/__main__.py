@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.testing.simulation import Verdict as Outcome
+from aegis_cluster.testing.report import Verdict as Outcome
 from chaos.keys import about_keys, add_keys_option, has_keys
 from chaos.processes.run import describe
 from chaos.processes.soak import KEPT, outcome

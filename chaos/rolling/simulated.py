@@ -25,7 +25,8 @@ from aegis_cluster.broker.shard import Shard
 from aegis_cluster.cluster import controller as decisions
 from aegis_cluster.cluster.controller import assign_replicas
 from aegis_cluster.cluster.metadata_table import MetadataTable
-from aegis_cluster.testing.simulation import TINY_CACHE, Simulation, knobs, replaced
+from aegis_cluster.testing.knobs import TINY_CACHE, knobs, replaced
+from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator import operations
 from aegis_cluster.testing.simulator.node import SimulatedNode
 from aegis_cluster.testing.simulator.process import SimulatedProcess
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.errors import AegisError
     from aegis_cluster.testing.plan import Plan
-    from aegis_cluster.testing.simulation import Report
+    from aegis_cluster.testing.report import Report
 
 OLD: Final = PREVIOUS
 ENDS: Final = ("finalized", "finalized", "taken back", "mixed")

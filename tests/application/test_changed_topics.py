@@ -13,7 +13,7 @@ from aegis_cluster.errors import ConfigError, TopicNotFound
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.stream import Count, StreamProcessor
 from aegis_cluster.testing import simulated
-from aegis_cluster.testing.simulation import replaced
+from aegis_cluster.testing.knobs import replaced
 from chaos.application.cluster import FOR_SPEED
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]

@@ -8,7 +8,7 @@ from aegis_cluster.backup.log_copy import LogCopy, Runs
 from aegis_cluster.backup.presence import Presence
 from aegis_cluster.broker.maintenance.backups import Backups
 from aegis_cluster.broker.replica.replicas import ReplicaManager
-from aegis_cluster.testing.simulation import Verdict
+from aegis_cluster.testing.report import Verdict
 from chaos.backups.simulation import (
     BackupSimulation,
     killed_commands,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from aegis_cluster.testing.simulation import Verdict
+from aegis_cluster.testing.report import Verdict
 from chaos.bootstrap.run import run_seed
 from chaos.soak import describe
 from tests.chaos import bootstrap_mistakes as mistakes

@@ -9,7 +9,8 @@ import pytest
 
 from aegis_cluster.testing.load import mover
 from aegis_cluster.testing.plan import draw_plan
-from aegis_cluster.testing.simulation import Verdict, run_seed
+from aegis_cluster.testing.report import Verdict
+from aegis_cluster.testing.simulation import run_seed
 from chaos.scenarios import OLD_LEADER, RETENTION, SCAVENGING, scenario, transactional
 from tests.chaos import client_mistakes as planted
 from tests.planted import find

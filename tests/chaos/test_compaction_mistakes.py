@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from aegis_cluster.testing.simulation import Verdict, run_seed
+from aegis_cluster.testing.report import Verdict
+from aegis_cluster.testing.simulation import run_seed
 from chaos.scenarios import COMPACTING, scenario
 from tests.chaos import compaction_mistakes as planted
 from tests.planted import find

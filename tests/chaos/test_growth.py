@@ -2,7 +2,7 @@
 
 import pytest
 
-from aegis_cluster.testing.simulation import Verdict
+from aegis_cluster.testing.report import Verdict
 from chaos import growth
 from chaos.growth import run_seed
 from tests.chaos import growth_mistakes as planted

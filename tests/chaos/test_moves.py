@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from aegis_cluster.testing.simulation import Verdict
+from aegis_cluster.testing.report import Verdict
 from chaos import moves
 from chaos.soak import describe
 from tests.chaos import moves_mistakes as mistakes

@@ -11,7 +11,8 @@ import pytest
 
 from aegis_cluster.cluster.controller import assign_replicas
 from aegis_cluster.testing.plan import Plan
-from aegis_cluster.testing.simulation import Report, Simulation, Verdict, run_seed
+from aegis_cluster.testing.report import Report, Verdict
+from aegis_cluster.testing.simulation import Simulation, run_seed
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from chaos.scenarios import (
     BAD_DISK,

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster.testing.simulation import Verdict, run_seed
+from aegis_cluster.testing.report import Verdict
+from aegis_cluster.testing.simulation import run_seed
 from chaos import scenarios
 from chaos.soak import describe
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster.testing.simulation import Report, Verdict
+from aegis_cluster.testing.report import Report, Verdict
 from chaos import soak
 from chaos.workloads import WORKLOADS, Row, draw, reporting
 

@@ -10,7 +10,7 @@ from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
 from aegis_cluster.broker.subscriptions.tasks.machine import TaskMachine
 from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
 from aegis_cluster.broker.subscriptions.turns import TurnQueue
-from aegis_cluster.testing.simulation import Verdict
+from aegis_cluster.testing.report import Verdict
 from chaos.tasks import run_seed
 from tests.planted import find
 

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any, Final
 import pytest
 
 from aegis_cluster.broker.transactions.coordinator import TransactionCoordinator
-from aegis_cluster.testing.simulation import Simulation, Verdict
+from aegis_cluster.testing.report import Verdict
+from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from aegis_cluster.wire.messages.transactions import Phase
 from chaos.scenarios import transactional

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from aegis_cluster.testing.plan import Plan
-from aegis_cluster.testing.simulation import Verdict
+from aegis_cluster.testing.report import Verdict
 from aegis_cluster.testing.simulator.network import NetworkFaults
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from chaos.gateways.simulation import GatewaySimulation

@@ -9,7 +9,8 @@ import sys
 import pytest
 
 from aegis_cluster.testing.plan import Plan, draw_plan
-from aegis_cluster.testing.simulation import Simulation, Verdict, run_seed
+from aegis_cluster.testing.report import Verdict
+from aegis_cluster.testing.simulation import Simulation, run_seed
 from aegis_cluster.testing.simulator import network
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND, Runaway, Scheduler
 from chaos.soak import ROOT, describe

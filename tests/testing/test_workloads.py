@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 import pytest
 
 from aegis_cluster.testing.plan import draw_plan
-from aegis_cluster.testing.simulation import Report, Verdict
+from aegis_cluster.testing.report import Report, Verdict
 from chaos.gateways.simulation import THROUGH_GATEWAYS, GatewaySimulation
 from chaos.soak import describe
 from tests.planted import find

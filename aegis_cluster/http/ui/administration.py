@@ -22,7 +22,7 @@ from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import AegisError, GroupNotEmpty, Misuse
 from aegis_cluster.http.data.calls import answer, problem_of
 from aegis_cluster.http.responses import Refusal, in_path
-from aegis_cluster.http.ui import shapes
+from aegis_cluster.http.ui import queue_shapes, shapes
 from aegis_cluster.http.ui.searching import position
 from aegis_cluster.ids import TopicPartition
 
@@ -49,7 +49,7 @@ async def done(change: Awaitable[None], name: str, verb: str) -> Response:
 async def affected(change: Awaitable[int]) -> Response:
     """Answer as `done` does, for a change that returns a number."""
     try:
-        return answer(shapes.Affected(int(await change)))
+        return answer(queue_shapes.Affected(int(await change)))
     except AegisError as error:
         problem = problem_of(error, is_write=True)
         return answer(problem, problem.error_code)

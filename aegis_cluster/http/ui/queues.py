@@ -23,7 +23,7 @@ from aegis_cluster.errors import AegisError, Misuse
 from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.data.calls import answer, problem_of
 from aegis_cluster.http.responses import in_path
-from aegis_cluster.http.ui import shapes
+from aegis_cluster.http.ui import queue_shapes, shapes
 from aegis_cluster.http.ui.administration import affected, done
 from aegis_cluster.http.ui.contents import Codec, content_of, shown
 from aegis_cluster.http.ui.parameters import count, page, visibility, wanted
@@ -51,7 +51,7 @@ PAGE_BYTES: Final = 8 * MIB
 HIDDEN: Final = "This user has no permission on the topic of the dead letters."
 
 
-async def listed(watch: Watch, call: HttpCall) -> shapes.Queues:
+async def listed(watch: Watch, call: HttpCall) -> queue_shapes.Queues:
     text = wanted(call)
     sees = visibility(call)
     sees_queue = visibility(call, Kind.QUEUE)
@@ -62,12 +62,14 @@ async def listed(watch: Watch, call: HttpCall) -> shapes.Queues:
     ]
     if topic := call.request.query_params.get("topic"):
         rows = [row for row in rows if row.topic == topic]
-    return shapes.Queues(
+    return queue_shapes.Queues(
         len(rows), await together(partial(_with_letters, watch, call), page(call, rows))
     )
 
 
-async def _with_letters(watch: Watch, call: HttpCall, row: shapes.QueueRow) -> shapes.QueueRow:
+async def _with_letters(
+    watch: Watch, call: HttpCall, row: queue_shapes.QueueRow
+) -> queue_shapes.QueueRow:
     if row.dead_letter_topic is None:
         return row if row.unknown else structs.replace(row, dead_letters=0)
     if row.dead_letter_topic == HIDDEN_TOPIC or not visibility(call)(row.dead_letter_topic):
@@ -76,13 +78,13 @@ async def _with_letters(watch: Watch, call: HttpCall, row: shapes.QueueRow) -> s
     return structs.replace(row, dead_letters=number, unknown=unknown)
 
 
-async def _queues(watch: Watch) -> list[shapes.QueueRow]:
+async def _queues(watch: Watch) -> list[queue_shapes.QueueRow]:
     """Describe all queues. Those that do not answer in time have only the figures of the list."""
     engine = watch.engine
     listings = await engine.list_subscriptions()
     deadline = engine.deadline(SNAPSHOT_S)
 
-    async def row(listing: SubscriptionListing) -> shapes.QueueRow:
+    async def row(listing: SubscriptionListing) -> queue_shapes.QueueRow:
         handle = engine.persistent_subscription(listing.topic, listing.name)
         try:
             if (left_s := deadline - engine.cluster.now()) > 0:
@@ -90,13 +92,13 @@ async def _queues(watch: Watch) -> list[shapes.QueueRow]:
         except AegisError:
             pass
         known = listing.topic, listing.name, listing.consumers, listing.parked
-        return shapes.QueueRow(*known, unknown="The queue or its topic does not answer.")
+        return queue_shapes.QueueRow(*known, unknown="The queue or its topic does not answer.")
 
     return await together(row, listings, AT_ONCE)
 
 
-def _row(queue: SubscriptionDescription) -> shapes.QueueRow:
-    return shapes.QueueRow(
+def _row(queue: SubscriptionDescription) -> queue_shapes.QueueRow:
+    return queue_shapes.QueueRow(
         queue.topic,
         queue.name,
         len(queue.consumers),
@@ -120,14 +122,14 @@ def _letters(call: HttpCall, handle: PersistentSubscription) -> DeadLetters:
     return DeadLetters(handle.calls, lambda: call.engine.deadline(None))
 
 
-async def describe(watch: Watch, call: HttpCall) -> shapes.Queue:
+async def describe(watch: Watch, call: HttpCall) -> queue_shapes.Queue:
     queue = await _handle(call, Operation.DESCRIBE).describe()
     row = await _with_letters(watch, call, _row(queue))
     config = queue.config
-    return shapes.Queue(
+    return queue_shapes.Queue(
         **structs.asdict(row),
         consumer_list=[
-            shapes.Consumer(each.name, each.client, each.holds, each.silent_ms)
+            queue_shapes.Consumer(each.name, each.client, each.holds, each.silent_ms)
             for each in queue.consumers
         ],
         config={
@@ -142,16 +144,16 @@ async def describe(watch: Watch, call: HttpCall) -> shapes.Queue:
     )
 
 
-async def running(watch: Watch, call: HttpCall) -> shapes.RunningJobs:
+async def running(watch: Watch, call: HttpCall) -> queue_shapes.RunningJobs:
     calls = _handle(call, Operation.DESCRIBE).calls
     text = wanted(call)
     request = DescribeSubscription(*calls.key, running=RUNNING_LISTED_MAX)
     state = await calls.ask(request, call.engine.deadline(None))
     if state.running is None:
-        return shapes.RunningJobs(0, [], "Nodes before release 0.4 do not list running jobs.")
+        return queue_shapes.RunningJobs(0, [], "Nodes before release 0.4 do not list running jobs.")
     clients = {consumer.name: consumer.client for consumer in state.consumers}
     jobs = [
-        shapes.RunningJob(
+        queue_shapes.RunningJob(
             job.partition, job.offset, clients.get(job.consumer), job.deliveries, job.for_ms
         )
         for job in state.running
@@ -159,7 +161,7 @@ async def running(watch: Watch, call: HttpCall) -> shapes.RunningJobs:
     ]
     is_cut = len(state.running) == RUNNING_LISTED_MAX
     unknown = f"Only the oldest {RUNNING_LISTED_MAX:,} jobs are listed." if is_cut else None
-    return shapes.RunningJobs(len(jobs), page(call, jobs), unknown)
+    return queue_shapes.RunningJobs(len(jobs), page(call, jobs), unknown)
 
 
 async def pause(watch: Watch, call: HttpCall) -> Response:
@@ -174,14 +176,14 @@ async def resume(watch: Watch, call: HttpCall) -> Response:
 
 async def purge(watch: Watch, call: HttpCall) -> Response:
     handle = _handle(call, Operation.READ)
-    (asked,) = await call.written(shapes.Purge)
+    (asked,) = await call.written(queue_shapes.Purge)
     return await affected(handle.purge(delayed=asked.delayed))
 
 
 # ---- messages that have failed
 
 
-async def dead(watch: Watch, call: HttpCall) -> shapes.Letters:
+async def dead(watch: Watch, call: HttpCall) -> queue_shapes.Letters:
     limit = count(call)
     text = wanted(call)
     codec = Codec(call)
@@ -190,7 +192,7 @@ async def dead(watch: Watch, call: HttpCall) -> shapes.Letters:
     size = 0
     handle = _handle(call, Operation.READ)
     is_allowed = await _reads_letters(call, handle)
-    result = shapes.Letters(more=False, letters=[], unknown=None if is_allowed else HIDDEN)
+    result = queue_shapes.Letters(more=False, letters=[], unknown=None if is_allowed else HIDDEN)
     async with aclosing(_failed(call, handle, with_letters=is_allowed)) as failed:
         async for letter, content in failed:
             is_match = text in letter.error.casefold()
@@ -214,7 +216,7 @@ def _size(content: shapes.Content) -> int:
 
 async def _failed(
     call: HttpCall, handle: PersistentSubscription, *, with_letters: bool
-) -> AsyncGenerator[tuple[shapes.Letter, Content]]:
+) -> AsyncGenerator[tuple[queue_shapes.Letter, Content]]:
     """Yield parked messages, then dead letters, each with a function that reads its message."""
     is_newest = call.choice("sort", "newest", "oldest") == "newest"
     reader = RecordReader(call.engine.cluster, handle.topic)
@@ -223,7 +225,9 @@ async def _failed(
         rows = await handle.calls.all_parked(deadline(None), unwritten=unwritten)
         for row in sorted(rows, key=attrgetter("time_ms"))[::-1] if is_newest else rows:
             details = row.partition, row.offset, row.count, row.reason, "", from_ms(row.time_ms)
-            letter = shapes.Letter("dead" if unwritten else "parked", *details, None, unwritten)
+            letter = queue_shapes.Letter(
+                "dead" if unwritten else "parked", *details, None, unwritten
+            )
             yield letter, partial(parked_content, reader, handle.topic, row, deadline(None))
     if with_letters:
         stored = _letters(call, handle)
@@ -235,7 +239,7 @@ async def _failed(
                     dead_letter.traceback,
                     dead_letter.died_at,
                 )
-                letter = shapes.Letter(
+                letter = queue_shapes.Letter(
                     "dead", dead_letter.partition, dead_letter.offset, *why, None
                 )
                 yield letter, partial(_content_of, dead_letter)
@@ -256,7 +260,7 @@ async def _chosen(
     call: HttpCall, handle: PersistentSubscription
 ) -> tuple[set[tuple[int, int]], list[ParkedMessage] | None]:
     """Return the positions that the body names, and the parked messages among them; None: all."""
-    (asked,) = await call.written(shapes.Replay)
+    (asked,) = await call.written(queue_shapes.Replay)
     if asked.all == bool(asked.messages):
         raise Misuse(
             'Give either `messages`, each with `partition` and `offset`, or `"all": true`.'
@@ -284,7 +288,7 @@ async def dismiss(watch: Watch, call: HttpCall) -> Response:
     return await affected(dismiss_both())
 
 
-async def replay(watch: Watch, call: HttpCall) -> shapes.Replayed | Response:
+async def replay(watch: Watch, call: HttpCall) -> queue_shapes.Replayed | Response:
     handle = _handle(call, Operation.READ)
     positions, parked = await _chosen(call, handle)
     reads_letters = await _reads_letters(call, handle)
@@ -302,22 +306,24 @@ async def replay(watch: Watch, call: HttpCall) -> shapes.Replayed | Response:
         return answer(problem, problem.error_code)
     if total < len(positions):
         remarks.append(f"{len(positions) - total:,} of these messages had nothing to replay.")
-    return shapes.Replayed(total, remarks)
+    return queue_shapes.Replayed(total, remarks)
 
 
 # ---- delayed messages
 
 
-async def waiting_topics(watch: Watch, call: HttpCall) -> shapes.WaitingTopics:
+async def waiting_topics(watch: Watch, call: HttpCall) -> queue_shapes.WaitingTopics:
     sees = visibility(call)
-    return shapes.WaitingTopics([row for row in await watch.shared(_counts) if sees(row.topic)])
+    return queue_shapes.WaitingTopics(
+        [row for row in await watch.shared(_counts) if sees(row.topic)]
+    )
 
 
-async def _counts(watch: Watch) -> list[shapes.WaitingRow]:
-    return [shapes.WaitingRow(**asdict(row)) for row in await watch.engine.count_waiting()]
+async def _counts(watch: Watch) -> list[queue_shapes.WaitingRow]:
+    return [queue_shapes.WaitingRow(**asdict(row)) for row in await watch.engine.count_waiting()]
 
 
-async def waiting(watch: Watch, call: HttpCall) -> shapes.WaitingMessages:
+async def waiting(watch: Watch, call: HttpCall) -> queue_shapes.WaitingMessages:
     codec = Codec(call)
     messages = []
     size = 0
@@ -329,18 +335,18 @@ async def waiting(watch: Watch, call: HttpCall) -> shapes.WaitingMessages:
         fields = content_of(stored, await codec.decoded(stored))
         for name in ("topic", "partition", "offset", "timestamp"):
             del fields[name]
-        messages.append(shapes.Waiting(id=each.id, due=each.due, **fields))
+        messages.append(queue_shapes.Waiting(id=each.id, due=each.due, **fields))
         if (size := size + _size(messages[-1])) > PAGE_BYTES:
             break
-    return shapes.WaitingMessages(messages)
+    return queue_shapes.WaitingMessages(messages)
 
 
-async def cancel(watch: Watch, call: HttpCall) -> shapes.Cancelled | Response:
-    (asked,) = await call.written(shapes.Cancel)
+async def cancel(watch: Watch, call: HttpCall) -> queue_shapes.Cancelled | Response:
+    (asked,) = await call.written(queue_shapes.Cancel)
     if not asked.id.startswith(f"{call.topic_name}:"):
         raise Misuse(f"{asked.id[:300]!r} is not the id of a message for {call.topic_name}.")
     try:
-        return shapes.Cancelled(await call.engine.cancel(asked.id))
+        return queue_shapes.Cancelled(await call.engine.cancel(asked.id))
     except AegisError as error:
         problem = problem_of(error, is_write=True)
         return answer(problem, problem.error_code)

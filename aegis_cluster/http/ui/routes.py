@@ -20,6 +20,7 @@ from aegis_cluster.http.ui import (
     explaining,
     groups,
     nodes,
+    queue_shapes,
     queues,
     rates,
     schedules,
@@ -186,11 +187,11 @@ def dashboard_routes(watch: Watch) -> list[Described]:
         ),
         row(
             "queues", "GET /queues", _ANY, queues.listed,
-            "A page of the queues.", shapes.Queues, (*_PAGE, "topic"),
+            "A page of the queues.", queue_shapes.Queues, (*_PAGE, "topic"),
         ),
         row(
             "queue", f"GET {_QUEUE}", _SEE_QUEUE, queues.describe,
-            "A queue. It also needs `describe` on the topic.", shapes.Queue,
+            "A queue. It also needs `describe` on the topic.", queue_shapes.Queue,
         ),
         row(
             "pause", f"POST {_QUEUE}/pause", _ALTER_QUEUE, queues.pause,
@@ -203,66 +204,66 @@ def dashboard_routes(watch: Watch) -> list[Described]:
         row(
             "purge", f"POST {_QUEUE}/purge", _READ_QUEUE, queues.purge,
             "Drop the messages that wait. It also needs `read` on the topic, and `write` for"
-            " delayed ones.", shapes.Affected, (), shapes.Purge,
+            " delayed ones.", queue_shapes.Affected, (), queue_shapes.Purge,
         ),
         row(
             "dead", f"GET {_QUEUE}/dead", _READ_QUEUE, queues.dead,
             "Parked messages and dead letters. It also needs `read` on their topics.",
-            shapes.Letters, (*_PAGE, "sort"),
+            queue_shapes.Letters, (*_PAGE, "sort"),
         ),
         row(
             "running", f"GET {_QUEUE}/running", _SEE_QUEUE, queues.running,
             "The jobs that run now. It also needs `describe` on the topic.",
-            shapes.RunningJobs, _PAGE,
+            queue_shapes.RunningJobs, _PAGE,
         ),
         row(
             "tasks", "GET /tasks/{topic}", _READ, tasks.listed,
-            "A page of a topic's tasks, or one of them.", shapes.TaskList,
+            "A page of a topic's tasks, or one of them.", queue_shapes.TaskList,
             ("id", "state", "before", "limit"),
         ),
         row(
             "cancel_task", "POST /tasks/{topic}/cancel", _WRITE, tasks.cancel,
-            "Cancel a task. It also needs `read`.", shapes.Cancelled, (), shapes.Cancel,
+            "Cancel a task. It also needs `read`.", queue_shapes.Cancelled, (), queue_shapes.Cancel,
         ),
         row(
             "cancel_key", "POST /tasks/{topic}/cancel-key", _WRITE, tasks.cancel_key,
-            "Cancel the unfinished tasks with a key. It also needs `read`.", shapes.Affected,
-            (), shapes.CancelKey,
+            "Cancel the unfinished tasks with a key. It also needs `read`.", queue_shapes.Affected,
+            (), queue_shapes.CancelKey,
         ),
         row(
             "retry_task", "POST /tasks/{topic}/retry", _WRITE, tasks.retry,
-            "Run a failed task again. It also needs `read`.", shapes.Affected,
-            (), shapes.Cancel, stores=True,
+            "Run a failed task again. It also needs `read`.", queue_shapes.Affected,
+            (), queue_shapes.Cancel, stores=True,
         ),
         row(
             "dismiss_task", "POST /tasks/{topic}/dismiss", _WRITE, tasks.dismiss,
-            "Give up a failed task. It also needs `read`.", shapes.Affected, (), shapes.Cancel,
+            "Give up a failed task. It also needs `read`.", queue_shapes.Affected, (), queue_shapes.Cancel,
         ),
         row(
             "schedules", "GET /schedules", _ANY, schedules.listed,
-            "A page of the periodic jobs, with their last and next tick.", shapes.Schedules, _PAGE,
+            "A page of the periodic jobs, with their last and next tick.", queue_shapes.Schedules, _PAGE,
         ),
         row(
             "replay", f"POST {_QUEUE}/replay", _READ_QUEUE, queues.replay,
             "Deliver them again, each once. It also needs `read` on their topics.",
-            shapes.Replayed, (), shapes.Replay, stores=True,
+            queue_shapes.Replayed, (), queue_shapes.Replay, stores=True,
         ),
         row(
             "dismiss", f"POST {_QUEUE}/dismiss", _READ_QUEUE, queues.dismiss,
             "Give up parked messages and dead letters. It also needs `read` on their topics.",
-            shapes.Affected, (), shapes.Replay,
+            queue_shapes.Affected, (), queue_shapes.Replay,
         ),
         row(
             "later", "GET /later", _ANY, queues.waiting_topics,
-            "The number of delayed messages, by topic.", shapes.WaitingTopics,
+            "The number of delayed messages, by topic.", queue_shapes.WaitingTopics,
         ),
         row(
             "waiting", "GET /later/{topic}", _READ, queues.waiting,
-            "The next messages that will arrive in a topic.", shapes.WaitingMessages, ("limit",),
+            "The next messages that will arrive in a topic.", queue_shapes.WaitingMessages, ("limit",),
         ),
         row(
             "cancel", "POST /later/{topic}/cancel", _WRITE, queues.cancel,
-            "Cancel a delayed message.", shapes.Cancelled, (), shapes.Cancel,
+            "Cancel a delayed message.", queue_shapes.Cancelled, (), queue_shapes.Cancel,
         ),
         row(
             "consumers", "GET /consumers", _ANY, consumers.listed,

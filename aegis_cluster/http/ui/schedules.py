@@ -15,7 +15,7 @@ from aegis_cluster.background.scheduling.store import (
 from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.basics.topic_roles import SCHEDULES_PREFIX
 from aegis_cluster.errors import AegisError
-from aegis_cluster.http.ui import shapes
+from aegis_cluster.http.ui import queue_shapes
 from aegis_cluster.http.ui.parameters import page, visibility, wanted
 from aegis_cluster.http.ui.watch import SNAPSHOT_S
 
@@ -24,19 +24,19 @@ if TYPE_CHECKING:
     from aegis_cluster.http.ui.watch import Watch
 
 
-async def listed(watch: Watch, call: HttpCall) -> shapes.Schedules:
+async def listed(watch: Watch, call: HttpCall) -> queue_shapes.Schedules:
     text = wanted(call)
     sees = visibility(call)
     seen = [row for row in await watch.shared(_by_topic) if sees(SCHEDULES_PREFIX + row[0])]
     rows = [
-        shapes.ScheduleRow(**asdict(schedule))
+        queue_shapes.ScheduleRow(**asdict(schedule))
         for topic, found in seen
         for schedule in found or ()
         if text in f"{topic}/{schedule.name}".casefold()
     ]
     silent = ", ".join(topic for topic, found in seen if found is None)
     unknown = f"The schedules of {silent} cannot be read now." if silent else None
-    return shapes.Schedules(len(rows), page(call, rows), unknown)
+    return queue_shapes.Schedules(len(rows), page(call, rows), unknown)
 
 
 async def _by_topic(watch: Watch) -> list[tuple[str, list[ScheduleDescription] | None]]:

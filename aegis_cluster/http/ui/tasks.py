@@ -8,7 +8,7 @@ from aegis_cluster.client.message_json import jsonable, readable
 from aegis_cluster.client.tasks.listing import STATES
 from aegis_cluster.errors import AegisError, Misuse
 from aegis_cluster.http.data.calls import answer, problem_of
-from aegis_cluster.http.ui import shapes
+from aegis_cluster.http.ui import queue_shapes
 from aegis_cluster.http.ui.administration import affected
 from aegis_cluster.http.ui.parameters import count
 from aegis_cluster.wire import exact_json
@@ -23,42 +23,42 @@ if TYPE_CHECKING:
 TEXT_CHARS_MAX: Final = 20_000
 
 
-async def listed(watch: Watch, call: HttpCall) -> shapes.TaskList:
+async def listed(watch: Watch, call: HttpCall) -> queue_shapes.TaskList:
     topic = call.topic_name
     asked = call.request.query_params
     if task_id := asked.get("id"):
         _check_id(call, task_id)
-        return shapes.TaskList([_row(await call.engine.task(task_id).status())])
+        return queue_shapes.TaskList([_row(await call.engine.task(task_id).status())])
     state: Any = call.choice("state", *STATES) if asked.get("state") else None
     found = await call.engine.list_tasks(
         topic, state, count(call), before=asked.get("before") or None
     )
-    return shapes.TaskList(list(map(_row, found)))
+    return queue_shapes.TaskList(list(map(_row, found)))
 
 
-async def cancel(watch: Watch, call: HttpCall) -> shapes.Cancelled | Response:
-    (asked,) = await call.written(shapes.Cancel)
+async def cancel(watch: Watch, call: HttpCall) -> queue_shapes.Cancelled | Response:
+    (asked,) = await call.written(queue_shapes.Cancel)
     _check_id(call, asked.id)
     try:
-        return shapes.Cancelled(await call.engine.task(asked.id).cancel())
+        return queue_shapes.Cancelled(await call.engine.task(asked.id).cancel())
     except AegisError as error:
         problem = problem_of(error, is_write=True)
         return answer(problem, problem.error_code)
 
 
 async def cancel_key(watch: Watch, call: HttpCall) -> Response:
-    (asked,) = await call.written(shapes.CancelKey)
+    (asked,) = await call.written(queue_shapes.CancelKey)
     return await affected(call.engine.cancel_tasks(call.topic_name, key=asked.key))
 
 
 async def retry(watch: Watch, call: HttpCall) -> Response:
-    (asked,) = await call.written(shapes.Cancel)
+    (asked,) = await call.written(queue_shapes.Cancel)
     _check_id(call, asked.id)
     return await affected(call.engine.task(asked.id).retry())
 
 
 async def dismiss(watch: Watch, call: HttpCall) -> Response:
-    (asked,) = await call.written(shapes.Cancel)
+    (asked,) = await call.written(queue_shapes.Cancel)
     _check_id(call, asked.id)
     return await affected(call.engine.task(asked.id).dismiss())
 
@@ -69,9 +69,9 @@ def _check_id(call: HttpCall, task_id: str) -> None:
         raise Misuse(f"{task_id[:300]!r} is not the ID of a task of {call.topic_name}.")
 
 
-def _row(status: TaskStatus) -> shapes.TaskRow:
+def _row(status: TaskStatus) -> queue_shapes.TaskRow:
     attempts = [
-        shapes.TaskAttempt(
+        queue_shapes.TaskAttempt(
             attempt.number, attempt.worker, attempt.started_at, attempt.ended_at, attempt.error
         )
         for attempt in status.history
@@ -79,9 +79,9 @@ def _row(status: TaskStatus) -> shapes.TaskRow:
     texts: dict[str, Any] = {
         name: _text(getattr(status, name)) for name in ("key", "payload", "progress", "result")
     }
-    copied = set(shapes.TaskRow.__struct_fields__) - {"history", *texts}
+    copied = set(queue_shapes.TaskRow.__struct_fields__) - {"history", *texts}
     same = {name: getattr(status, name) for name in copied}
-    return shapes.TaskRow(**same, **texts, history=attempts)
+    return queue_shapes.TaskRow(**same, **texts, history=attempts)
 
 
 def _text(value: object) -> str | None:

@@ -6,7 +6,7 @@ from aegis_cluster.broker.subscriptions.live import LiveSubscription
 from aegis_cluster.client.subscriptions import session
 from aegis_cluster.client.subscriptions.runner import Runner
 from aegis_cluster.event import EventStore
-from aegis_cluster.testing.simulation import Verdict
+from aegis_cluster.testing.report import Verdict
 from chaos.workers import run_seed
 from tests.planted import find
 

@@ -6,7 +6,7 @@ from aegis_cluster.broker.delayed import clock, planning
 from aegis_cluster.broker.delayed.arrivals import Arrivals
 from aegis_cluster.broker.delayed.commands import Moment
 from aegis_cluster.broker.delayed.timetable import Timetable
-from aegis_cluster.testing.simulation import Verdict
+from aegis_cluster.testing.report import Verdict
 from chaos.later import run_seed
 from tests.planted import find
 

@@ -15,7 +15,7 @@ from aegis_cluster.storage.compaction.rules import Outcomes, Scavenging
 from aegis_cluster.storage.files import runs
 from aegis_cluster.storage.files.checked_file import pack_body, unpack_body
 from aegis_cluster.storage.shard.run_files import RunFiles
-from aegis_cluster.testing.simulation import TINY_CACHE, replaced
+from aegis_cluster.testing.knobs import TINY_CACHE, replaced
 from aegis_cluster.testing.simulator.disk import SimulatedDisk
 from aegis_cluster.wire.event_frames import ANY, encode_annotation
 from aegis_cluster.wire.messages.events import StreamAppend

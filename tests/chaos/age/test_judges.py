@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from aegis_cluster.client.connection.metadata import Metadata
-from aegis_cluster.testing.simulation import Verdict
+from aegis_cluster.testing.report import Verdict
 from aegis_cluster.testing.simulator.scheduler import Scheduler
 from chaos import __main__ as command
 from chaos import soak

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from aegis_cluster.testing.simulation import Verdict
+from aegis_cluster.testing.report import Verdict
 from chaos.age import outages, residents, visitors
 from chaos.age.findings import CHECKERS, KNOWN
 from chaos.age.plan import KINDS, OUTAGES, RESIDENTS, Plan

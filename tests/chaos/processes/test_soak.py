@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster.testing.simulation import Verdict as Outcome
+from aegis_cluster.testing.report import Verdict as Outcome
 from chaos import __main__ as entry
 from chaos.processes import soak
 from chaos.processes.checks import CHECKS, Judgement, Verdict

@@ -10,7 +10,7 @@ import pytest
 from aegis_cluster import versions
 from aegis_cluster.broker.replica.producers import ProducerTable
 from aegis_cluster.testing.plan import Plan
-from aegis_cluster.testing.simulation import Verdict
+from aegis_cluster.testing.report import Verdict
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from chaos.rolling import simulated
 from chaos.rolling.simulated import ENDS, OLD, RolledSimulation

@@ -8,7 +8,8 @@ import sys
 
 import pytest
 
-from aegis_cluster.testing.simulation import Simulation, Verdict
+from aegis_cluster.testing.report import Verdict
+from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.verdicts.history import Outcome
 from chaos.scenarios import transactional
 from chaos.soak import describe
