@@ -55,10 +55,13 @@ if not TYPE_CHECKING:  # releases up to 0.5 had these here
         __name__,
         {
             ".node_config": (
-                "BIND HOST HOST_ALLOWED JOIN LISTENERS NODE_NAME NoAddress NodeConfig NodeSecurity "
-                "NodeTls PEERS REACHED_AT SERVED_AT SERVED_HERE SHARDS default_name "
-                "load_node_config node_config_of own_node_config peers_in without_node_settings"
-            )
+                "NoAddress NodeConfig NodeSecurity NodeTls default_name load_node_config "
+                "node_config_of own_node_config peers_in without_node_settings"
+            ),
+            ".node_options": (
+                "BIND HOST HOST_ALLOWED JOIN LISTENERS NODE_NAME PEERS REACHED_AT SERVED_AT "
+                "SERVED_HERE SHARDS"
+            ),
         },
     )
 

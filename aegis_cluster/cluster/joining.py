@@ -17,7 +17,7 @@ from aegis_cluster import versions
 from aegis_cluster.config import is_loopback, port_span
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import NodeId
-from aegis_cluster.node_config import HOST, NODE_NAME
+from aegis_cluster.node_options import HOST, NODE_NAME
 
 if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata_table import MetadataTable

@@ -173,7 +173,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
             serves the others, and another takes over when it ends.
         """
         from aegis_cluster.client.location import warn_if_no_directory
-        from aegis_cluster.node_config import SERVED_HERE
+        from aegis_cluster.node_options import SERVED_HERE
 
         if shared and (kafka is not None or durability == "memory"):
             raise ConfigError(

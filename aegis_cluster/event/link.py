@@ -23,7 +23,7 @@ from aegis_cluster.client.connection.failures import is_answer
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.client.connection.link import reply_to
 from aegis_cluster.client.connection.retries import retry_transient
-from aegis_cluster.client.read.fetcher import fetch_once
+from aegis_cluster.client.read.single_fetch import fetch_once
 from aegis_cluster.errors import (
     AegisError,
     OffsetOutOfRange,

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.concurrency.tasks import Alarm
 from aegis_cluster.client.read.checkpoint import Span
-from aegis_cluster.client.read.fetcher import is_hidden
+from aegis_cluster.client.read.fetched_frames import is_hidden
 from aegis_cluster.errors import (
     OutcomeUnknown,
 )

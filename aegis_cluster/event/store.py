@@ -7,17 +7,15 @@ and streams do not wait for each other.
 from __future__ import annotations
 
 import logging
-import operator
-from base64 import b64decode, b64encode
+from base64 import b64encode
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.quantities import duration_ms
 from aegis_cluster.client.fixed_arguments import fixes
 from aegis_cluster.client.outputs import note_output
 from aegis_cluster.client.read.checkpoint import Checkpoint
@@ -26,10 +24,20 @@ from aegis_cluster.errors import (
     AegisError,
     MessageTooLarge,
     Misuse,
-    OffsetOutOfRange,
     WrongExpectedVersion,
 )
 from aegis_cluster.event.aggregate import AggregateRoot
+from aegis_cluster.event.aggregate_history import (
+    CONDITION_TYPE,
+    DECISION_TYPE,
+    PACKED_SNAPSHOT_TYPE,
+    SNAPSHOT_TYPE,
+    AggregateHistory,
+    AggregateSnapshot,
+    incomplete_history,
+    missing_versions,
+    newest_snapshot,
+)
 from aegis_cluster.event.append_group import Write
 from aegis_cluster.event.codec import checked_size, from_record, ids_of, to_rows
 from aegis_cluster.event.consumer import EventConsumer
@@ -44,9 +52,15 @@ from aegis_cluster.event.log import PARTITIONS, TOPIC, EventLog, whole
 from aegis_cluster.event.model import Appended, Event, ExpectedVersion, OwnedEvents
 from aegis_cluster.event.names import Filter, check_stream
 from aegis_cluster.event.outgoing import Outgoing, encoded
-from aegis_cluster.event.state import addition_for, packed, unpacked
+from aegis_cluster.event.state import addition_for, packed
+from aegis_cluster.event.store_arguments import (
+    check_mapping,
+    checked_age_ms,
+    checked_events,
+    checked_version,
+)
 from aegis_cluster.event.subscription import EventSubscription, Position
-from aegis_cluster.limits import EVENTS_PER_APPEND_MAX, STREAMS_PER_APPEND_MAX
+from aegis_cluster.limits import STREAMS_PER_APPEND_MAX
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.event_frames import (
     ANY,
@@ -71,13 +85,6 @@ if TYPE_CHECKING:
 
     A = TypeVar("A", bound=AggregateRoot)
 
-VERSION_MAX: Final = 2**63 - 1
-EXPECTED_WORDS: Final = frozenset(map(int, ExpectedVersion))
-SNAPSHOT_TYPE: Final = "Snapshot"
-PACKED_SNAPSHOT_TYPE: Final = "PackedSnapshot"
-"""A snapshot whose state cannot be stored as JSON. Release 0.1 ignores events of this type."""
-DECISION_TYPE: Final = "Decided"
-CONDITION_TYPE: Final = "Expected"
 DECISIONS_LOOKED_AT: Final = 10
 """The number of settings events to search for a snapshot, newest first. If none of them is one,
 loading all events is not slower."""
@@ -86,29 +93,6 @@ ADOPTION_TIMEOUT_S: Final = 2.0
 
 
 log = logging.getLogger(__name__)
-
-
-class _Snapshot(NamedTuple):
-    """A stored state of an aggregate.
-
-    is_current: whether the aggregate had the present attributes and upcasters when the snapshot was
-        taken.
-    """
-
-    version: int
-    state: Any
-    is_current: bool
-
-
-class _History(NamedTuple):
-    """The snapshot and the events from which an aggregate is computed.
-
-    missing: the versions that both lack.
-    """
-
-    snapshot: _Snapshot | None
-    events: list[Event]
-    missing: range
 
 
 class EventStore(EventLog):
@@ -182,7 +166,7 @@ class EventStore(EventLog):
         deadline = self._engine.deadline(timeout)
         queue = self._queue
         info = await queue.enter(partial(self._info, writes=True), deadline)
-        write = self._write(stream, _events(stream, events), expected_version, info)
+        write = self._write(stream, checked_events(stream, events), expected_version, info)
         messages = () if publish == () else encoded(publish)
         return (await queue.append([write], messages, len(info.partitions), deadline))[0]
 
@@ -210,11 +194,11 @@ class EventStore(EventLog):
         deadline = self._engine.deadline(timeout)
         queue = self._queue
         info = await queue.enter(partial(self._info, writes=True), deadline)
-        _check_mapping("events", events)
-        _check_mapping("expected_versions", expected_versions or {})
+        check_mapping("events", events)
+        check_mapping("expected_versions", expected_versions or {})
         expected = dict(expected_versions or {})
         writes = [
-            self._write(name, _events(name, given), expected.pop(name, ANY), info)
+            self._write(name, checked_events(name, given), expected.pop(name, ANY), info)
             for name, given in events.items()
         ]
         if not writes:
@@ -231,7 +215,7 @@ class EventStore(EventLog):
     ) -> Write:
         check_stream(stream)
         partition = partition_for(stream.encode(), len(info.partitions))
-        append = StreamAppend(stream, _version(expected), ids_of(stream, events))
+        append = StreamAppend(stream, checked_version(expected), ids_of(stream, events))
         records = to_rows(stream, events, self.subject_keys)
         return Write(partition, append, records, checked_size(records, info))
 
@@ -285,7 +269,7 @@ class EventStore(EventLog):
         Raises `WrongExpectedVersion`, `RequestTimeout`, `OutcomeUnknown`.
         """
         marks = {TOMBSTONE: True} if for_ever else {DELETED: True}
-        await self._decide(stream, marks, _version(expected_version), timeout)
+        await self._decide(stream, marks, checked_version(expected_version), timeout)
 
     async def configure(
         self,
@@ -299,7 +283,7 @@ class EventStore(EventLog):
         stream, and none that is older than `max_age` (`"30d"`). None: no limit. The versions of
         events do not change. Raises `Misuse`, `RequestTimeout`, `OutcomeUnknown`."""
         count = whole("max_count", max_count)
-        marks = {MAX_COUNT: count, MAX_AGE_MS: _age_ms(max_age)}
+        marks = {MAX_COUNT: count, MAX_AGE_MS: checked_age_ms(max_age)}
         await self._decide(stream, marks, ExpectedVersion.ANY, timeout)
 
     async def _decide(
@@ -418,7 +402,7 @@ class EventStore(EventLog):
         check_stream(stream)
         history = await self._best_history(kind, stream, self._engine.deadline(timeout))
         if history.missing and not allow_missing:
-            raise _incomplete(kind, stream, history.missing)
+            raise incomplete_history(kind, stream, history.missing)
         if history.snapshot is None:
             _empty(kind)
             aggregate = kind.from_events(OwnedEvents(history.events))
@@ -433,7 +417,7 @@ class EventStore(EventLog):
 
     async def _best_history(
         self, kind: type[AggregateRoot], stream: str, deadline: float
-    ) -> _History:
+    ) -> AggregateHistory:
         if self._snapshot_every is None:  # then most streams have none, and one request is enough
             partition = await self._partition(stream, deadline)
             page = await self.link.read(partition, stream, 0, None, deadline, unless_settings=True)
@@ -457,10 +441,10 @@ class EventStore(EventLog):
     async def _history(
         self,
         stream: str,
-        snapshot: _Snapshot | None,
+        snapshot: AggregateSnapshot | None,
         deadline: float,
         page: StreamPage | None = None,
-    ) -> _History:
+    ) -> AggregateHistory:
         """The events after a snapshot, or those since the stream was last deleted.
 
         page: the first of them, if they were read.
@@ -474,12 +458,12 @@ class EventStore(EventLog):
             records += page.records
         head = page.head
         if head.deleted:
-            return _History(None, [], range(0))
+            return AggregateHistory(None, [], range(0))
         if snapshot and not head.origin <= snapshot.version <= head.last:
             return await self._history(stream, None, deadline)
         first = max(first, head.origin)
         events = [self.decode(stream, v, partition, record) for v, record in records if v >= first]
-        return _History(snapshot, events, _missing(events, first, head.last))
+        return AggregateHistory(snapshot, events, missing_versions(events, first, head.last))
 
     @fixes(publish=fixed_outgoing)
     async def save(
@@ -608,35 +592,15 @@ class EventStore(EventLog):
         deadline: float,
         limit: int | None,
         least: int = 0,
-    ) -> _Snapshot | None:
-        """The newest current snapshot of at least this version, or else the newest one. None if
-        there is none, or if the stream was deleted after it."""
-        newest: _Snapshot | None = None
+    ) -> AggregateSnapshot | None:
+        """Look for a snapshot among the last `limit` settings events; see `newest_snapshot`."""
         inputs = self._inputs_of(kind)
+
+        async def is_current(data: Any) -> bool:
+            return await self._validator.is_current(data, inputs, deadline)
+
         async with aclosing(self._decisions(stream, limit, deadline)) as decisions:
-            async for event in decisions:
-                data = event.data
-                is_packed = event.event_type == PACKED_SNAPSHOT_TYPE
-                if event.event_type == CONDITION_TYPE:
-                    continue
-                if event.event_type != SNAPSHOT_TYPE and not is_packed:
-                    if data.get(DELETED) or data.get(TOMBSTONE):
-                        break
-                    continue
-                if (data.get("kind"), data.get("revision")) != (
-                    kind.__name__,
-                    kind.snapshot_revision,
-                ):
-                    continue
-                if data["version"] < least:
-                    break
-                state = unpacked(b64decode(data["state"])) if is_packed else data["state"]
-                is_current = await self._validator.is_current(data, inputs, deadline)
-                snapshot = _Snapshot(data["version"], state, is_current)
-                if snapshot.is_current:
-                    return snapshot
-                newest = newest or snapshot
-        return newest
+            return await newest_snapshot(decisions, kind, least, is_current)
 
 
 _APPEND_MANY: Final = EventStore.append_many
@@ -654,76 +618,3 @@ def _of_settings(
 ) -> Write:
     append = StreamAppend(SETTINGS_PREFIX + subject.append.stream, ANY, event.id_bytes, marks)
     return Write(subject.partition, append, records, checked_size(records, info))
-
-
-def _missing(events: Sequence[Event], first: int, last: int) -> range:
-    """The versions from the first to the last one that these events lack."""
-    if len(events) > last - first:
-        return range(0)
-    present = {event.version for event in events}
-    while first in present:
-        first += 1
-    while last in present:
-        last -= 1
-    return range(first, last + 1)
-
-
-def _incomplete(kind: type[AggregateRoot], stream: str, missing: range) -> OffsetOutOfRange:
-    return OffsetOutOfRange(
-        f"{kind.__name__} cannot be loaded from {stream!r}: the versions {missing[0]} to"
-        f" {missing[-1]} are hidden or removed, and no snapshot of revision"
-        f" {kind.snapshot_revision} covers them. `store.configure({stream!r})` shows hidden events"
-        " again while they are stored. To do without them, load it with allow_missing=True, and"
-        " store the result with `store.snapshot`.",
-        stream=stream,
-        first=missing[0],
-        last=missing[-1],
-    )
-
-
-def _version(value: object) -> int:
-    try:
-        version = operator.index(value)  # type: ignore[arg-type]
-    except TypeError:
-        version = -10
-    is_number = 0 <= version <= VERSION_MAX
-    if isinstance(value, bool) or not (is_number or version in EXPECTED_WORDS):
-        raise Misuse(
-            f"expected_version = {value!r}: use the version of the stream's last event (0 or more),"
-            " or ExpectedVersion.NO_STREAM, EXISTS or ANY."
-        )
-    return version
-
-
-def _age_ms(value: object) -> int | None:
-    if value is None:
-        return None
-    try:
-        if (age_ms := duration_ms(value)) > 0:
-            return age_ms
-    except ValueError:
-        pass
-    raise Misuse(f"max_age = {value!r}: write a duration such as '30d'.")
-
-
-def _events(stream: str, events: Any) -> list[Event]:
-    listed: list[Event] = [events] if isinstance(events, Event) else events
-    if not isinstance(listed, list) or set(map(type, listed)) != {Event}:
-        what = f"What is appended to {stream!r}"
-        given = arguments.many(listed, what, "give events")
-        listed = [arguments.instance(event, Event, what, "give events") for event in given]
-    if not listed:
-        raise Misuse(f"An append to {stream!r} needs at least one event.")
-    if len(listed) > EVENTS_PER_APPEND_MAX:
-        raise MessageTooLarge(
-            f"An append of {len(listed)} events is over the limit of {EVENTS_PER_APPEND_MAX}."
-            " Append fewer at a time.",
-            have=len(listed),
-            at_most=EVENTS_PER_APPEND_MAX,
-        )
-    return listed
-
-
-def _check_mapping(name: str, value: object) -> None:
-    if type(value) is not dict and not isinstance(value, Mapping):
-        raise Misuse(f"{name} is a mapping by the names of streams, not {type(value).__name__}.")

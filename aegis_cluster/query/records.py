@@ -18,7 +18,7 @@ from aegis_cluster.wire.layout import APPEND_TIME_BIT, batch_header
 from aegis_cluster.wire.payload import RESERVED_HEADERS
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.read.fetcher import FetchedBatch
+    from aegis_cluster.client.read.fetched_frames import FetchedBatch
     from aegis_cluster.client.read.scan import Ranges
     from aegis_cluster.query.bounds import Bounds
     from aegis_cluster.query.source import OfTopics

@@ -22,7 +22,8 @@ from aegis_cluster.security.acl.model import Operation
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
-    from aegis_cluster.client.read.fetcher import FetchedBatch, Fetcher
+    from aegis_cluster.client.read.fetched_frames import FetchedBatch
+    from aegis_cluster.client.read.fetcher import Fetcher
     from aegis_cluster.client.read.scan import OnProgress, Ranges, ScanChunk
     from aegis_cluster.client.session import Session
     from aegis_cluster.ids import TopicPartition

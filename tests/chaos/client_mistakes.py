@@ -13,7 +13,7 @@ from aegis_cluster.client.publish import transaction
 from aegis_cluster.client.publish.partition_queue import PartitionQueue
 from aegis_cluster.client.publish.sender import Sender
 from aegis_cluster.client.publish.transaction import Transaction
-from aegis_cluster.client.read import fetcher
+from aegis_cluster.client.read import fetched_frames
 from aegis_cluster.client.read.membership import Membership
 from aegis_cluster.client.read.sessions import FetchSession, FetchSessions
 from aegis_cluster.errors import OutcomeUnknown, TransactionAborted, Unavailable
@@ -86,8 +86,8 @@ def answers_count_after_a_seek(patch: pytest.MonkeyPatch) -> None:
 
 def aborted_records_are_handed_out(patch: pytest.MonkeyPatch) -> None:
     """Readers skip only the markers of transactions."""
-    right = fetcher.is_hidden
-    patch.setattr(fetcher, "is_hidden", lambda batch, _aborted: right(batch, ()))
+    right = fetched_frames.is_hidden
+    patch.setattr(fetched_frames, "is_hidden", lambda batch, _aborted: right(batch, ()))
 
 
 # ---- groups and transactions

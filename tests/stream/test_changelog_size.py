@@ -8,7 +8,7 @@ import pytest
 
 from aegis_cluster import StreamingEngine
 from aegis_cluster.broker.maintenance import compaction
-from aegis_cluster.client.read import fetcher
+from aegis_cluster.client.read import fetched_frames
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.stores.changelog import restore
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
@@ -42,7 +42,7 @@ def test_a_changelog_is_as_small_and_as_quickly_restored_as_one_write_to_each_ke
 ):
     monkeypatch.setattr(compaction, "QUIET_BYTES", 1_000)
     batches = []
-    monkeypatch.setattr(fetcher, "is_hidden", counted(fetcher.is_hidden, batches))
+    monkeypatch.setattr(fetched_frames, "is_hidden", counted(fetched_frames.is_hidden, batches))
 
     async def restored(engine, topic):
         batches.clear()

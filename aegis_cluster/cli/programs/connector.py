@@ -169,7 +169,7 @@ class Follower(Service):
         follower = self.running = await self.block.enter_async_context(self._make())
         follower._failure.on_change = lambda _: None  # it gets the name from the file
         follower.on_progress = partial(self._warn, None)
-        follower.on_trouble = lambda error: self._warn(f"{self.name} waits: {error}")
+        follower.on_problem = lambda error: self._warn(f"{self.name} waits: {error}")
 
     async def wait(self) -> None:
         await self.running.stopped()

@@ -11,16 +11,12 @@ committed. A commit ends as committed, aborted or unknown; `outcome` settles an 
 from __future__ import annotations
 
 import asyncio
-import os
-import socket
-import uuid
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, Unpack
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.tasks import Tasks
-from aegis_cluster.basics.concurrency.waiting import held
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.client.connection import coordinators
@@ -38,6 +34,7 @@ from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.batches import InTransaction
 from aegis_cluster.client.publish.many import Publication, partition_in
 from aegis_cluster.client.publish.posting import LoopPosting
+from aegis_cluster.client.publish.producer_identity import ProducerIdentity
 from aegis_cluster.client.read.consumer import begin_transaction, go_back_for
 from aegis_cluster.client.read.subscriber import Subscriber
 from aegis_cluster.errors import (
@@ -48,15 +45,12 @@ from aegis_cluster.errors import (
     RequestTimeout,
     TransactionAborted,
 )
-from aegis_cluster.limits import TRANSACTIONAL_ID_EXPIRY_MS
 from aegis_cluster.security.acl.model import Operation
 
 if TYPE_CHECKING:
     from datetime import datetime
 
     from aegis_cluster.basics.quantities import Seconds, Timeout
-    from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.client.publish.batches import ProducerOptions
     from aegis_cluster.client.publish.columns import Columns
     from aegis_cluster.client.publish.many import Outcomes
     from aegis_cluster.client.publish.pending import Pending
@@ -71,8 +65,6 @@ if TYPE_CHECKING:
 
 ABORT_S: Final = 5.0
 """The time limit of an abort request. Without an answer, the transaction ends by its timeout."""
-IDLE_S: Final = TRANSACTIONAL_ID_EXPIRY_MS / 2_000
-"""A producer asks for its id again after this time, because the coordinator may forget it."""
 
 
 class TransactionOutcome(StrEnum):
@@ -82,75 +74,10 @@ class TransactionOutcome(StrEnum):
     ABORTED = "aborted"
 
 
-class TransactionalProducer:
-    """The state of a producer with a transactional id, from one transaction to the next."""
+class TransactionalProducer(ProducerIdentity):
+    """A producer with a transactional id, which has at most one open transaction."""
 
-    def __init__(
-        self,
-        engine: Session,
-        options: ProducerOptions,
-        *,
-        name: str,
-        timeout_ms: int,
-        request_timeout: float,
-    ) -> None:
-        self.session = engine
-        self.options = options
-        self.name = name
-        self.request_timeout = request_timeout
-        self.identity: Identity | None = None
-        """Producer id and epoch for the next transaction. None: ask the coordinator, which also
-        ends an open transaction."""
-        self.sticky: dict[str, int] = {}
-        self.usual: set[TopicPartition] = set()
-        """The partitions of both the last transactions. The next one probably needs them, too."""
-        self._last_used: set[TopicPartition] = set()
-        self._last: Identity | None = None
-        """The identity of the last transaction."""
-        self._heard_at = 0.0
-        """The time at which the coordinator has given the present identity."""
-        self._timeout_ms = timeout_ms
-        self._open: Transaction | None = None
-        self._fenced: ProducerFenced | None = None
-        self._asking = asyncio.Lock()
-        self._token = uuid.uuid4().hex
-        """Lets the coordinator recognise a repeated request for the next identity."""
-
-    @property
-    def cluster(self) -> ClusterClient:
-        return self.session.cluster
-
-    async def ready(self, deadline: float) -> None:
-        """Become the owner of the transactional id. Raises `ProducerFenced` if another producer has
-        taken it over since."""
-        if self.identity is not None and self._fenced is None:
-            return
-        # One request at a time: the coordinator would think that a second one is from another
-        # producer.
-        late = RequestTimeout(f"The coordinator of {self.name!r} did not answer in time.")
-        async with held(self._asking, deadline, late):
-            await self._take(deadline)
-
-    async def _take(self, deadline: float) -> None:
-        if self._fenced is not None:
-            raise self._fenced
-        if self.identity is not None:
-            return
-        try:
-            self.identity = await transaction_calls.begin_producer(
-                self.cluster,
-                self.name,
-                timeout_ms=self._timeout_ms,
-                client=f"{socket.gethostname()}:{os.getpid()}"[:255],
-                deadline=deadline,
-                known=self._last,
-                token=self._token,
-            )
-            self._token = uuid.uuid4().hex
-            self._heard_at = self.cluster.now()
-        except ProducerFenced as error:
-            self._fenced = error
-            raise
+    _open: Transaction | None = None
 
     def transaction(self, subscribers: tuple[Subscriber, ...]) -> Transaction:
         return Transaction(self, subscribers)
@@ -161,30 +88,11 @@ class TransactionalProducer:
                 f"The producer {self.name!r} already has an open transaction. End it first."
             )
         self._open = transaction
-        if self.identity is not None and self.cluster.now() - self._heard_at > IDLE_S:
-            self._last = self.identity
-            self.identity = None
+        self.forget_if_idle()
 
     def ended(self, identity: Identity | None, last: Identity | None) -> None:
-        """Note the end of the open transaction.
-
-        identity: that of the next one; None: not known.
-        last: the identity of the ended one.
-        """
         self._open = None
-        if identity != self.identity:
-            self._heard_at = asyncio.get_running_loop().time()
-        self.identity = identity
-        self._last = last or self._last
-
-    def committed(self, used: set[TopicPartition]) -> None:
-        """Note the partitions of a committed transaction."""
-        self.usual = used & self._last_used
-        self._last_used = used
-
-    def fenced(self, error: ProducerFenced) -> None:
-        """Note that another producer owns the transactional id. This one must not take it back."""
-        self._fenced = error
+        super().ended(identity, last)
 
     @property
     def buffered_bytes(self) -> int:

@@ -17,20 +17,23 @@ import asyncio
 import heapq
 import itertools
 import logging
-from bisect import bisect_left
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.basics.concurrency.failure import caused_by
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
-from aegis_cluster.client.connection.cluster import CONNECT_S
 from aegis_cluster.client.connection.failures import is_transient
-from aegis_cluster.client.connection.link import reply_to
+from aegis_cluster.client.read.fetched_frames import (
+    FetchCursor,
+    FetchedBatch,
+    FetchedFrames,
+    decode_some,
+    stored_batches,
+)
 from aegis_cluster.client.read.sessions import FetchSessions
 from aegis_cluster.errors import (
     AegisError,
@@ -48,22 +51,17 @@ from aegis_cluster.errors import (
 from aegis_cluster.ids import RecordOffset, TopicPartition
 from aegis_cluster.limits import FETCH_BYTES_DEFAULT, FETCH_BYTES_MAX, KIB, MIB
 from aegis_cluster.wire import fingerprint
-from aegis_cluster.wire.batch import decode_lazily
-from aegis_cluster.wire.compression import CODEC_NONE
 from aegis_cluster.wire.event_frames import read_annotation
 from aegis_cluster.wire.frame import FrameKind, frame_annotation, frame_payload, iter_frames
-from aegis_cluster.wire.layout import CONTROL_BIT, TRANSACTIONAL_BIT, batch_header
-from aegis_cluster.wire.messages.base import read_result
-from aegis_cluster.wire.messages.records import Fetch, FetchItem, FetchResult
+from aegis_cluster.wire.layout import CONTROL_BIT, batch_header
+from aegis_cluster.wire.messages.records import FetchItem, FetchResult
 from aegis_cluster.wire.protocol import Isolation
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.client.connection.metadata import ShardAddress
     from aegis_cluster.client.read.checkpoint import Checkpoint
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicInfo
-    from aegis_cluster.wire.layout import BatchHeader, Bytes
     from aegis_cluster.wire.protocol import Part
     from aegis_cluster.wire.records import RecordColumns
 
@@ -75,61 +73,11 @@ BUFFER_BYTES_MAX: Final = 16 * MIB
 """The size of fetched frames that one reader may buffer."""
 PARTITION_BYTES_MIN: Final = 64 * KIB
 """The size that each partition may return in one fetch, even if there are many."""
-DECODE_BYTES: Final = 512 * KIB
-"""The approximate size of the frames, or of their decompressed records, to decode at one time."""
 RETRY: Final = Backoff(0.03, 0.5, factor=1.5)
 LASTING: Final = (OffsetOutOfRange, TopicNotFound, OutcomeUnknown)
 """Failures of a reader that another fetch cannot mend; the last is that of its own tasks."""
 
 log = logging.getLogger(__name__)
-
-
-class FetchedBatch(NamedTuple):
-    """A batch as it is stored, and the annotation of its frame."""
-
-    batch: Bytes
-    annotation: bytes
-
-
-@dataclass(slots=True, eq=False)
-class _FetchedFrames:
-    """Fetched frames of one partition.
-
-    position: the offset after them.
-    aborted: ranges of aborted records, each with producer id, first and last offset.
-    """
-
-    partition: TopicPartition
-    frames: Part
-    position: int
-    aborted: Sequence[Sequence[int]] = ()
-    decoded: int = 0
-    """The bytes of the frames that are decoded already."""
-
-
-@dataclass(slots=True, eq=False)
-class _FetchCursor:
-    """The positions in one partition: the next offset to fetch, and the next one to deliver.
-
-    skip_before_ms: skip the first records while they are older than this time; None: skip none.
-    newest: the last of its chunks that wait; None: it has none.
-    fingerprint: of the record before `fetch_offset`; None: its history is not checked.
-    """
-
-    partition: TopicPartition
-    info: TopicInfo
-    fetch_offset: int
-    read_offset: int
-    skip_before_ms: int | None = None
-    held: bool = False
-    failures: int = 0
-    log_start: int = 0
-    newest: _FetchedFrames | None = None
-    fingerprint: int | None = None
-
-    @property
-    def log_id(self) -> LogId:
-        return self.info.partitions[self.partition.partition].log_id
 
 
 class Fetcher:
@@ -149,17 +97,17 @@ class Fetcher:
         self._cluster = cluster
         self._required = frozenset(required)
         self._committed = fingerprint.COMMITTED if isolation is Isolation.COMMITTED else 0
-        self._cursors: dict[TopicPartition, _FetchCursor] = {}
-        self._topics: dict[str, dict[int, _FetchCursor]] = {}
+        self._cursors: dict[TopicPartition, FetchCursor] = {}
+        self._topics: dict[str, dict[int, FetchCursor]] = {}
         """The cursors by topic and partition number."""
-        self._idle: dict[TopicPartition, _FetchCursor] = {}
+        self._idle: dict[TopicPartition, FetchCursor] = {}
         """The partitions to ask for: they are neither held, nor paused, nor wanted in a session."""
-        self._paused: list[tuple[float, int, _FetchCursor]] = []
+        self._paused: list[tuple[float, int, FetchCursor]] = []
         """A heap of those that wait after a failure, by the time of their next attempt."""
         self._deferred: set[TopicPartition] = set()
         self._pauses = itertools.count()
         self._log_starts: dict[TopicPartition, int] = {}
-        self._chunks: deque[_FetchedFrames] = deque()
+        self._chunks: deque[FetchedFrames] = deque()
         self.buffer_bytes_max = BUFFER_BYTES_MAX
         self.wait_s = WAIT_MS / 1000
         """How long a leader may wait for records before it answers a poll without any."""
@@ -186,7 +134,7 @@ class Fetcher:
         """Start to read partitions of a topic, each from its position on."""
         for number, offset in positions.items():
             partition = TopicPartition(info.name, number)
-            self._begin(_FetchCursor(partition, info, offset, offset, skip_before_ms))
+            self._begin(FetchCursor(partition, info, offset, offset, skip_before_ms))
 
     def add_at(self, info: TopicInfo, checkpoint: Checkpoint) -> None:
         """Start to read partitions from a checkpoint that was checked; see `guard`."""
@@ -264,10 +212,10 @@ class Fetcher:
         """The number of partitions of a topic that are read."""
         return len(self._topics.get(topic, ()))
 
-    def _of(self, topic: str) -> Iterable[_FetchCursor]:
+    def _of(self, topic: str) -> Iterable[FetchCursor]:
         return self._topics.get(topic, {}).values()
 
-    def _cursor(self, partition: TopicPartition) -> _FetchCursor:
+    def _cursor(self, partition: TopicPartition) -> FetchCursor:
         try:
             return self._cursors[partition]
         except KeyError:
@@ -277,9 +225,9 @@ class Fetcher:
         old = self._cursors[partition]
         skip = old.skip_before_ms if offset == old.read_offset else None
         seen = old.fingerprint if offset == old.fetch_offset else old.fingerprint and 0
-        self._begin(_FetchCursor(partition, old.info, offset, offset, skip, held, fingerprint=seen))
+        self._begin(FetchCursor(partition, old.info, offset, offset, skip, held, fingerprint=seen))
 
-    def _begin(self, cursor: _FetchCursor) -> None:
+    def _begin(self, cursor: FetchCursor) -> None:
         """Use this cursor for its partition. Replies for an earlier one are ignored."""
         partition = cursor.partition
         if partition in self._cursors:
@@ -347,19 +295,11 @@ class Fetcher:
         batch may begin before its position."""
         if (chunk := await self._next_chunk(deadline)) is None:
             return None
-        frames = chunk.frames
-        batches = []
-        for position, header in iter_frames(frames, chunk.decoded):
-            if header.kind is FrameKind.DATA:
-                batch = frame_payload(frames, header, position)
-                if not is_hidden(batch_header(batch), chunk.aborted):
-                    batches.append(
-                        FetchedBatch(batch, bytes(frame_annotation(frames, header, position)))
-                    )
+        batches = stored_batches(chunk)
         self._finish(chunk)
         return chunk.partition, batches
 
-    async def _next_chunk(self, deadline: float | None) -> _FetchedFrames | None:
+    async def _next_chunk(self, deadline: float | None) -> FetchedFrames | None:
         if self._closed:
             return None
         if not self._chunks and self._failure is None:
@@ -378,7 +318,7 @@ class Fetcher:
             self._space_freed.set()
         raise failure
 
-    def _decode(self, chunk: _FetchedFrames) -> list[RecordColumns]:
+    def _decode(self, chunk: FetchedFrames) -> list[RecordColumns]:
         """Decode the next batches of the first chunk, from the cursor's offset on.
 
         Batches before a damaged one are returned first. After that, each call raises
@@ -387,7 +327,7 @@ class Fetcher:
         cursor = self._cursors[chunk.partition]
         batches: list[RecordColumns] = []
         try:
-            self._decode_some(chunk, cursor, batches)
+            decode_some(chunk, cursor, batches, self._committed)
         except Corruption as error:
             if not batches:
                 raise CorruptRecord(
@@ -406,41 +346,13 @@ class Fetcher:
         self._finish(chunk)
         return batches
 
-    def _finish(self, chunk: _FetchedFrames) -> None:
+    def _finish(self, chunk: FetchedFrames) -> None:
         cursor = self._cursors[chunk.partition]
         self._chunks.popleft()
         if cursor.newest is chunk:
             cursor.newest = None
         self._release(len(chunk.frames))
         cursor.read_offset = max(cursor.read_offset, chunk.position)
-
-    def _decode_some(
-        self, chunk: _FetchedFrames, cursor: _FetchCursor, batches: list[RecordColumns]
-    ) -> None:
-        """Decode the next frames of the chunk, up to about `DECODE_BYTES`, and add their
-        batches."""
-        budget = DECODE_BYTES
-        frames = chunk.frames
-        for position, header in iter_frames(frames, chunk.decoded):
-            if header.kind is FrameKind.DATA:
-                payload = frame_payload(frames, header, position)
-                described = batch_header(payload)
-                budget -= header.size
-                if not is_hidden(described, chunk.aborted):
-                    columns = decode_lazily(payload)
-                    columns.appended_ms = header.time_ms
-                    columns.fingerprint = fingerprint.of_frame(header) | self._committed
-                    if header.annotation_size:
-                        columns.annotation = bytes(frame_annotation(frames, header, position))
-                        columns.base_offset = described.base_offset
-                    batch = _from(columns, cursor)
-                    if len(batch):
-                        batches.append(batch)
-                    if described.codec != CODEC_NONE:
-                        budget -= columns.uncompressed_bytes
-            chunk.decoded = position + header.size
-            if budget <= 0:
-                return
 
     def _release(self, size: int) -> None:
         self._buffered -= size
@@ -474,7 +386,7 @@ class Fetcher:
             for partition in sorted(self._deferred)
             if partition in idle
         }
-        by_shard: dict[str, list[_FetchCursor]] = defaultdict(list)
+        by_shard: dict[str, list[FetchCursor]] = defaultdict(list)
         for cursor in idle.values():
             address = self._cluster.metadata.address_of(cursor.info, cursor.partition.partition)
             if address is None:
@@ -508,7 +420,7 @@ class Fetcher:
         return min(FETCH_BYTES_DEFAULT, max(free_bytes, 0))
 
     def answered(
-        self, cursor: _FetchCursor, outcome: FetchResult | AegisError, frames: Part | None
+        self, cursor: FetchCursor, outcome: FetchResult | AegisError, frames: Part | None
     ) -> None:
         """See `SessionReader`, also for the next two."""
         if frames is not None:
@@ -526,7 +438,7 @@ class Fetcher:
             except AegisError as error:
                 self._failed(cursor, error)
 
-    def unanswered(self, cursors: Sequence[_FetchCursor], error: AegisError) -> None:
+    def unanswered(self, cursors: Sequence[FetchCursor], error: AegisError) -> None:
         for cursor in cursors:
             self._idle[cursor.partition] = cursor
             self._failed(cursor, error)
@@ -536,7 +448,7 @@ class Fetcher:
     def polled(self) -> None:
         self._space_freed.set()
 
-    def _take_frames(self, cursor: _FetchCursor, frames: Part, result: FetchResult) -> None:
+    def _take_frames(self, cursor: FetchCursor, frames: Part, result: FetchResult) -> None:
         known_to = result.aborted_to
         annotated = None
         for position, header in iter_frames(frames):
@@ -555,7 +467,7 @@ class Fetcher:
             self._cluster.note_stamp(cursor.info.name, events.stamp)
         self._keep(cursor, frames, result.aborted)
 
-    def _keep(self, cursor: _FetchCursor, frames: Part, aborted: Sequence[Sequence[int]]) -> None:
+    def _keep(self, cursor: FetchCursor, frames: Part, aborted: Sequence[Sequence[int]]) -> None:
         """Small replies that wait are joined. Otherwise a reader that commits after each would
         fall behind for ever once a commit takes longer than the time between two writes."""
         chunk = cursor.newest
@@ -564,12 +476,12 @@ class Fetcher:
             chunk.position = cursor.fetch_offset
             chunk.aborted = [*chunk.aborted, *aborted]
         else:
-            cursor.newest = _FetchedFrames(cursor.partition, frames, cursor.fetch_offset, aborted)
+            cursor.newest = FetchedFrames(cursor.partition, frames, cursor.fetch_offset, aborted)
             self._chunks.append(cursor.newest)
         self._buffered += len(frames)
         self._news.set()
 
-    def _refused(self, cursor: _FetchCursor, error: AegisError) -> None:
+    def _refused(self, cursor: FetchCursor, error: AegisError) -> None:
         if isinstance(error, NotLeader):
             self._cluster.metadata.note_leader(cursor.log_id, error.details.get("leader"))
             if cursor.log_id not in self._cluster.metadata.leaders:  # the leader is not known
@@ -593,7 +505,7 @@ class Fetcher:
         else:
             self._pause(cursor, error)
 
-    def _failed(self, cursor: _FetchCursor, error: AegisError) -> None:
+    def _failed(self, cursor: FetchCursor, error: AegisError) -> None:
         """Handle the failure of a whole request. The leader may have died or changed."""
         if not is_transient(error):
             self._fail(error)
@@ -605,7 +517,7 @@ class Fetcher:
         self._cluster.metadata.forget_leader(cursor.log_id)
         self._pause(cursor, error)
 
-    def _pause(self, cursor: _FetchCursor, error: AegisError | None = None) -> None:
+    def _pause(self, cursor: FetchCursor, error: AegisError | None = None) -> None:
         retry_at = asyncio.get_running_loop().time() + RETRY.pause_s(cursor.failures, error)
         self._idle.pop(cursor.partition, None)
         heapq.heappush(self._paused, (retry_at, next(self._pauses), cursor))
@@ -660,35 +572,6 @@ class Fetcher:
         self.on_crash(why)
 
 
-async def fetch_once(
-    cluster: ClusterClient,
-    leader: ShardAddress,
-    item: FetchItem,
-    deadline: float,
-    *,
-    wait_ms: int = 0,
-) -> tuple[FetchResult, bytes]:
-    """Send one fetch for one partition. Returns the result and the frames."""
-    link = cluster.link(leader.endpoint)
-    await link.ready(min(deadline, cluster.now() + CONNECT_S))
-    request = Fetch(wait_ms, [item])
-    reply = await link.request(request.api, request, deadline=deadline + wait_ms / 1000)
-    results = reply_to(request, reply).results
-    if len(results) != 1 or len(reply.parts) != 1:
-        raise OutcomeUnknown("A node's reply to a fetch holds other partitions than the request.")
-    return read_result(FetchResult, results[0]), bytes(reply.parts[0])
-
-
-def is_hidden(batch: BatchHeader, aborted: Sequence[Sequence[int]]) -> bool:
-    """Whether a batch is hidden from readers: a marker, or records of an aborted transaction."""
-    if not batch.attributes & (CONTROL_BIT | TRANSACTIONAL_BIT):
-        return False
-    return bool(batch.attributes & CONTROL_BIT) or any(
-        producer == batch.producer_id and first <= batch.base_offset <= last
-        for producer, first, last in aborted
-    )
-
-
 def _is_denied(error: AegisError) -> bool:
     return isinstance(error, Forbidden) and error.details.get("kind") == "topic"
 
@@ -698,16 +581,3 @@ def _lacks_no_record(offset: int, error: AegisError) -> bool:
     end = error.details.get("removed_end")
     start = error.details.get("log_start")
     return isinstance(end, int) and isinstance(start, int) and end <= offset < start
-
-
-def _from(batch: RecordColumns, cursor: _FetchCursor) -> RecordColumns:
-    """The records that the cursor has not delivered yet, without those that are too old."""
-    if len(batch) and batch.first_offset < cursor.read_offset:
-        batch = batch.after(bisect_left(batch.offsets, cursor.read_offset))
-    if cursor.skip_before_ms is None:
-        return batch
-    for number, time_ms in enumerate(batch.timestamps):
-        if time_ms >= cursor.skip_before_ms:
-            cursor.skip_before_ms = None
-            return batch.after(number)
-    return batch.after(len(batch))

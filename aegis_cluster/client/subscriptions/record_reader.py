@@ -13,7 +13,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.client.connection.leaders import ask_leader
-from aegis_cluster.client.read.fetcher import fetch_once
+from aegis_cluster.client.read.single_fetch import fetch_once
 from aegis_cluster.errors import NotReady, OffsetOutOfRange, RequestTimeout
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.limits import MIB

@@ -22,7 +22,7 @@ from aegis_cluster.schemas.model import InvalidSchema
 from aegis_cluster.security.acl.model import Kind, Need, Operation
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.read.fetcher import FetchedBatch
+    from aegis_cluster.client.read.fetched_frames import FetchedBatch
     from aegis_cluster.client.read.scan import ScanChunk
     from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.schemas.jobs import SchemaSource

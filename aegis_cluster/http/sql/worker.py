@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 from msgspec import UNSET, Raw, json, msgpack
 
-from aegis_cluster.client.read.fetcher import FetchedBatch
+from aegis_cluster.client.read.fetched_frames import FetchedBatch
 from aegis_cluster.client.read.scan import ScanChunk
 from aegis_cluster.errors import AegisError, QueryFailed, TopicNotFound
 from aegis_cluster.host import system

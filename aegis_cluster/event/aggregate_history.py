@@ -1,0 +1,117 @@
+"""Finds the snapshot from which an aggregate is loaded, and the versions that its history lacks."""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from collections.abc import (
+    AsyncIterable,
+    Awaitable,
+    Callable,
+    Sequence,
+)
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from aegis_cluster.errors import (
+    OffsetOutOfRange,
+)
+from aegis_cluster.event.aggregate import AggregateRoot
+from aegis_cluster.event.model import Event
+from aegis_cluster.event.state import unpacked
+from aegis_cluster.wire.event_frames import (
+    DELETED,
+    TOMBSTONE,
+)
+
+if TYPE_CHECKING:
+    pass
+
+SNAPSHOT_TYPE: Final = "Snapshot"
+PACKED_SNAPSHOT_TYPE: Final = "PackedSnapshot"
+"""A snapshot whose state cannot be stored as JSON. Release 0.1 ignores events of this type."""
+DECISION_TYPE: Final = "Decided"
+CONDITION_TYPE: Final = "Expected"
+
+
+class AggregateSnapshot(NamedTuple):
+    """A stored state of an aggregate.
+
+    is_current: whether the aggregate had the present attributes and upcasters when the snapshot was
+        taken.
+    """
+
+    version: int
+    state: Any
+    is_current: bool
+
+
+class AggregateHistory(NamedTuple):
+    """The snapshot and the events from which an aggregate is computed.
+
+    missing: the versions that both lack.
+    """
+
+    snapshot: AggregateSnapshot | None
+    events: list[Event]
+    missing: range
+
+
+async def newest_snapshot(
+    decisions: AsyncIterable[Event],
+    kind: type[AggregateRoot],
+    least: int,
+    is_current: Callable[[Any], Awaitable[bool]],
+) -> AggregateSnapshot | None:
+    """Return the newest current snapshot of at least the version `least`, or else the newest one.
+    None if there is none, or if the stream was deleted after it.
+
+    decisions: the settings and snapshots of a stream, newest first.
+    is_current: gets the data of a snapshot's event.
+    """
+    newest: AggregateSnapshot | None = None
+    async for event in decisions:
+        data = event.data
+        is_packed = event.event_type == PACKED_SNAPSHOT_TYPE
+        if event.event_type == CONDITION_TYPE:
+            continue
+        if event.event_type != SNAPSHOT_TYPE and not is_packed:
+            if data.get(DELETED) or data.get(TOMBSTONE):
+                break
+            continue
+        if (data.get("kind"), data.get("revision")) != (
+            kind.__name__,
+            kind.snapshot_revision,
+        ):
+            continue
+        if data["version"] < least:
+            break
+        state = unpacked(b64decode(data["state"])) if is_packed else data["state"]
+        snapshot = AggregateSnapshot(data["version"], state, await is_current(data))
+        if snapshot.is_current:
+            return snapshot
+        newest = newest or snapshot
+    return newest
+
+
+def missing_versions(events: Sequence[Event], first: int, last: int) -> range:
+    """The versions from the first to the last one that these events lack."""
+    if len(events) > last - first:
+        return range(0)
+    present = {event.version for event in events}
+    while first in present:
+        first += 1
+    while last in present:
+        last -= 1
+    return range(first, last + 1)
+
+
+def incomplete_history(kind: type[AggregateRoot], stream: str, missing: range) -> OffsetOutOfRange:
+    return OffsetOutOfRange(
+        f"{kind.__name__} cannot be loaded from {stream!r}: the versions {missing[0]} to"
+        f" {missing[-1]} are hidden or removed, and no snapshot of revision"
+        f" {kind.snapshot_revision} covers them. `store.configure({stream!r})` shows hidden events"
+        " again while they are stored. To do without them, load it with allow_missing=True, and"
+        " store the result with `store.snapshot`.",
+        stream=stream,
+        first=missing[0],
+        last=missing[-1],
+    )
