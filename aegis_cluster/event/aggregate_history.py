@@ -1,29 +1,24 @@
-"""Finds the snapshot from which an aggregate is loaded, and the versions that its history lacks."""
+"""Encodes and finds the snapshots of aggregates, and the versions that a history lacks."""
 
 from __future__ import annotations
 
-from base64 import b64decode
-from collections.abc import (
-    AsyncIterable,
-    Awaitable,
-    Callable,
-    Sequence,
-)
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from base64 import b64decode, b64encode
+from collections.abc import AsyncIterable, Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from aegis_cluster.errors import (
-    OffsetOutOfRange,
-)
-from aegis_cluster.event.aggregate import AggregateRoot
+from aegis_cluster import versions
+from aegis_cluster.client.user_functions import as_is, call_plain
+from aegis_cluster.errors import Misuse, OffsetOutOfRange
+from aegis_cluster.event.fingerprint import code_of
 from aegis_cluster.event.model import Event
-from aegis_cluster.event.state import unpacked
-from aegis_cluster.wire.event_frames import (
-    DELETED,
-    TOMBSTONE,
-)
+from aegis_cluster.event.state import addition_for, packed, unpacked
+from aegis_cluster.wire.event_frames import DELETED, TOMBSTONE
 
 if TYPE_CHECKING:
-    pass
+    from aegis_cluster.event.aggregate import AggregateRoot
+    from aegis_cluster.event.fingerprint import SnapshotInputs
+
+    A = TypeVar("A", bound=AggregateRoot)
 
 SNAPSHOT_TYPE: Final = "Snapshot"
 PACKED_SNAPSHOT_TYPE: Final = "PackedSnapshot"
@@ -53,6 +48,35 @@ class AggregateHistory(NamedTuple):
     snapshot: AggregateSnapshot | None
     events: list[Event]
     missing: range
+
+
+def empty_aggregate(kind: type[A]) -> A:
+    try:
+        return kind()
+    except TypeError as error:
+        raise Misuse(f"{kind.__name__}() has to make an empty aggregate: {error}.") from error
+
+
+def snapshot_event(aggregate: AggregateRoot, inputs: SnapshotInputs) -> tuple[Event, bool]:
+    """Return the event that stores an aggregate's state, and whether it needs the addition
+    `versions.STORED_TYPES`."""
+    kind = type(aggregate)
+    data = {
+        "kind": kind.__name__,
+        "revision": kind.snapshot_revision,
+        "version": aggregate.version,
+        "code": code_of(kind),
+        **inputs.fields(),
+    }
+    state = call_plain(as_is, aggregate.snapshot)
+    kept = packed(state, f"The state of {kind.__name__}")
+    if isinstance(kept, str):
+        event = Event(SNAPSHOT_TYPE, data | {"state": state}, subject=aggregate.subject)
+    else:
+        data["state"] = b64encode(kept).decode()
+        event = Event(PACKED_SNAPSHOT_TYPE, data, subject=aggregate.subject)
+    is_new = isinstance(kept, bytes) and addition_for(state) is versions.STORED_TYPES
+    return event, is_new
 
 
 async def newest_snapshot(

@@ -7,7 +7,6 @@ and streams do not wait for each other.
 from __future__ import annotations
 
 import logging
-from base64 import b64encode
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing
@@ -19,7 +18,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.client.fixed_arguments import fixes
 from aegis_cluster.client.outputs import note_output
 from aegis_cluster.client.read.checkpoint import Checkpoint
-from aegis_cluster.client.user_functions import as_is, as_nothing, call_plain
+from aegis_cluster.client.user_functions import as_nothing, call_plain
 from aegis_cluster.errors import (
     AegisError,
     MessageTooLarge,
@@ -30,13 +29,13 @@ from aegis_cluster.event.aggregate import AggregateRoot
 from aegis_cluster.event.aggregate_history import (
     CONDITION_TYPE,
     DECISION_TYPE,
-    PACKED_SNAPSHOT_TYPE,
-    SNAPSHOT_TYPE,
     AggregateHistory,
     AggregateSnapshot,
+    empty_aggregate,
     incomplete_history,
     missing_versions,
     newest_snapshot,
+    snapshot_event,
 )
 from aegis_cluster.event.append_group import Write
 from aegis_cluster.event.codec import checked_size, from_record, ids_of, to_rows
@@ -45,14 +44,12 @@ from aegis_cluster.event.fingerprint import (
     ADOPTIONS_STREAM,
     SnapshotInputs,
     SnapshotValidator,
-    code_of,
 )
 from aegis_cluster.event.fixed_events import fixed_events, fixed_events_by_stream, fixed_outgoing
 from aegis_cluster.event.log import PARTITIONS, TOPIC, EventLog, whole
 from aegis_cluster.event.model import Appended, Event, ExpectedVersion, OwnedEvents
 from aegis_cluster.event.names import Filter, check_stream
 from aegis_cluster.event.outgoing import Outgoing, encoded
-from aegis_cluster.event.state import addition_for, packed
 from aegis_cluster.event.store_arguments import (
     check_mapping,
     checked_age_ms,
@@ -404,7 +401,7 @@ class EventStore(EventLog):
         if history.missing and not allow_missing:
             raise incomplete_history(kind, stream, history.missing)
         if history.snapshot is None:
-            _empty(kind)
+            empty_aggregate(kind)
             aggregate = kind.from_events(OwnedEvents(history.events))
         else:
             aggregate = kind()
@@ -521,27 +518,12 @@ class EventStore(EventLog):
         if aggregate.recorded or aggregate.version < 0:
             raise Misuse("The aggregate has events that are not stored; save it first.")
         check_stream(stream)
-        kind = type(aggregate)
         version = aggregate.version
-        data = {
-            "kind": kind.__name__,
-            "revision": kind.snapshot_revision,
-            "version": version,
-            "code": code_of(kind),
-            **self._inputs_of(kind).fields(),
-        }
-        state = call_plain(as_is, aggregate.snapshot)
-        kept = packed(state, f"The state of {kind.__name__}")
-        if isinstance(kept, str):
-            event = Event(SNAPSHOT_TYPE, data | {"state": state}, subject=aggregate.subject)
-        else:
-            data["state"] = b64encode(kept).decode()
-            event = Event(PACKED_SNAPSHOT_TYPE, data, subject=aggregate.subject)
+        event, is_new = snapshot_event(aggregate, self._inputs_of(type(aggregate)))
         # Encoded now: the aggregate may change while this waits.
         records = to_rows(SETTINGS_PREFIX + stream, [event], self.subject_keys)
         deadline = self._engine.deadline(timeout)
         cluster = self._engine.cluster
-        is_new = isinstance(kept, bytes) and addition_for(state) is versions.STORED_TYPES
         if is_new and not await cluster.may_write(versions.STORED_TYPES, deadline):
             raise versions.not_finalized(
                 "UUIDs and times of day in a snapshot", cluster.metadata.release
@@ -560,7 +542,9 @@ class EventStore(EventLog):
     def _inputs_of(self, kind: type[AggregateRoot]) -> SnapshotInputs:
         """Return the inputs of an aggregate's snapshots. Raises `Misuse` if no empty aggregate can
         be made."""
-        return SnapshotInputs(sorted(AggregateRoot.snapshot(_empty(kind))), self.upcasters, kind)
+        return SnapshotInputs(
+            sorted(AggregateRoot.snapshot(empty_aggregate(kind))), self.upcasters, kind
+        )
 
     async def _append_adoption(self, event: Event) -> None:
         deadline = self._engine.deadline(ADOPTION_TIMEOUT_S)
@@ -604,13 +588,6 @@ class EventStore(EventLog):
 
 
 _APPEND_MANY: Final = EventStore.append_many
-
-
-def _empty(kind: type[A]) -> A:
-    try:
-        return kind()
-    except TypeError as error:
-        raise Misuse(f"{kind.__name__}() has to make an empty aggregate: {error}.") from error
 
 
 def _of_settings(

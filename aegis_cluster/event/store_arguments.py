@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.quantities import duration_ms
@@ -14,9 +14,6 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.event.model import Event, ExpectedVersion
 from aegis_cluster.limits import EVENTS_PER_APPEND_MAX
-
-if TYPE_CHECKING:
-    pass
 
 VERSION_MAX: Final = 2**63 - 1
 EXPECTED_WORDS: Final = frozenset(map(int, ExpectedVersion))

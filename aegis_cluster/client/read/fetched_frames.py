@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import KIB
 from aegis_cluster.wire import fingerprint
 from aegis_cluster.wire.batch import decode_lazily
@@ -16,7 +15,7 @@ from aegis_cluster.wire.frame import FrameKind, frame_annotation, frame_payload,
 from aegis_cluster.wire.layout import CONTROL_BIT, TRANSACTIONAL_BIT, batch_header
 
 if TYPE_CHECKING:
-    from aegis_cluster.ids import LogId
+    from aegis_cluster.ids import LogId, TopicPartition
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.layout import BatchHeader, Bytes
     from aegis_cluster.wire.protocol import Part

@@ -28,6 +28,7 @@ from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.read.fetched_frames import (
+    DECODE_BYTES,
     FetchCursor,
     FetchedBatch,
     FetchedFrames,
