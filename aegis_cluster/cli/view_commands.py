@@ -117,13 +117,9 @@ async def status(engine: StreamingEngine, names: tuple[str, ...]) -> Output:
       aegis view status revenue
     """
     from aegis_cluster.stream import MaterializedView
-    from aegis_cluster.stream.topology import Topology
-    from aegis_cluster.wire.view_topics import view_in
+    from aegis_cluster.stream.views.freshness import view_names
 
-    topics = await engine.list_topics()
-    # Any topic may have a name like `web.page.view`.
-    found = [it for it in map(view_in, topics) if it and Topology(it[0], ()).shown_topic in topics]
-    chosen = names or sorted(map(".".join, found))
+    chosen = names or await view_names(engine)
     views = [_as_json(name, await MaterializedView(engine, name).freshness()) for name in chosen]
     return views, (lambda: _show_status(views)) if views else "There is no view."
 

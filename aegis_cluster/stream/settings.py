@@ -93,7 +93,7 @@ class ProcessorSettings(Options):
     drop: steps that were removed, and whose state may be deleted.
     partial: steps that may lack earlier records, if their state cannot be filled with all of them.
     view_memory: the memory that DuckDB may use for all views of a worker, such as `"200MiB"`. The
-        rest of their tables is in files. None: most of the machine's for each.
+        rest of their tables is in files. None: most of the machine's.
 
     Durations are given as `Seconds`, and kept as a `timedelta`.
     """

@@ -167,6 +167,29 @@ class SQLiteTarget(Addressed, Target):
             listed.append(f"PRIMARY KEY ({', '.join(map(quoted, key))})")
         self._connection.execute(f"CREATE TABLE {quoted(table)} ({mark}{', '.join(listed)})")
 
+    def _statements_of(self, table: str) -> list[str]:
+        """Return those that create a table, and then its indexes and triggers."""
+        found = self._connection.execute(
+            "SELECT sql FROM sqlite_master WHERE tbl_name = ? COLLATE NOCASE AND sql IS NOT NULL"
+            " ORDER BY type <> 'table'",
+            (table,),
+        )
+        return [sql for (sql,) in found]
+
+    def change_key(self, table: str, columns: Sequence[str], key: Sequence[str]) -> None:
+        """Create an empty table of its own again, with more columns and another key."""
+        old = self.key_of(table) or []
+        self.prepare(table, [*dict.fromkeys((*columns, *key))], old)
+        create, *others = self._statements_of(table)
+        before, after = (f"PRIMARY KEY ({', '.join(map(quoted, it))})" for it in (old, key))
+        self._known.pop(table, None)
+        for sql in (f"DROP TABLE {quoted(table)}", create.replace(before, after), *others):
+            self._connection.execute(sql)
+
+    def drop_column(self, table: str, column: str) -> None:
+        self._known.pop(table, None)
+        self._connection.execute(f"ALTER TABLE {quoted(table)} DROP COLUMN {quoted(column)}")
+
     def has_created(self, table: str) -> bool:
         """Whether a mirror or a sink has created a table. Releases up to 0.5 do not say so."""
         select = "SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = ? COLLATE NOCASE"
@@ -178,16 +201,12 @@ class SQLiteTarget(Addressed, Target):
         there = {without_case(column.name): column for column in self._columns(table)}
         has_rows = self._connection.execute(f"SELECT 1 FROM {quoted(table)} LIMIT 1").fetchone()
         if not has_rows and not any(column.kind for column in there.values()):
-            others = self._connection.execute(
-                "SELECT sql FROM sqlite_master WHERE type IN ('index', 'trigger')"
-                " AND tbl_name = ? COLLATE NOCASE AND sql IS NOT NULL",
-                (table,),
-            ).fetchall()
+            _, *others = self._statements_of(table)
             new = (column for column in columns if without_case(column) not in there)
             mark = _CREATED if self.has_created(table) else ""
             self._connection.execute(f"DROP TABLE {quoted(table)}")
             self._create(table, [*(column.name for column in there.values()), *new], key, mark)
-            for (sql,) in others:
+            for sql in others:
                 self._connection.execute(sql)
         elif key:
             raise SourceError(

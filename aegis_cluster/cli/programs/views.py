@@ -25,9 +25,11 @@ from aegis_cluster.databases.address import Address
 from aegis_cluster.databases.names import name_of
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.query.calls import require
+from aegis_cluster.removal.view_tables import drop_removed_views
 from aegis_cluster.stream import StreamProcessor, TableSink
 from aegis_cluster.stream.runtime import membership
 from aegis_cluster.stream.tables.specs import CapturedTable
+from aegis_cluster.stream.topology import WriteTable
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -86,7 +88,7 @@ class ViewsProgram(Program):
         queries = self._queries()
         for name, query in queries.items():
             view = self._processor.sql(query, name=name, feed=self._feed, refresh=self._refresh)
-            view.sink(TableSink(self._into, name))
+            view.sink(TableSink(self._into, name, migrate=True))
         specs = (node.spec for node in self._processor.topology.nodes)
         tables = [spec.table for spec in specs if isinstance(spec, CapturedTable)]
         read = {table.lower().removeprefix("public.") for table in tables}
@@ -171,6 +173,8 @@ class ShownViews(ShownProcessor):
         self.is_rejected = False
         self._capture = capture
         self._application_id = processor.application_id
+        specs = (node.spec for node in processor.topology.nodes)
+        self._sinks = [spec.target for spec in specs if isinstance(spec, WriteTable)]
 
     async def start(self, engine: StreamingEngine) -> None:
         try:
@@ -178,7 +182,15 @@ class ShownViews(ShownProcessor):
         except AegisError as error:
             self.is_rejected = not error.retriable
             raise
-        await self.block.enter_async_context(meanwhile(self._show_load(engine)))
+        work = self._show_load(engine), self._drop_removed_views()
+        await self.block.enter_async_context(meanwhile(*work))
+
+    async def _drop_removed_views(self) -> None:
+        """Wait for a task, which a worker with the earlier views has to give up first."""
+        while not self.running.stats.tasks or self.running.rebuilding:  # noqa: ASYNC110
+            await asyncio.sleep(LOOK_S)
+        tables = [sink.table for sink in self._sinks]
+        await drop_removed_views(self._sinks[0].address, self._application_id, tables)
 
     async def _show_load(self, engine: StreamingEngine) -> None:
         reading = Meter("reading a table", "rows")

@@ -20,6 +20,7 @@ from aegis_cluster.stream.deployments.deployment import (
 )
 from aegis_cluster.stream.deployments.diff import Diff, diff
 from aegis_cluster.stream.deployments.stored_names import with_stored_names
+from aegis_cluster.stream.tables.logged import view_before
 from aegis_cluster.stream.tables.specs import is_live
 
 if TYPE_CHECKING:
@@ -128,8 +129,8 @@ def _warnings(diff: Diff) -> tuple[str, ...]:
 def _blank_sinks(diff: Diff, report: SinkReport) -> Iterator[str]:
     """Yield a refusal for each kept table sink whose database has lost its rows."""
     for name, why in report.blank.items():
-        if name not in diff.kept:
-            continue
+        if name not in diff.kept or view_before(diff.topology, diff.nodes[name]):
+            continue  # the sink of a view writes all its rows again
         is_moved = diff.old[name].digest not in ("", diff.new[name].digest)
         if is_moved or name in report.lost:
             writer = diff.topology.nodes[diff.nodes[name].inputs[0].node]

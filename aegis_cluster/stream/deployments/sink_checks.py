@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.errors import ProcessingFailed, SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.stream.aggregates import Together
+from aegis_cluster.stream.tables.logged import view_before
 from aegis_cluster.stream.tables.specs import GroupBy, TableOutput
 from aegis_cluster.stream.topology import WriteTable
 
@@ -100,7 +101,7 @@ def _check(topology: Topology, node: Node, stored: Deployment, report: SinkRepor
                     raise table_writer.foreign_rows(target, sink.table, app)
                 if node.spec.with_record:
                     table_writer.require_windows(target, sink.table, app)
-                _check_key(node, target)
+                _check_key(topology, node, target)
                 _check_columns(topology, node, target)
     if offsets and not is_there:
         report.lost.add(node.name)
@@ -108,11 +109,16 @@ def _check(topology: Topology, node: Node, stored: Deployment, report: SinkRepor
         report.blank[node.name] = blank
 
 
-def _check_key(node: Node, target: Any) -> None:
+def _check_key(topology: Topology, node: Node, target: Any) -> None:
+    from aegis_cluster.stream.sinks import own_tables
+
     sink = node.spec.target
-    if not sink.key:
+    view = view_before(topology, node)
+    may_change = sink.migrate and view is not None and not view.spec.topics
+    if not sink.key or (may_change and own_tables.is_created(target, sink.table)):
         return
-    keys = [key for key in target.unique_keys(sink.table) if key]
+    hashed = frozenset(own_tables.hashed_key(target, sink.table) or ())
+    keys = [key for key in (hashed, *target.unique_keys(sink.table)) if key]
     if frozenset(map(target.spelled, sink.key)) not in keys:
         has = f"the key ({', '.join(sorted(keys[0]))})" if keys else "no key"
         raise SourceError(

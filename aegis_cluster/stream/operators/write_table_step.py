@@ -6,15 +6,17 @@ number in the same transaction. So it gets each change once, from whichever work
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.errors import SourceError
-from aegis_cluster.limits import KIB
+from aegis_cluster.limits import KIB, STREAM_PAGE_ROWS
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS, check_name, row_of
+from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS, check_name, key_columns, row_of
 from aegis_cluster.stream.stores.state import key_bytes, time_bytes
+from aegis_cluster.stream.tables.base import entries
 from aegis_cluster.stream.tables.shapes import A_FUNCTION, Shapes
 from aegis_cluster.wire.values import pack, pack_record, plain_key, unpack
 
@@ -35,11 +37,27 @@ class NeedsAllTasks(Exception):
     """
 
 
+class StoredResult(Protocol):
+    """What a sink uses of the view whose rows it writes.
+
+    rejections: by the name of a sink, why its table shows an earlier result.
+    untried: those of these sinks that have got changes since.
+    """
+
+    has_result: bool
+    rejections: dict[str, str]
+    untried: set[str]
+
+    def row_count(self) -> int: ...
+    def stored_rows(self) -> Iterator[tuple[Any, Any]]: ...
+
+
 class WriteTableStep(Step):
     """The log of one task's changes for one table.
 
     first, end: the numbers of its pages.
     written: the number that the database is known to have.
+    view: the one whose rows it gets as they are. Its table can then be written again at any time.
     """
 
     def __init__(self, node: Node, context: Context) -> None:
@@ -56,6 +74,27 @@ class WriteTableStep(Step):
         """What is known of its rows."""
         self.may_empty = True
         """Whether the next transaction may replace all rows of its table."""
+        self.view: StoredResult | None = None
+        self.rows_to_count: int | None = None
+        """How many rows its table should have, if the next transaction is to check that."""
+
+    @property
+    def can_rewrite(self) -> bool:
+        return self.view is not None and self.view.has_result
+
+    @property
+    def may_migrate(self) -> bool:
+        return self.sink.migrate and self.can_rewrite and self.shape.is_typed
+
+    @property
+    def is_rejected(self) -> bool:
+        """Whether its table waits for a correction of a row."""
+        return self.view is not None and self.node.name in self.view.rejections
+
+    @property
+    def columns(self) -> list[str]:
+        """All that its rows have had."""
+        return [*self._nulls]
 
     def expected(self, key_names: Sequence[str]) -> dict[str, Field]:
         """Return the fields that its columns are expected to have."""
@@ -69,20 +108,34 @@ class WriteTableStep(Step):
         } | fields
 
     async def process(self, batch: Columns, index: int) -> None:
-        first, *others = self.shape.key or (None, None)
-        is_array = first is not None and not others and first.column.name != A_FUNCTION
+        if self.view is not None and self.is_rejected:
+            self.view.untried.add(self.node.name)
         for at, (key, value) in enumerate(
-            zip(map(plain_key, batch.keys), batch.values, strict=True)
+            zip(map(self._key_of, batch.keys), batch.values, strict=True)
         ):
             try:
-                if is_array and type(key) is tuple:
-                    key = (key,)
                 window = self._window(batch, at) if self.is_windowed else {}
-                self._add(key, row_of(self.sink, key, value, window), window)
+                self._add(key, self._row_of(key, value, window), window)
             except Exception as error:  # noqa: BLE001 - keys and values are the user's
                 self.context.failed_at(self.node, batch, at, error)
             if self._size >= PAGE_BYTES:
                 self.flush()
+
+    def _key_of(self, key: Any) -> Any:
+        key = plain_key(key)
+        if type(key) is not tuple:
+            return key
+        first, *others = self.shape.key or (None, None)
+        is_array = first is not None and not others and first.column.name != A_FUNCTION
+        return (key,) if is_array else key
+
+    def _row_of(self, key: Any, value: Any, window: dict[str, Any]) -> dict[str, Any] | None:
+        """The values of a view are left to the database, whose rejection holds only that table."""
+        if self.view is None:
+            return row_of(self.sink, key, value, window)
+        if not self.sink.migrate:  # otherwise an edit deletes the rows by their earlier key
+            key_columns(self.sink.key, key, value)
+        return None if value is None else dict(value)
 
     def _window(self, batch: Columns, at: int) -> dict[str, Any]:
         window = batch.window_at(at)
@@ -117,6 +170,30 @@ class WriteTableStep(Step):
     def page(self, number: int) -> bytes:
         return self.context.state.get(self._prefix + time_bytes(number)) or b""
 
+    def drop_replaced_changes(self) -> bool:
+        """Delete the unwritten changes that later ones replace. Returns whether there were any.
+
+        The database gets all its pages in one transaction, so their sum is the same."""
+        state = self.context.state
+        numbers = [name for name, _ in entries(state, self._prefix) if name]
+        later: set[bytes] = set()
+        has_dropped = False
+        for number in reversed(numbers):
+            changes = unpack(state.get(self._prefix + number) or b"")
+            keys = [key_bytes(unpack(change)[0]) for change in changes]
+            kept = [it for key, it in zip(keys, changes, strict=True) if key not in later]
+            later.update(keys)
+            if len(kept) < len(changes) and number >= time_bytes(self.written):
+                has_dropped = True
+                state.replace(self._prefix + number, pack(kept) if kept else None)
+        return has_dropped
+
+    def pages_of(self, rows: Iterable[tuple[Any, Any]]) -> Iterator[bytes]:
+        """Yield pages with some keys and rows, and store none."""
+        changes = (pack_record([self._key_of(key), row]) for key, row in rows)
+        while page := [*islice(changes, STREAM_PAGE_ROWS)]:
+            yield pack(page)
+
     def changes_in(self, page: bytes) -> list[tuple[Any, dict[str, Any] | None]]:
         """Return the keys and rows of a page. A field that only other rows had is None.
         Raises `SourceError`."""
@@ -127,4 +204,7 @@ class WriteTableStep(Step):
                 f" `aegis stream reset {self.context.topology.application_id}`, which computes"
                 " them again."
             )
+        if self.may_migrate:
+            names = self.shape.fields
+            return [(key, row and {name: row.get(name) for name in names}) for key, row in changes]
         return [(key, None if row is None else self._nulls | row) for key, row in changes]

@@ -75,6 +75,11 @@ def key_of_view(name: str) -> str:
     return f"view {name}"
 
 
+def key_of_query(name: str) -> str:
+    """Return the key of a view's query, for people."""
+    return f"query {name}"
+
+
 class ShownOffsets:
     """The offsets of one worker."""
 
@@ -82,6 +87,9 @@ class ShownOffsets:
         self._tasks = tasks
         self._topology = topology = tasks.layout.topology
         self._routes = {key_of_view(it.name): _topics_of(topology, it) for it in topology.views}
+        self._queries = {
+            key_of_query(it.name): it.spec.text or it.spec.queries[-1][1] for it in topology.views
+        }
         self._known: dict[str, Any] = {}
         self._unsent: dict[str, Any] = {}
         self._has_news = asyncio.Event()
@@ -96,7 +104,7 @@ class ShownOffsets:
         if (now := tasks.engine.cluster.now()) >= self._repeat_at:
             self._repeat_at = now + REPEAT_S
             self._known = {}
-        found: dict[str, Any] = {**self._routes}
+        found: dict[str, Any] = {**self._routes, **self._queries}
         for source, task in [*tasks.items()]:
             if shown := self._shown(task, subscriber.consumer.buffer.position(source)):
                 with suppress(AegisError):  # the next round retries
@@ -123,7 +131,7 @@ class ShownOffsets:
         """Let each view that has failed stay where it was last said to be."""
         if failures := task.view_failures:
             last = self._last.get(task) or await self._published(task, shown.log)
-            outdated = {view.node.name for view in task.views if view.is_outdated}
+            outdated = {view.node.name for view in task.views if view.is_outdated or view.untried}
             held = {}
             for name, error in failures.items():
                 before = last.of_view(name)

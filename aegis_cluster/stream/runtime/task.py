@@ -516,7 +516,7 @@ class Task:
         is_unsettled = not feed.is_settled and (feed.captured or not feed.tables)
         is_busy = self.rebuild.is_active or (self.held and self.held.has_due)
         is_waiting = feed.is_reading or any(output.keys.is_waiting for output in self.outputs)
-        is_waiting |= any(view.is_outdated for view in self.views)
+        is_waiting |= any(view.is_outdated or view.untried for view in self.views)
         return bool(is_waiting or is_unsettled or is_busy)
 
     @property
@@ -606,6 +606,10 @@ class Task:
         ends = [s for s in steps.values() if s.shifts and isinstance(s.node.spec, spec.Repartition)]
         self.ends = Repartitions(self.context, ends, self._ordered)
         self.table_sinks = [step for step in steps.values() if isinstance(step, WriteTableStep)]
+        views = {view.node.number: view for view in self.views}
+        for sink in () if self.rebuild.is_suspended else self.table_sinks:
+            if node := logged.view_before(self.context.topology, sink.node):
+                sink.view = views[node.number]
         self.captured = [step for step in steps.values() if isinstance(step, CapturedStep)]
         self.outputs = [step for step in steps.values() if isinstance(step, OutputStep)]
         self._waiting = [s for s in steps.values() if isinstance(s, snapshots.AwaitTableStep)]

@@ -52,6 +52,17 @@ def is_own(target: PostgresTarget, table: str) -> bool:
     return dict(target.ask(_COMMENTS, target.named(table))).get("") == OWN
 
 
+def marked_columns(target: PostgresTarget, table: str) -> list[str]:
+    """Return the columns that a sink has added."""
+    comments = target.ask(_COMMENTS, target.named(table))
+    return [name for name, text in comments if name and text.startswith((GUESSED, DECLARED))]
+
+
+def alter(target: PostgresTarget, table: str, how: str) -> None:
+    name = target.named(table)
+    target.execute(f"{_BRIEFLY}; ALTER TABLE {name} {how}; SET LOCAL lock_timeout = DEFAULT", ())
+
+
 def fitted(
     target: PostgresTarget | SQLiteTarget,
     sink: TableSink,
@@ -224,7 +235,7 @@ class _Table:
             ) from None
 
     def _alter(self, how: str) -> None:
-        self._run(f"{_BRIEFLY}; ALTER TABLE {self._name} {how}; SET LOCAL lock_timeout = DEFAULT")
+        alter(self._target, self._sink.table, how)
 
     def _mark(self, column: str, kind: str) -> None:
         if self._is_marked:

@@ -43,6 +43,8 @@ class TableSink:
         Other columns get the types of the captured columns that they come from, or of their values.
     keep_rows: begin in a table that has other rows, instead of refusing it. They stay until their
         keys come, or until a reset.
+    migrate: for a view over captured tables. If the sink has created the table, that gets the
+        view's new key after an edit, and loses the columns that the view no longer has.
 
     Raises `ConfigError`.
     """
@@ -55,6 +57,7 @@ class TableSink:
     schema: str = SEARCH_PATH
     columns: Mapping[str, str] = field(default_factory=dict, hash=False)
     keep_rows: bool = False
+    migrate: bool = False
 
     def __post_init__(self) -> None:
         if (address := Address.of(self.database)) is None or address.place == ":memory:":

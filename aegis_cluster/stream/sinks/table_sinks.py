@@ -2,6 +2,9 @@
 
 After a reset, the first transaction replaces all rows of a live table. So that no reader misses
 those of other workers, it waits for the rebuilds of their tasks, and brings their rows along.
+
+The table of a view that rejects a row keeps its earlier rows, and is tried again by itself. Later
+results replace the waiting ones meanwhile, so a correction at the source ends the wait.
 """
 
 from __future__ import annotations
@@ -10,10 +13,11 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from typing import TYPE_CHECKING, Final
+from weakref import WeakKeyDictionary
 
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.databases import positions
-from aegis_cluster.errors import SourceUnavailable
+from aegis_cluster.errors import ProcessingFailed, SourceUnavailable
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.operators.write_table_step import NeedsAllTasks
 from aegis_cluster.stream.sinks.outage import Outage
@@ -29,6 +33,10 @@ if TYPE_CHECKING:
 
 LOG = logging.getLogger(__name__)
 GATHER_EVERY_S: Final = 1.0
+COUNTED_ROWS_PER_S: Final = 20_000
+"""The table of a larger view is counted less often than its position is looked at."""
+PAUSE_PER_ATTEMPT: Final = 10
+"""A table that rejects a row waits for this many times as long as the last attempt took."""
 
 
 class Databases:
@@ -49,7 +57,8 @@ class Databases:
 
     @staticmethod
     def unwritten(tasks: Iterable[Task]) -> list[WriteTableStep]:
-        return [step for task in tasks for step in task.table_sinks if step.written < step.end]
+        steps = (step for task in tasks for step in task.table_sinks)
+        return [step for step in steps if step.written < step.end and not step.is_rejected]
 
     async def write(self, steps: list[WriteTableStep], confirm: Confirm) -> bool:
         """Write the committed rows. Returns whether a database had lost commits. Raises the errors
@@ -97,6 +106,9 @@ class TableSinks:
         """The steps whose position is to be compared, even if they have nothing to write."""
         self._gather_at: dict[str, float] = {}
         """For the sinks that wait for other workers, the time of the next attempt."""
+        self._count_at: WeakKeyDictionary[WriteTableStep, float] = WeakKeyDictionary()
+        self._pauses: WeakKeyDictionary[WriteTableStep, tuple[float, float]] = WeakKeyDictionary()
+        """When each table that rejects a row is tried again: with new changes, and without."""
         self.close = self._databases.close
 
     async def write(self, *, is_last: bool = False) -> bool:
@@ -110,17 +122,20 @@ class TableSinks:
         if is_last or self._now() >= self._look_at:
             self._look_at = self._now() + positions.LOOK_S
             self._suspects = {
-                s for s in every if s in self._suspects or s.sink.address.is_postgres or is_last
+                s
+                for s in every
+                if s in self._suspects or s.sink.address.is_postgres or s.view or is_last
             }
         steps = [step for step in every if step.written < step.end or step in self._suspects]
         # While a task has uncommitted changes, so may its pages.
         steps = [step for step in steps if step.context.source not in tasks.cycle.changed]
+        steps = [step for step in steps if not self._is_paused(step)]
         if not (steps := [step for step in steps if step.node.name not in self._gather_at]):
             return True
         if self._now() < self._retry_at and not is_last:
             return False
         try:
-            if await self._write(steps):
+            if await self._write_apart(steps):
                 self._suspects = {*every}
         except SourceUnavailable as error:
             self.outage = self.outage or Outage(tasks.application_id)
@@ -131,6 +146,60 @@ class TableSinks:
         self.outage = None
         self._suspects.difference_update(steps)
         return True
+
+    def _is_paused(self, step: WriteTableStep) -> bool:
+        if step.view is None or not step.is_rejected:
+            return False
+        with_news, without = self._pauses[step]
+        return self._now() < (with_news if step.node.name in step.view.untried else without)
+
+    async def _write_apart(self, steps: list[WriteTableStep]) -> bool:
+        """As `_write`, but each table that has rejected a row gets a transaction of its own."""
+        for step in steps:
+            step.rows_to_count = None
+            if step.view and step.can_rewrite and self._now() >= self._count_at.get(step, 0):
+                step.rows_to_count = rows = step.view.row_count()
+                self._count_at[step] = self._now() + max(1, rows / COUNTED_ROWS_PER_S)
+        rejected = [step for step in steps if step.is_rejected]
+        try:
+            has_lost = await self._write_accepted([it for it in steps if it not in rejected])
+            for step in rejected:
+                step.drop_replaced_changes()
+                has_lost |= await self._write_accepted([step])
+        finally:
+            for source in {step.context.source for step in steps if step.context.state.changes}:
+                self._tasks.cycle.add(self._tasks[source])
+        return has_lost
+
+    async def _write_accepted(self, steps: list[WriteTableStep]) -> bool:
+        """Write all tables but those of views that reject a row."""
+        has_lost = False
+        while steps:
+            begun = self._now()
+            try:
+                has_lost = await self._write(steps)
+                break
+            except ProcessingFailed as error:
+                failed = next((it for it in steps if it.node.name == error.details["step"]), None)
+                if failed is None or failed.view is None or "skip" not in error.details:
+                    raise
+                if not failed.drop_replaced_changes():
+                    self._hold(failed, str(error), self._now() - begun)
+                    steps = [step for step in steps if step is not failed]
+        for step in steps:
+            if step.view is not None and step.view.rejections.pop(step.node.name, ""):
+                step.view.untried.discard(step.node.name)
+                LOG.info("Table %s follows its view again.", step.sink.table)
+        return has_lost
+
+    def _hold(self, step: WriteTableStep, error: str, took_s: float) -> None:
+        assert step.view is not None
+        if not step.is_rejected:
+            LOG.warning("%s Until then the table keeps its last rows.", error)
+        step.view.rejections[step.node.name] = error
+        step.view.untried.discard(step.node.name)
+        retry_at = self._now() + PAUSE_PER_ATTEMPT * took_s
+        self._pauses[step] = retry_at, retry_at + positions.LOOK_S
 
     async def _write(self, steps: list[WriteTableStep]) -> bool:
         """As `Databases.write`, but leave out a sink that has to wait for other workers."""

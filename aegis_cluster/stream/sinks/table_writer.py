@@ -2,32 +2,36 @@
 
 Their table of offsets has the number of pages from each task, and the *history* that these belong
 to. A new history, as after a reset, begins with an empty table.
+
+The table of a view is written again from the view's stored rows whenever it cannot be continued.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
+from weakref import WeakKeyDictionary
 
 from aegis_cluster.cdc.mirror.postgres import PostgresTarget
 from aegis_cluster.cdc.mirror.rows import RowWriter, is_conflict
 from aegis_cluster.cdc.mirror.sqlite import SQLiteTarget
 from aegis_cluster.cdc.mirror.target import OFFSETS, PLACEHOLDER
 from aegis_cluster.databases.address import SEARCH_PATH, Address
-from aegis_cluster.databases.errors import Trouble, classify, explained
+from aegis_cluster.databases.errors import Trouble, classify, explained, sqlstate_of
 from aegis_cluster.errors import Misuse, ProcessingFailed, SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MIB
 from aegis_cluster.stream.failure_ids import how_to_skip, result_id
 from aegis_cluster.stream.operators.write_table_step import NeedsAllTasks
-from aegis_cluster.stream.sinks import sql_types
+from aegis_cluster.stream.sinks import own_tables, sql_types
 from aegis_cluster.stream.sinks.rejections import Change, OnRejected, Rejection
 from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS, key_columns
+from aegis_cluster.stream.stores.state import key_bytes
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.mirror.target import Target
@@ -41,6 +45,8 @@ Confirm = Callable[[TopicPartition], Awaitable[None]]
 LOG = logging.getLogger(__name__)
 HISTORY: Final = -1
 """Takes the place of a partition's number in the table of offsets."""
+_ALL_ROWS: Final = -1
+"""Takes the place of a page's number while a table is written again."""
 
 
 class _Mismatch(Exception):
@@ -49,6 +55,13 @@ class _Mismatch(Exception):
 
 class _Lost(SourceError):
     """The database lacks pages that cannot be written again."""
+
+
+class _Rewrite(Exception):
+    """The table of a view needs all rows again.
+
+    args: its step, and whether to delete the rows that it has.
+    """
 
 
 class TableWriter:
@@ -89,9 +102,19 @@ class TableWriter:
         """The changes that were written one by one, by table and key columns."""
         self._rejected: list[Rejection] = []
         self._reported: set[str] = set()
+        self._rewrites: dict[WriteTableStep, bool] = {}
+        """The arguments of each `_Rewrite` of this write."""
+        self._hashed: dict[str, bool] = {}
+        """For the tables of views, whether they have a `hashed_key`."""
+        self._migrated: dict[str, object] = {}
+        """The shape for which each table was checked, on this connection."""
+        self._absent: WeakKeyDictionary[WriteTableStep, int] = WeakKeyDictionary()
+        """How many rows a table has lacked although all were written, as a trigger may cause."""
 
     def close(self) -> None:
         self._is_open = False
+        self._hashed = {}
+        self._migrated = {}
         self._target.close()
 
     async def write(self, steps: Sequence[WriteTableStep], confirm: Confirm) -> bool:
@@ -100,11 +123,12 @@ class TableWriter:
         try:
             await self._write(steps, confirm)
         except (SourceError, Misuse) as error:
-            names = ", ".join(sorted({step.node.name for step in steps}))
+            failed = [self._at[0].step] if self._at else steps
+            names = ", ".join(sorted({step.node.name for step in failed}))
             where = await in_thread_to_end(partial(self._after_failure, error))
             text = f"{names} cannot write to {self._target.name}. {error}{where}"
             skip = {"skip": self._at[0].failure_id} if self._at else {}
-            raise ProcessingFailed(text, step=steps[0].node.name, **skip) from error
+            raise ProcessingFailed(text, step=failed[0].node.name, **skip) from error
         for step in steps:
             step.written = step.end
         again = self._again
@@ -127,8 +151,11 @@ class TableWriter:
             return ""
         change = self._at[0]
         place = f"the column {column} of " if column else ""
+        advice = "Alter the table" + (
+            ", or correct the row" if change.step.view else " and start again"
+        )
         return (
-            f" See {place}{Rejection(change, error)}. Alter the table and start again."
+            f" See {place}{Rejection(change, error)}. {advice}."
             f" {how_to_skip(self._application, change.failure_id)}"
         )
 
@@ -139,6 +166,7 @@ class TableWriter:
         self._one_by_one = False
         self._checks_at_once = False
         self._reported = set()
+        self._rewrites = {}
         while True:
             self._at = None
             self._by_key = {}
@@ -150,6 +178,9 @@ class TableWriter:
                 await confirm(step.context.source)
                 self._confirmed[step] = found
                 self._find_lost(step, *found)
+            except _Rewrite as rewrite:
+                step, empties = rewrite.args
+                self._rewrites[step] = empties
             except SourceError as error:
                 if not in_any_order and is_conflict(error):
                     in_any_order = True
@@ -169,7 +200,7 @@ class TableWriter:
     def _find_lost(self, step: WriteTableStep, history: int | None, number: int) -> None:
         is_same = history == self._histories.get(step.node.name, 0)
         lost = range(number if is_same else 0, max(step.first, step.written))
-        if pages := self._recent.covering(_writer_of(step), lost):
+        if not step.is_rejected and (pages := self._recent.covering(_writer_of(step), lost)):
             self._again[step] = pages
             LOG.warning("Table %s has lost commits, which are written again.", step.sink.table)
 
@@ -179,11 +210,14 @@ class TableWriter:
         return again[0][0].start if again else max(step.first, step.written)
 
     def _pages(self, step: WriteTableStep) -> Iterator[tuple[int, bytes]]:
+        if step.view is not None and step in self._rewrites:
+            yield from ((_ALL_ROWS, page) for page in step.pages_of(step.view.stored_rows()))
+            return
         yield from ((span.start, page) for span, page in self._again.get(step, ()))
         for number in range(max(step.first, step.written), step.end):
-            page = step.page(number)
-            self._recent.add(_writer_of(step), range(number, number + 1), page, len(page))
-            yield number, page
+            if page := step.page(number):  # later changes may have replaced all of its own
+                self._recent.add(_writer_of(step), range(number, number + 1), page, len(page))
+                yield number, page
 
     async def _transact(self, steps: Sequence[WriteTableStep], in_any_order: bool) -> None:
         """Run the transaction in a thread. Only the event loop may read the tasks' state."""
@@ -201,7 +235,7 @@ class TableWriter:
                             await in_thread_to_end(partial(_call_all, calls, transaction))
                             calls = []
                             size = 0
-                    calls.append(partial(self._retype, step))
+                    calls.append(partial(self._finish, step))
                 calls.append(order.close)
                 if self._one_by_one:
                     await in_thread_to_end(partial(_call_all, calls, transaction))
@@ -242,10 +276,71 @@ class TableWriter:
         self._next = offsets.get(step.context.source.partition, 0)
         is_dropped = offsets and self._target.key_of(step.sink.table) is None
         is_in_log = self._first_of(step) <= self._next <= step.end
+        may_be_outdated = step not in self._rewrites and self._is_unchecked(step)
+        if may_be_outdated and own_tables.other_key(self._target, step.sink) is not None:
+            raise _Rewrite(step, True)
         if before != history or is_dropped or not is_in_log:
             if self._confirmed.get(step) != (before, self._next):
                 raise _Mismatch(step, (before, self._next))
+            has_gap = self._first_of(step) or before == history
+            if step.can_rewrite and (has_gap or step in self._rewrites):
+                self._begin_rewrite(step, history, is_new=before is None)
+                return
             self._begin_history(step, before, history)
+        if step in self._rewrites:
+            self._begin_rewrite(step, history, is_new=False)
+        else:
+            self._drop_columns(step)
+
+    def _is_unchecked(self, step: WriteTableStep) -> bool:
+        """Whether the table of a view may have the key or the columns of an earlier query."""
+        return step.may_migrate and self._migrated.get(step.sink.table) != step.shape
+
+    def _drop_columns(self, step: WriteTableStep, *more: str) -> None:
+        if self._is_unchecked(step):
+            kept = [*step.shape.fields, *step.sink.key]
+            own_tables.drop_columns(self._target, step.sink.table, [*step.columns, *more], kept)
+            self._migrated[step.sink.table] = step.shape
+
+    def _begin_rewrite(self, step: WriteTableStep, history: int, *, is_new: bool) -> None:
+        """Prepare the table of a view for all its rows.
+
+        is_new: the database does not know that table as the application's.
+        """
+        target = self._target
+        table = step.sink.table
+        if is_new and has_rows(target, table) and not step.sink.keep_rows:
+            raise foreign_rows(target, table, self._application)
+        if step not in self._rewrites:
+            text = "Table %s is not where the application has left it, and is written again."
+            LOG.warning(text, table)
+            raise _Rewrite(step, not is_new)
+        old_key = own_tables.other_key(target, step.sink) if step.may_migrate else None
+        if self._rewrites[step] or old_key is not None:
+            target.empty([table])
+        if old_key is not None:
+            own_tables.change_key(target, step.sink, step.expected(step.sink.key))
+        self._create_if_known(step)
+        self._drop_columns(step, *(old_key or ()))
+        target.move_offset(self._key(step.sink), HISTORY, history)
+        self._next = _ALL_ROWS
+
+    def _unique_key(self, step: WriteTableStep, names: Sequence[str]) -> Sequence[str]:
+        """Return the columns on which its table needs a unique constraint."""
+        table = step.sink.table
+        if step.view is not None and table not in self._hashed:
+            self._hashed[table] = own_tables.hashed_key(self._target, table) is not None
+        return () if self._hashed.get(table) else names
+
+    def _allow_long_keys(self, step: WriteTableStep, keys: Iterable[Any]) -> None:
+        target = self._target
+        table = step.sink.table
+        if step.view is None or not isinstance(target, PostgresTarget) or self._hashed[table]:
+            return
+        is_long = any(len(key_bytes(key)) > own_tables.KEY_BYTES_MAX for key in keys)
+        if is_long and own_tables.is_created(target, table):
+            own_tables.index_by_hashes(target, table, step.sink.key)
+            self._hashed[table] = True
 
     def _begin_history(self, step: WriteTableStep, before: int | None, history: int) -> None:
         target = self._target
@@ -279,12 +374,13 @@ class TableWriter:
         names = sink.key or self._target.key_of(sink.table) or _default_names(len(shape.key or ()))
         expected = step.expected(names)
         is_described = shape.is_whole or shape.value is not None
+        unique = self._unique_key(step, names)
         if (
             is_described
             and names
             and all(expected.get(it) and expected[it].connector for it in names)
         ):
-            sql_types.fitted(self._target, sink, [], names, expected, more=[*expected])
+            sql_types.fitted(self._target, sink, [], unique, expected, more=[*expected])
         elif sink.key and {*sink.key} <= sink.columns.keys():
             sql_types.fitted(self._target, sink, [], sink.key, expected)
 
@@ -308,9 +404,16 @@ class TableWriter:
         rows = []
         for key, row in page:
             known = {name: row[name] for name in own if row and row.get(name) is not None}
-            columns = key_columns(own, key, known)
+            try:
+                columns = key_columns(own, key, known)
+            except Misuse:
+                if step.may_migrate and step not in self._rewrites:  # it is an earlier query's key
+                    raise _Rewrite(step, True) from None
+                raise
             rows.append(columns | (row or {}) | columns)
-        convert = sql_types.converter(target, step.sink, rows, names, step.expected(own))
+        unique = self._unique_key(step, names)
+        convert = sql_types.converter(target, step.sink, rows, unique, step.expected(own))
+        self._allow_long_keys(step, (key for key, row in page if row is not None))
 
         def write(row: dict[str, Any], *, is_delete: bool) -> None:
             row = convert(row)
@@ -320,6 +423,10 @@ class TableWriter:
                 self._rows.delete(table, row, is_exact=True)
                 return
             columns = {name: row[name] for name in names}
+            if self._hashed.get(table):
+                self._rows.delete(table, columns)
+                self._rows.insert(table, row)
+                return
             self._rows.upsert(table, row, columns)
             if self._at is not None:
                 self._by_key[repr((table, columns))] = self._at[0]
@@ -351,7 +458,10 @@ class TableWriter:
         """Returns False if the change is rejected and skipped. Raises the error of one that may not
         be skipped."""
         self._at = change, row
-        if (error := self._failure_of(write)) is not None:
+        error = self._failure_of(write)
+        if error is not None and change.step.view and change.row is None and _is_bad_value(error):
+            error = None  # no row has a key that the table cannot hold
+        if error is not None:
             if not change.may_be_skipped:
                 raise error
             why = error if isinstance(error, SourceError) else explained(error, self._target.name)
@@ -374,10 +484,27 @@ class TableWriter:
             return error
         return None
 
-    def _retype(self, step: WriteTableStep) -> None:
+    def _finish(self, step: WriteTableStep) -> None:
+        if step in self._rewrites:
+            self._target.move_offset(self._key(step.sink), step.context.source.partition, step.end)
         if step in self._changed and step.shape.is_typed:
             sql_types.retype(self._target, step.sink, step.shape.fields)
         self._changed.discard(step)
+        if step.rows_to_count:
+            self._count_rows(step, step.rows_to_count)
+
+    def _count_rows(self, step: WriteTableStep, wanted: int) -> None:
+        """Raise `_Rewrite` if something else has deleted rows from the table of a view."""
+        table = step.sink.table
+        ((count,),) = self._target.ask(f"SELECT count(*) FROM {self._target.named(table)}")
+        if step in self._rewrites:
+            self._absent[step] = wanted - count
+            return
+        may_skip = step.context.on_error != "stop" or step.context.skips
+        if wanted - count > max(0, self._absent.get(step, 0)) and not (may_skip and count):
+            text = "Table %s has only %s of its %s rows, so they are written again."
+            LOG.warning(text, table, f"{count:,}", f"{wanted:,}")
+            raise _Rewrite(step, False)
 
 
 def target_of(place: Address) -> PostgresTarget | SQLiteTarget:
@@ -429,6 +556,10 @@ def require_windows(target: PostgresTarget | SQLiteTarget, table: str, applicati
             f" {' and '.join(WINDOW_COLUMNS)} to its key. To keep only the last window of each key,"
             " call to_table() before the sink."
         )
+
+
+def _is_bad_value(error: Exception) -> bool:
+    return isinstance(error, ValueError) or sqlstate_of(error).startswith("22")
 
 
 def _writer_of(step: WriteTableStep) -> tuple[str, TopicPartition]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.stream.tables.specs import CapturedTable, View, ViewInput
+from aegis_cluster.stream.tables.specs import CapturedTable, TableOutput, View, ViewInput
 from aegis_cluster.stream.topology import Port, Source
 
 if TYPE_CHECKING:
@@ -23,6 +23,15 @@ PAGES_GUARD: Final = {"32767": "inputs of views: pages of release 0.6"}
 def views_of(topology: Topology, node: Node) -> list[Node]:
     """Return the views that read a step, in its own task."""
     return [it for it in topology.fed_by(Port(node.number)) if isinstance(it.spec, View)]
+
+
+def view_before(topology: Topology, sink: Node) -> Node | None:
+    """Return the view whose rows a sink gets as they are."""
+    output = topology.nodes[sink.inputs[0].node]
+    if not isinstance(output.spec, TableOutput) or output.spec.inputs[0].transforms:
+        return None
+    view = topology.nodes[output.inputs[0].node]
+    return view if isinstance(view.spec, View) else None
 
 
 def is_only_for_views(topology: Topology, node: Node) -> bool:

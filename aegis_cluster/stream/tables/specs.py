@@ -113,6 +113,7 @@ class ViewSource(NamedTuple):
 class View(TableSpec):
     """Keeps the result of an SQL query.
 
+    text: its query as it was given.
     queries: the name and the text of each view that it reads, in order, and lastly its own.
     sources: what each input has.
     names: all in the queries that may be columns, as they are spelled.
@@ -123,6 +124,7 @@ class View(TableSpec):
     """
 
     is_automatic: ClassVar[bool] = False
+    text: str = ""
     queries: tuple[tuple[str, str], ...]
     sources: tuple[ViewSource, ...]
     names: frozenset[str]

@@ -5,7 +5,7 @@ A row stays the JSON that its feed has. Only a change that lacks long values is 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import lru_cache
 from itertools import compress
 from operator import attrgetter
@@ -55,12 +55,14 @@ def changes_in(records: Any) -> tuple[Any, list[tuple[int, Exception]]]:
         pairs = zip(records.offsets, values, strict=True)
         failures = [(offset, value) for offset, value in pairs if isinstance(value, Exception)]
 
-    def texts(field: str) -> Any:
-        return pa.array([*map(attrgetter(field), envelopes)], pa.string())
+    def texts(field: str, convert: Callable[[Any], Any] = str) -> Any:
+        items = [*map(attrgetter(field), envelopes)]
+        if items and items.count(items[0]) == len(items):  # as most fields are, in most batches
+            return pa.repeat(pa.scalar(items[0] and convert(items[0]), pa.string()), len(items))
+        return pa.array(items if convert is str else [*map(convert, items)], pa.string())
 
     def documents(field: str) -> Any:
-        found = pa.array([*map(bytes, map(attrgetter(field), envelopes))], pa.string())
-        return _without(found, "null")
+        return _without(texts(field, bytes), "null")
 
     schemas = _without(texts("source.schema"), "")
     columns = {

@@ -41,6 +41,8 @@ LISTED_KEYS: Final = 500
 """Up to so many keys of a join skip row groups one by one, and more only by their range."""
 _SLOW_OPTIMIZERS: Final = "statistics_propagation,compressed_materialization,common_subplan"
 """They take a quarter of the time of a small change."""
+_FREED_BYTES_KEPT: Final = "32MiB"
+"""DuckDB gives larger amounts back to the system, so that a sort leaves no peak behind."""
 _WRITER: Final = f"aegis-cluster {versions.PROGRAM}, DuckDB {duckdb.__version__}"
 _BY_PATH: Final[WeakValueDictionary[Path, ViewDatabase]] = WeakValueDictionary()
 """A process can open a file only once. Since a worker locks its folder, an earlier database of the
@@ -143,6 +145,7 @@ class ViewDatabase:
             f"SET dynamic_or_filter_threshold = {LISTED_KEYS}; SET TimeZone = 'UTC';"
             f" SET disabled_optimizers = '{_SLOW_OPTIMIZERS}'; SET enable_progress_bar = false;"
             " SET enable_external_access = false;"
+            f" SET allocator_bulk_deallocation_flush_threshold = '{_FREED_BYTES_KEPT}';"
             f" CREATE TEMPORARY SEQUENCE ids START {self._saved.next_id}"
         )
         self._forget_state()

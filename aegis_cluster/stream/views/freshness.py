@@ -14,7 +14,14 @@ from aegis_cluster.errors import ProcessingFailed, RequestTimeout, SourceUnavail
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.runtime.reading import last_values, read_some, stored_offsets
-from aegis_cluster.stream.runtime.shown import Shown, decoded, key_of_task, key_of_view
+from aegis_cluster.stream.runtime.shown import (
+    Shown,
+    decoded,
+    key_of_query,
+    key_of_task,
+    key_of_view,
+)
+from aegis_cluster.stream.topology import Topology
 from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.view_topics import find_view, view_in
 
@@ -171,10 +178,7 @@ class MaterializedView:
     # ---- what the workers have published
 
     async def _place(self) -> _Place:
-        topic = find_view(await self._engine.list_topics(), self.name)
-        if topic is None or (view := view_in(topic)) is None:
-            raise TopicNotFound(f"There is no view {self.name!r}, or this user may not see it.")
-        application_id, name = view
+        application_id, name = await _named(self._engine, self.name)
         app = Application(self._engine, application_id)
         deployment = await app.deployment()
         return _Place(TopicPartition(app.names.shown_topic, 0), name, deployment.rebuilt)
@@ -212,6 +216,30 @@ class MaterializedView:
         # A change has the time of its commit, and any other record one that its sender has chosen.
         since_ms = first.timestamps[0] if self._is_feed(partition.topic) else first.appended_ms
         return len(left), max(0, now_ms() - (since_ms or 0)) / 1000
+
+
+async def view_names(engine: StreamingEngine) -> list[str]:
+    """Return all views that the user may see, as `APPLICATION.NAME`."""
+    topics = await engine.list_topics()
+    # Any topic may have a name like `web.page.view`.
+    found = [it for it in map(view_in, topics) if it and Topology(it[0], ()).shown_topic in topics]
+    return sorted(map(".".join, found))
+
+
+async def definition_of(engine: StreamingEngine, name: str) -> tuple[str, str, str | None]:
+    """Return a view's application, its own name, and its query once a worker has published that."""
+    application_id, bare_name = await _named(engine, name)
+    key = key_of_query(bare_name).encode()
+    shown = TopicPartition(Topology(application_id, ()).shown_topic, 0)
+    found = await last_values(engine, shown, [key])
+    return application_id, bare_name, msgspec.json.decode(found.get(key, b"null"), type=str | None)
+
+
+async def _named(engine: StreamingEngine, name: str) -> tuple[str, str]:
+    topic = find_view(await engine.list_topics(), name)
+    if topic is None or (view := view_in(topic)) is None:
+        raise TopicNotFound(f"There is no view {name!r}, or this user may not see it.")
+    return view
 
 
 async def _until_shown(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from aegis_cluster.stream.views.values import JSON_STRING, Incoming, literal
@@ -23,8 +24,9 @@ class Input(Protocol):
     @property
     def columns(self) -> tuple[Incoming, ...]: ...
 
-    def converted(self, connection: Any, changes: Any) -> Any:
-        """Return DuckDB's relation for changes of its log, as `SharedTable` stages them."""
+    def converted(self, changes: Any) -> tuple[Any, str]:
+        """Return an Arrow table for changes of its log, and a query over `changes` that gives its
+        rows the columns which `SharedTable` stages."""
 
 
 class TableInput(NamedTuple):
@@ -48,29 +50,36 @@ class TableInput(NamedTuple):
         needed = tuple(column for column in self.columns if column.name.lower() in names)
         return TableInput(needed or (Incoming("", "BIGINT"),))
 
-    def converted(self, connection: Any, changes: Any) -> Any:
-        # With a slash in front, a path is a JSON pointer, which can name any column.
-        names = (it.name.replace("~", "~0").replace("/", "~1") for it in self.columns)
-        paths = ", ".join(literal(f"/{name}") for name in names)
-        texts = f"json_extract_string(row, [{paths}])" if paths else "NULL"
-        rows = identified(connection.from_arrow(changes), f"{texts} AS texts", "types", "sequence")
-        pairs = [(column, f"texts[{at + 1}]") for at, column in enumerate(self.columns)]
-        values = [column.value(text) for column, text in pairs]
-        misfits = [column.misfit(text, "types") for column, text in pairs]
-        report = "NULL"
-        if misfits:
-            has_misfit = f"coalesce({', '.join(misfits)}) IS NOT NULL"
-            report = f"CASE WHEN {has_misfit} THEN to_json([{', '.join(misfits)}]) END"
-        return rows.select(", ".join([*values, report, "sequence, part, number, name, is_deleted"]))
+    def converted(self, changes: Any) -> tuple[Any, str]:
+        return changes, _conversion(self.columns)
 
 
-def identified(changes: Any, *more: str) -> Any:
-    """Select what identifies the rows of a relation of changes, and further expressions.
+@lru_cache(maxsize=256)
+def _conversion(columns: tuple[Incoming, ...]) -> str:
+    # With a slash in front, a path is a JSON pointer, which can name any column.
+    names = (column.name.replace("~", "~0").replace("/", "~1") for column in columns)
+    paths = ", ".join(literal(f"/{name}") for name in names)
+    texts = f"json_extract_string(row, [{paths}])" if paths else "NULL"
+    rows = identified(f"{texts} AS texts", "types", "sequence")
+    picked = "".join(f", texts[{at + 1}] AS text{at}" for at in range(len(columns)))
+    values = "".join(f", {it.value(f'text{at}')} AS c{at}" for at, it in enumerate(columns))
+    misfits = ", ".join(it.misfit(f"text{at}", f"c{at}", "types") for at, it in enumerate(columns))
+    report = "CASE WHEN list_count(misfits) > 0 THEN to_json(misfits) END"
+    selected = "".join(f"c{at}, " for at in range(len(columns)))
+    typed = f"SELECT *{values} FROM (SELECT *{picked} FROM ({rows}))"
+    return (
+        f"SELECT {selected}{report}, sequence, part, number, name, is_deleted"
+        f" FROM (SELECT *, [{misfits}]::VARCHAR[] AS misfits FROM ({typed}))"
+    )
+
+
+def identified(*more: str) -> str:
+    """Return a query for what identifies the rows of `changes`, and for further expressions.
 
     Most keys are one whole number, by which DuckDB finds a row quickly. Any other has its values as
     the `name`, and their hash as the `number`. Names of columns do not count, since a migration
     may change them.
     """
     first = ", ".join([f"{_WHOLE_KEY} AS whole, key, part, row IS NULL AS is_deleted", *more])
-    named = changes.select(first).select(f"* EXCLUDE (key), {_NAME} AS name")
-    return named.select(f"* EXCLUDE (part, whole), hash(part) AS part, {_NUMBER} AS number")
+    named = f"SELECT * EXCLUDE (key), {_NAME} AS name FROM (SELECT {first} FROM changes)"
+    return f"SELECT * EXCLUDE (part), hash(part) AS part, {_NUMBER} AS number FROM ({named})"

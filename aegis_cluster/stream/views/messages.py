@@ -178,7 +178,7 @@ class SharedTopic(NamedTuple):
     readers: Sequence[TopicInput]
     columns: tuple[Incoming, ...]
 
-    def converted(self, connection: Any, messages: Any) -> Any:
+    def converted(self, messages: Any) -> tuple[Any, str]:
         messages = self.readers[0].rows_among(messages) if self.readers else messages
         arrays: dict[Incoming, Any] = {}
         for reader in self.readers if len(messages) else ():
@@ -187,7 +187,7 @@ class SharedTopic(NamedTuple):
         columns = [*(arrays.get(column, nothing) for column in self.columns), nothing]
         columns += [messages["sequence"], messages["partition"], messages["offset"], nothing]
         columns.append(pa.repeat(False, len(messages)))
-        return connection.from_arrow(pa.table(columns, [*map(str, range(len(columns)))]))
+        return pa.table(columns, [*map(str, range(len(columns)))]), "FROM changes"
 
 
 class _Described:

@@ -33,6 +33,7 @@ class ResultStep(QueriedStep):
     """Stores rows by their key. Without one, a row's key is its digest and its number among its
     duplicates. Its methods raise `ViewError` before they store anything.
 
+    rejections, untried: see `StoredResult`.
     checksum: that of the `QueryPlan` whose result it has stored; None: unknown.
     """
 
@@ -41,6 +42,8 @@ class ResultStep(QueriedStep):
         self._key: tuple[str, ...] = node.spec.key
         self._records: list[tuple[bytes, bytes | None]] = []
         """Those for the view's topic."""
+        self.rejections: dict[str, str] = {}
+        self.untried: set[str] = set()
         self.has_result = self._state.get(self._prefix(_PUBLISHED_HEADER)) is not None
         checksum, count = self._load(self._prefix(_SUMMARY)) or (None, None)
         self._count: int | None = count

@@ -101,12 +101,21 @@ class SharedTable(Relation):
             truncates = changes.filter(changes["key"].is_null()).to_pylist()
             truncated = {literal(it["part"]): it["sequence"] for it in truncates}
             changes = changes.filter(changes["key"].is_valid())
-        self.input.converted(self.tables.connection, changes).insert_into(self._staged)
+        converted, query = self.input.converted(changes)
+        self._run_over(converted, f"INSERT INTO {self._staged} {query}")
         self.staged_rows += len(changes)
         if truncated:
             void = (f"(part = hash({part}) AND sequence < {at})" for part, at in truncated.items())
             self.tables.run(f"DELETE FROM {self._staged} WHERE {' OR '.join(void)}")
             self._keep_only(" AND ".join(f"part <> hash({part})" for part in truncated))
+
+    def _run_over(self, changes: Any, statement: str) -> list[Any]:
+        """Run a statement that reads an Arrow table as `changes`."""
+        self.tables.connection.register("changes", changes)
+        try:
+            return self.tables.ask(statement)
+        finally:
+            self.tables.connection.unregister("changes")
 
     def _keep_only(self, condition: str) -> None:
         """Views are computed again after this, so it needs no delta."""
@@ -183,20 +192,17 @@ class SharedTable(Relation):
         wanted = pa.Table.from_pylist([{"part": part, "key": key} for part, key in keys])
         if not len(wanted):
             return []
-        changes = self.tables.connection.from_arrow(wanted.append_column("row", wanted["key"]))
-        self.tables.store(
-            f"{self.name}_wanted", f"SELECT part, number, name FROM {self.rows()} LIMIT 0"
-        )
-        identified(changes).select("part, number, name").insert_into(f"{self.name}_wanted")
-        rows = (
+        rows = " UNION ALL ".join(
             f"SELECT part, number, name, sequence FROM {source} own"
-            f" SEMI JOIN {self.name}_wanted other ON {_SAME_ROW}"
-            for source in (self.name, f"(FROM {self._staged} WHERE NOT is_deleted)")
+            f" SEMI JOIN wanted other ON {_SAME_ROW}"
+            for source in (self.rows(), f"(FROM {self._staged} WHERE NOT is_deleted)")
         )
-        query = (
-            f"SELECT max(sequence) FROM ({' UNION ALL '.join(rows)}) GROUP BY part, number, name"
+        found = self._run_over(
+            wanted.append_column("row", wanted["key"]),
+            f"WITH wanted AS MATERIALIZED ({identified()})"
+            f" SELECT max(sequence) FROM ({rows}) GROUP BY part, number, name",
         )
-        return [number for (number,) in self.tables.ask(query)]
+        return [number for (number,) in found]
 
     def live(self, start: int, end: int) -> Any:
         """Return an array with those of these sequence numbers that its rows have."""

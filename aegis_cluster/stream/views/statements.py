@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Collection, Mapping, Sequence
 from hashlib import blake2b
+from textwrap import dedent
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import ConfigError, Misuse
@@ -63,6 +64,7 @@ def view_of(
     edition = json.dumps([text, key, sources, declared, [view.detail for view in views]])
     return View(
         detail=blake2b(edition.encode(), digest_size=8).hexdigest(),
+        text=dedent(text).strip(),
         queries=(*queries, (name, syntax.sql_of(query))),
         sources=tuple(sources),
         names=read.columns.union(*(view.names for view in views)),

@@ -108,7 +108,7 @@ class ViewStep(ResultStep):
     @property
     def error(self) -> str:
         """Why it shows an earlier result; empty if it has not failed."""
-        return self._failure.text if self._failure else ""
+        return self._failure.text if self._failure else min(self.rejections.values(), default="")
 
     @property
     def is_due(self) -> bool:

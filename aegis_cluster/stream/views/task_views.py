@@ -13,6 +13,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 
 import duckdb
+import pyarrow as pa
 import pyarrow.compute as pc
 
 from aegis_cluster.errors import ProcessingFailed, StateDamaged
@@ -314,6 +315,7 @@ class TaskViews:
         examples = {name: found for step in self.steps for name, found in step.examples.items()}
         await self.in_thread(database.save, positions, examples)
         self._is_saved = True
+        pa.default_memory_pool().release_unused()
 
     async def _compact(self, given: LoggedStep) -> None:
         log = given.log

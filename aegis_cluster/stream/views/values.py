@@ -98,33 +98,32 @@ class Incoming(NamedTuple):
             text = f"rtrim({text}, ' ')"
         return f"TRY_CAST({text} AS {self.kind})"
 
-    def misfit(self, text: str, tags: str) -> str:
+    def misfit(self, text: str, value: str, tags: str) -> str:
         """Return the SQL for a text that does not fit, and otherwise NULL.
 
-        tags: the SQL for the JSON with the row's tags.
+        value, tags: the SQL for its `value`, and for the JSON with the row's tags.
         """
         name = msgspec.json.encode(self.name).decode()
         is_bytes, is_broken, is_absent = (
-            f"coalesce(contains({tags}, {literal(f'{name}:{tag}')}), false)"
+            f"contains({tags}, {literal(f'{name}:{tag}')})"
             for tag in ('"bytes"', '"text"', '"unchanged"')
         )
-        if self.kind.startswith("BLOB"):
-            fits = is_bytes if self.kind == "BLOB" else f"{self._fits(text)} AND NOT {is_absent}"
-        else:
-            fits = f"{self._fits(text)} AND NOT ({is_bytes} OR {is_broken} OR {is_absent})"
-        return f"CASE WHEN NOT ({fits}) THEN {text}[:80] END"
+        problems = [f"NOT {self._fits(text, value)}"]
+        if self.kind == "BLOB":
+            problems.append(f"{is_bytes} IS NOT TRUE")
+        elif self.kind == "VARCHAR":  # no other type would take such a text
+            problems += [is_bytes, is_broken, is_absent]
+        return f"CASE WHEN {' OR '.join(problems)} THEN {text}[:80] END"
 
-    def _fits(self, text: str) -> str:
+    def _fits(self, text: str, value: str) -> str:
         if self.kind.endswith("[]"):
-            each = f"lambda item: item IS NULL OR {Incoming._fits(self._item, 'item')}"
+            fits = Incoming._fits(self._item, "item", self._item.value("item"))
+            each = f"list_transform({_items(text)}, lambda item: item IS NULL OR {fits})"
             is_flat = f"coalesce(TRY(json_type({text}, '$[0]')) <> 'ARRAY', true)"
-            are_fit = f"coalesce(list_bool_and(list_transform({_items(text)}, {each})), true)"
-            return f"(prefix({text}, '[') AND {is_flat} AND {are_fit})"
+            return f"(prefix({text}, '[') AND {is_flat} AND coalesce(list_bool_and({each}), true))"
         if self.kind in _WHOLE:  # a cast would round a fraction
-            return f"coalesce({self.value(text)}::VARCHAR = {text}, false)"
-        if self.kind == "JSON":
-            return f"json_valid({text})"
-        return "true" if self.kind == "VARCHAR" else f"{self.value(text)} IS NOT NULL"
+            return f"({value}::VARCHAR IS NOT DISTINCT FROM {text})"
+        return f"json_valid({text})" if self.kind == "JSON" else f"({value} IS NOT NULL)"
 
     @property
     def _item(self) -> Incoming:

@@ -345,26 +345,40 @@ LARGE = {
 
 
 @pytest.mark.sampled("rule")
-@pytest.mark.parametrize("alters", [True, False], ids=["alter the table", "correct the source"])
+@pytest.mark.parametrize("remedy", ["correct the source", "alter the table", "skip the row"])
 @pytest.mark.parametrize(("rule", "words"), [("INDEX", "UNIQUE"), ("TRIGGER", "with the key 1 ")])
-def test_the_advice_for_a_row_that_the_target_rejects_works(shop, rule, words, alters):
+def test_a_row_that_the_target_rejects_holds_only_its_table(shop, rule, words, remedy):
     def app():
-        return viewing(shop, "SELECT id, total FROM shop.orders WHERE id < 2", key="id")
+        processor = viewing(shop, "SELECT id, total FROM shop.orders WHERE id < 2", key="id")
+        other = processor.sql("SELECT max(total) AS most FROM shop.orders", name="w", key="most")
+        return other.sink(TableSink(shop.directory / "report.db", "w"))
+
+    def error():
+        return shop.run(MaterializedView(shop.engine, "v").freshness()).error
 
     report = f"sqlite:{shop.directory}/report.db"
     capture(shop)
     shop.process(app())
     run(report, LARGE[rule])
     capture(shop, "UPDATE orders SET total = 100 + id WHERE id < 2")
-    with pytest.raises(ProcessingFailed, match=f"{words}.* Alter the table") as caught:
-        shop.process(app())
-    if alters:
+    running = shop.start(app())
+    shop.until("it says so", error)
+    assert re.search(f"{words}.* Alter the table", error())
+    assert (reported(shop), read_tables(report)["w"]) == ([(0, 10), (1, 10)], [{"most": 101}])
+    if remedy == "alter the table":
         run(report, f"DROP {rule} large")
-    else:
+        wanted = [(0, 100), (1, 101)]
+    elif remedy == "correct the source":
         capture(shop, "UPDATE orders SET total = 1 WHERE id = 1")
+        wanted = [(0, 100), (1, 1)]
+    else:
+        with pytest.raises(ProcessingFailed, match=words) as caught:
+            shop.run(running.finish())
         shop.aegis(str(caught.value).split("`")[-2].removeprefix("aegis "))
-    shop.process(app())
-    assert reported(shop) == [(0, 100), (1, 101 if alters else 1)]
+        running = shop.start(app())
+        wanted = [(0, 100)]
+    shop.until("it has resumed", lambda: reported(shop) == wanted and not error())
+    shop.run(running.stop())
 
 
 def test_a_view_without_the_right_to_its_feeds_catalog_names_the_acl(shop):
