@@ -7,6 +7,8 @@ import csv
 import json
 import re
 import socket
+import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +18,11 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from aegis_cluster.backup.create import create_backup
-from aegis_cluster.sync import StreamingEngine
+from aegis_cluster.sync import (
+    MaterializedView,
+    StreamingEngine,
+    StreamProcessor,
+)
 from tests.browser.samples import BIG, HOSTILE, MARKUP, VIEWS, post
 from tests.needs import AXE, needs_browser
 
@@ -85,6 +91,24 @@ def test_the_form_of_a_message_is_accessible_too(page):
     see(page, str(BIG))
     press(page, "Edit and send again")
     assert faults_of(page) == []
+
+
+def test_a_materialized_view_has_its_query_its_rows_and_its_freshness(
+    page, cluster, engine, tmp_path
+):
+    app = StreamProcessor(engine, "notes", state_dir=tmp_path)
+    app.sql("SELECT note, count(*) AS n FROM orders GROUP BY 1", name="by_note")
+    page.add_init_script(path=AXE)
+    with app.start():
+        MaterializedView(engine, "by_note").wait()
+        page.goto("views")
+        see(page, "Fresh")
+        page.get_by_role("link", name="notes.by_note").click()
+        for text in ("FROM orders GROUP BY 1", "Records behind", MARKUP, "plain"):
+            see(page, text)
+        assert faults_of(page) == []
+    command = "stream", "delete", "notes", "--yes", "--bootstrap", cluster.bootstrap
+    subprocess.run([sys.executable, "-m", "aegis_cluster", *command], check=True)
 
 
 def test_a_task_is_found_by_its_id_and_cancelled(page, engine):

@@ -85,7 +85,7 @@ def look(test, **arguments):
 
 def test_each_route_refuses_who_lacks_its_right():
     async def test(site, admin):
-        names = dict.fromkeys(("topic", "group", "queue", "name"), "x")
+        names = dict.fromkeys(("topic", "group", "queue", "name", "view"), "x")
         for number, row in enumerate(ROWS):
             line = row.line.format(**names, partition=0, offset=0, what="topic")
             assert (await site.nobody(line)).status == 401, line

@@ -26,6 +26,7 @@ from aegis_cluster.http.ui import (
     searching,
     sending,
     shapes,
+    sql_views,
     tasks,
     topics,
 )
@@ -45,6 +46,7 @@ _COUNT: Final = {"type": "integer", "minimum": 1, "maximum": ITEMS_MAX}
 _PARAMETERS: Final[dict[str, tuple[dict[str, Any], str]]] = PARAMETERS | {
     "group": (_TEXT, "The name of the consumer group."),
     "queue": (_TEXT, "The name of the queue."),
+    "view": (_TEXT, "The name of the view, or APPLICATION.NAME."),
     "partition": (_NUMBER, "The number of the partition."),
     "offset": (_NUMBER, "The offset of the message."),
     "what": (_TEXT | {"enum": list(explaining.KINDS)}, "The kind of thing to explain."),
@@ -241,6 +243,15 @@ def dashboard_routes(watch: Watch) -> list[Described]:
         row(
             "schedules", "GET /schedules", _ANY, schedules.listed,
             "A page of the periodic jobs, with their last and next tick.", shapes.Schedules, _PAGE,
+        ),
+        row(
+            "views", "GET /views", _ANY, sql_views.listed,
+            "A page of the materialized views, with their freshness.", shapes.SqlViews, _PAGE,
+        ),
+        row(
+            "view", "GET /views/{view}", _ANY, sql_views.describe,
+            "A materialized view with its query. It needs `read` on its application's topics.",
+            shapes.SqlView,
         ),
         row(
             "replay", f"POST {_QUEUE}/replay", _READ_QUEUE, queues.replay,

@@ -488,6 +488,42 @@ class Schedules(Struct):
     unknown: str | None
 
 
+class ShownCommit(Struct):
+    """The last transaction of a captured database that a view shows."""
+
+    feed: str
+    lsn: str
+    timestamp: datetime
+
+
+class SqlViewRow(Struct):
+    """How fresh a materialized view is. `error`: why it keeps an earlier result."""
+
+    name: str
+    is_loaded: bool | None = None
+    lag_seconds: float | None = None
+    lag_records: int | None = None
+    error: str | None = None
+    commits: list[ShownCommit] = []
+    unknown: str | None = None
+
+
+class SqlViews(Struct):
+    """A page of `total` materialized views."""
+
+    total: int
+    views: list[SqlViewRow]
+
+
+class SqlView(Struct):
+    """A materialized view. `query` is null until a worker of release 0.6 has run it."""
+
+    status: SqlViewRow
+    application: str
+    name: str
+    query: str | None
+
+
 class Replay(Struct, forbid_unknown_fields=True):
     """Either `messages` or `all`."""
 

@@ -17,6 +17,7 @@ import { queue, queues } from "./views/queues.js";
 import { schedules } from "./views/schedules.js";
 import { subject, subjects } from "./views/schemas.js";
 import { sql } from "./views/sql.js";
+import { sqlView, sqlViews } from "./views/sql_views.js";
 import { store, stores, stream } from "./views/streams.js";
 import { tasks, tasksOf } from "./views/tasks.js";
 import { partition, topic } from "./views/topic.js";
@@ -35,6 +36,7 @@ const SECTIONS = [
   ["later", "Delayed messages", [later, waiting]],
   ["streams", "Event streams", [stores, store, stream]],
   ["feeds", "Feeds", [feeds]],
+  ["views", "Views", [sqlViews, sqlView]],
   ["schemas", "Schemas", [subjects, subject]],
   ["sql", "SQL", [sql]],
   ["work", "Moves and backups", [work]],

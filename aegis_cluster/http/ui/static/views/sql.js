@@ -28,7 +28,7 @@ function typesIn(text) {
   return Object.fromEntries(pairs.map(([column, ...type]) => [column.trim(), type.join("=")]));
 }
 
-function grid({ columns, rows }) {
+export function grid({ columns, rows }) {
   if (!rows.length) return empty("No rows", "The query has run, and its result is empty.");
   if (columns[1]?.name === "explain_value") return h("div.result", rows.map(([, plan]) => h("pre", String(plan))));
   return h("div.result", table("Result", columns.map(({ name, type }, index) => [

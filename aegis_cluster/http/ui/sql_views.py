@@ -1,0 +1,46 @@
+"""The routes that show materialized views. They read with the permissions of their user."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.errors import AegisError
+from aegis_cluster.http.responses import in_path
+from aegis_cluster.http.ui import shapes
+from aegis_cluster.http.ui.parameters import page, wanted
+from aegis_cluster.stream.views.freshness import MaterializedView, definition_of, view_names
+
+if TYPE_CHECKING:
+    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.ui.watch import Watch
+
+
+async def listed(_watch: Watch, call: Call) -> shapes.SqlViews:
+    names = [name for name in await view_names(call.engine) if wanted(call) in name.casefold()]
+    return shapes.SqlViews(len(names), await together(partial(_listed, call), page(call, names)))
+
+
+async def _listed(call: Call, name: str) -> shapes.SqlViewRow:
+    try:
+        return await _row(call, name)
+    except AegisError as error:  # its sources may be hidden from this user
+        return shapes.SqlViewRow(name, unknown=str(error))
+
+
+async def describe(_watch: Watch, call: Call) -> shapes.SqlView:
+    name = in_path(call.request, "view")
+    application, bare_name, query = await definition_of(call.engine, name)
+    row = await _listed(call, f"{application}.{bare_name}")
+    return shapes.SqlView(row, application, bare_name, query)
+
+
+async def _row(call: Call, name: str) -> shapes.SqlViewRow:
+    freshness = await MaterializedView(call.engine, name).freshness()
+    commits = [
+        shapes.ShownCommit(feed, str(commit.position.lsn), commit.timestamp)
+        for feed, commit in freshness.commits.items()
+    ]
+    lags = freshness.lag, freshness.lag_records
+    return shapes.SqlViewRow(name, freshness.is_loaded, *lags, freshness.error or None, commits)
