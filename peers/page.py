@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.bench.report import markdown, number
 from chaos.rolling.programs import ROOT
-from peers.picture import BROKERS, ENCRYPTED, PANELS, PLAIN, plot
+from peers.picture import BROKERS, PANELS, plot
 from peers.rows import MAIN, ROWS
-from peers.sides import BUILDS, NATS, SIDES, UNSYNCED
+from peers.sides import BUILDS, GATEWAY, KAFKA, KEYS, NATS, OURS, SIDES, TLS, UNSYNCED
+from peers.system import RATE
 from peers.whole import median_of, values_of, whole
 
 if TYPE_CHECKING:
@@ -33,6 +34,15 @@ PAGES: Final = (
     ROOT / "docs/internals/design/benchmarks.md",
     ROOT / "README.md",
 )
+HEADLINES: Final = {
+    "Writing": ("calls", OURS, KEYS),
+    "Writing with lz4": ("lz4_calls", OURS, KEYS),
+    "Reading": ("read", OURS, KEYS),
+    "Reading lz4 in a group": ("lz4_read", OURS, KEYS),
+    "Writing with confluent-kafka": ("calls", GATEWAY, ""),
+    "Reading with confluent-kafka": ("read", GATEWAY, ""),
+}
+"""By title: the row, our side, and our encrypted side if it has one."""
 LOAD: Final = PANELS | {("one_write", "p99"): "p99, µs"}
 CPU_ROWS: Final = ("calls", "read", "one_write")
 CPU_KINDS: Final = {
@@ -70,16 +80,20 @@ def _medians(rows: Rows, columns: Mapping[tuple[str, str], str], sides: Iterable
     return _right(markdown(("", *columns.values()), cells), first=1)
 
 
-def _encrypted_and_plain(rows: Rows) -> str:
-    """The figures with encryption, each with the plain one in brackets."""
+def _headlines(rows: Rows) -> str:
+    """The README's table: records a second beside Kafka, and the same with encryption."""
     cells = []
-    for encrypted, plain in zip(ENCRYPTED, PLAIN, strict=False):
-        line = [SIDES[plain].title]
-        for panel in PANELS:
-            first, second = (_cell(median_of(rows, side, *panel)) for side in (encrypted, plain))
-            line.append(f"{first} ({second})")
-        cells.append(tuple(line))
-    return _right(markdown(("", *PANELS.values()), cells), first=1)
+    for title, (row, own, encrypted) in HEADLINES.items():
+        sides = (own, KAFKA, encrypted, encrypted and TLS)
+        cells.append((title, *(_cell(median_of(rows, side, row, RATE)) for side in sides)))
+    heads = (
+        "Records a second",
+        "Aegis Cluster",
+        "Kafka",
+        "Aegis Cluster with keys",
+        "Kafka with TLS",
+    )
+    return _right(markdown(heads, cells), first=1)
 
 
 def _cpu(rows: Rows) -> str:
@@ -206,7 +220,7 @@ def parts(rows: Rows) -> dict[str, str]:
         "scenarios": _listed(("scenario", "figure", "unit"), scenarios),
         "limits": _listed(("limit", "figure", "unit"), limits),
         "own_runs": _runs(rows, (name for name in rows if name not in ROWS)),
-        "figures": _encrypted_and_plain(rows),
+        "figures": _headlines(rows),
         "cpu": _cpu(rows),
     }
 

@@ -28,9 +28,9 @@ def test_the_pages_are_made_from_the_kept_rows(run):
 
 def test_a_cell_has_one_whole_number(run):
     one = r"([\d,]+|–)"
-    for name, cell in {"load": one, "faults": one, "figures": rf"{one} \({one}\)"}.items():
+    for name in ("load", "faults", "figures"):
         for row in page.parts(run)[name].splitlines()[2:]:
-            assert re.fullmatch(rf"\| [^|]+ (\| {cell} )+\|", row)
+            assert re.fullmatch(rf"\| [^|]+ (\| {one} )+\|", row)
 
 
 def test_a_ratio_is_taken_within_each_round(run):
