@@ -547,6 +547,16 @@ DUPLICATES: Final = Addition(
 FAILED_BACKUPS: Final = Addition(
     "`__cluster` and its snapshots, requests", "how many backups have failed since the last one", 6
 )
+SKIPPED_FAILURES: Final = Addition(
+    "a processor's topology; notes of projections", "the failures that an operator skips", 6, True
+)
+OWN_FINGERPRINTS: Final = Addition(
+    "snapshots of aggregates; notes of projections", "a fingerprint of their own functions", 6, True
+)
+CREATOR_MARKS: Final = Addition(
+    "comments of publications and of SQLite's tables", "whether Aegis has created them", 6, True
+)
+REVOCABLE_TASKS: Final = Addition("Celery's delayed tasks", "the header `kombu-sent`", 6, True)
 SCHEDULE_VERSIONS: Final = Addition(
     "the states of schedules", "which of two versions with different timings ticks", 6
 )
