@@ -27,7 +27,7 @@ from aegis_cluster.stream.views.failures import ViewError as ViewError
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.query_plan import PlanState, QueryPlan
 from aegis_cluster.stream.views.relations import GROUP_ROWS, Relation, Tables
-from aegis_cluster.stream.views.sources import SharedTable, TableState
+from aegis_cluster.stream.views.sources import ArrowSlot, SharedTable, TableState
 from aegis_cluster.stream.views.values import Incoming, Outgoing, literal
 
 if TYPE_CHECKING:
@@ -148,6 +148,7 @@ class ViewDatabase:
             f" SET allocator_bulk_deallocation_flush_threshold = '{_FREED_BYTES_KEPT}';"
             f" CREATE TEMPORARY SEQUENCE ids START {self._saved.next_id}"
         )
+        self._slot = ArrowSlot(self._connection)
         self._forget_state()
 
     @property
@@ -180,7 +181,8 @@ class ViewDatabase:
         if prefix not in self._tables:
             with explained():
                 tables = Tables(self._connection, prefix)
-                self._tables[prefix] = SharedTable(tables, given, self._saved.tables.get(prefix))
+                state = self._saved.tables.get(prefix)
+                self._tables[prefix] = SharedTable(tables, self._slot, given, state)
         self._tables[prefix].input = given
         return self._tables[prefix]
 
@@ -204,7 +206,7 @@ class ViewDatabase:
         self._plans = {name: it for name, it in self._plans.items() if it in plans}
         self._saved = _Saved()
         with explained():
-            self._own.drop_all(but=["saved", *self._tables, *self._plans])
+            self._own.drop_all(but=["saved", ArrowSlot.NAME, *self._tables, *self._plans])
 
     # ---- its file
 

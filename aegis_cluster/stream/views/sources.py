@@ -25,10 +25,38 @@ if TYPE_CHECKING:
 
 _OWN_COLUMNS: Final = "misfits VARCHAR, sequence BIGINT, part UBIGINT, number BIGINT, name VARCHAR"
 """The last three identify a row; see `identified`."""
+_NO_CHANGES: Final = pa.table({"sequence": pa.array([], pa.int64())})
 _SAME_ROW: Final = (
     "own.number = other.number AND own.part = other.part"
     " AND own.name IS NOT DISTINCT FROM other.name"
 )
+
+
+class ArrowSlot:
+    """Lets the statements of a connection read one Arrow table after the other, as `changes`.
+
+    DuckDB keeps some hundred bytes for each object that it is given, so it gets only this one.
+    """
+
+    NAME: Final = "changes"
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+        self._table = _NO_CHANGES
+        connection.register(self.NAME, self)
+
+    def __arrow_c_schema__(self) -> Any:
+        return self._table.schema.__arrow_c_schema__()
+
+    def __arrow_c_stream__(self, requested_schema: Any = None) -> Any:
+        return self._table.__arrow_c_stream__(requested_schema)
+
+    def run_over(self, table: Any, statement: str) -> list[Any]:
+        self._table = table
+        try:
+            return [*self._connection.execute(statement).fetchall()]
+        finally:
+            self._table = _NO_CHANGES
 
 
 class TableState(msgspec.Struct):
@@ -52,8 +80,11 @@ class SharedTable(Relation):
     version: rises by 1 with each delta, and by more with any other change.
     """
 
-    def __init__(self, tables: Tables, given: Input, state: TableState | None) -> None:
+    def __init__(
+        self, tables: Tables, slot: ArrowSlot, given: Input, state: TableState | None
+    ) -> None:
         super().__init__(tables, len(given.columns), ())
+        self._slot = slot
         self.input = given
         self.pairs = f"{self.name}_pairs"
         self._staged = f"{self.name}_staged"
@@ -102,20 +133,12 @@ class SharedTable(Relation):
             truncated = {literal(it["part"]): it["sequence"] for it in truncates}
             changes = changes.filter(changes["key"].is_valid())
         converted, query = self.input.converted(changes)
-        self._run_over(converted, f"INSERT INTO {self._staged} {query}")
+        self._slot.run_over(converted, f"INSERT INTO {self._staged} {query}")
         self.staged_rows += len(changes)
         if truncated:
             void = (f"(part = hash({part}) AND sequence < {at})" for part, at in truncated.items())
             self.tables.run(f"DELETE FROM {self._staged} WHERE {' OR '.join(void)}")
             self._keep_only(" AND ".join(f"part <> hash({part})" for part in truncated))
-
-    def _run_over(self, changes: Any, statement: str) -> list[Any]:
-        """Run a statement that reads an Arrow table as `changes`."""
-        self.tables.connection.register("changes", changes)
-        try:
-            return self.tables.ask(statement)
-        finally:
-            self.tables.connection.unregister("changes")
 
     def _keep_only(self, condition: str) -> None:
         """Views are computed again after this, so it needs no delta."""
@@ -197,7 +220,7 @@ class SharedTable(Relation):
             f" SEMI JOIN wanted other ON {_SAME_ROW}"
             for source in (self.rows(), f"(FROM {self._staged} WHERE NOT is_deleted)")
         )
-        found = self._run_over(
+        found = self._slot.run_over(
             wanted.append_column("row", wanted["key"]),
             f"WITH wanted AS MATERIALIZED ({identified()})"
             f" SELECT max(sequence) FROM ({rows}) GROUP BY part, number, name",
