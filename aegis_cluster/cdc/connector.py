@@ -36,6 +36,7 @@ from aegis_cluster.cdc.snapshot_notes import NotedSnapshots
 from aegis_cluster.cdc.source import PartitionPoint, SourceBatch
 from aegis_cluster.cdc.source_order import BATCH_ENDS, batch_ends
 from aegis_cluster.cdc.verify.checkpoints import Checkpoints, feed_ends
+from aegis_cluster.cdc.verify.holds import Holds
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.errors import (
     AegisError,
@@ -154,6 +155,7 @@ class Connector:
         self._tracker = tracker or Tracker(info.name, {})
         source.on_tables = self._take_tables
         self.checkpoints = Checkpoints(engine, source, info.name, self._tracker)
+        self.holds = Holds(source, self.checkpoints)
         self.snapshots = NotedSnapshots(engine, source, info, self.checkpoints)
         # Up to four batches are in memory: being read, waiting, merged, and being sent.
         self._rows_max = max(1, buffer_size // 4)
@@ -312,6 +314,7 @@ class Connector:
                 if lease is not None:
                     lease.check()
                 await keeper.note(self.checkpoints.catalog)
+                batch = await self.holds.passing(batch, sender.send)
                 await sender.send(batch)
                 await sender.confirm(self.source, batch)
                 await keeper.settle(batch.checkpoint and batch.checkpoint.catalog)
@@ -319,6 +322,7 @@ class Connector:
                 await self.checkpoints.sent(batch)
         finally:
             self.checkpoints.interrupt()
+            self.holds.interrupt()
             await ahead.close()
 
     async def _load_copies(self) -> None:

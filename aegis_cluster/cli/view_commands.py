@@ -1,8 +1,7 @@
-"""`aegis view run | status | wait | reset | remove`: the commands for materialized views."""
+"""`aegis view run | plan | verify | status | wait | reset | remove`: the commands for views."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
@@ -12,10 +11,12 @@ from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import say
 from aegis_cluster.cli.removal.commands import remove_views, reset_views
 from aegis_cluster.cli.runner.command import Launch, LongRunning, long_running
+from aegis_cluster.cli.view_checks import given_views, name_option, plan, verify
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
     from aegis_cluster.basics.quantities import Seconds
+    from aegis_cluster.cli.programs.view_files import GivenViews
     from aegis_cluster.stream import Freshness
 
 
@@ -24,20 +25,14 @@ def view() -> None:
     """Keep materialized views of a database up to date."""
 
 
+view.add_command(plan)
+view.add_command(verify)
 view.add_command(remove_views)
 view.add_command(reset_views)
 
 
 @view.command(cls=LongRunning)
-@click.argument("file", type=click.Path(path_type=Path))
-@click.option(
-    "--source",
-    required=True,
-    envvar="AEGIS_VIEW_SOURCE",
-    metavar="URL",
-    help="The database with the tables: sqlite:shop.db, postgresql://… or mysql://…."
-    "  [or AEGIS_VIEW_SOURCE]",
-)
+@given_views
 @click.option(
     "--into",
     required=True,
@@ -46,15 +41,13 @@ view.add_command(reset_views)
     help="The database that gets a table for each view: sqlite:report.db or postgresql://…."
     "  [or AEGIS_VIEW_INTO]",
 )
-@click.option(
-    "--name",
-    help="That of the application. Its feed is NAME-source.  [default: the file's, without .sql]",
-)
+@name_option
 @click.option(
     "--refresh",
     callback=as_seconds,
     metavar="DURATION",
-    help="How often now() and current_date move on, for the views that use them.",
+    help="How often now() and current_date move on, for the views that use them.  [default with"
+    " --dialect source: 1m]",
 )
 @click.option(
     "--memory",
@@ -76,8 +69,7 @@ view.add_command(reset_views)
 @long_running
 def run(
     *,
-    file: Path,
-    source: str,
+    given: GivenViews,
     into: str,
     name: str | None,
     refresh: Seconds | None,
@@ -87,19 +79,19 @@ def run(
 ) -> Launch:
     """Capture the tables of some views, and keep their results in a database.
 
-    FILE has CREATE MATERIALIZED VIEW statements. It runs until Ctrl-C or SIGTERM. After an edit,
-    SIGHUP or a new start computes the views again, and changes only the rows that differ.
+    FILE has CREATE MATERIALIZED VIEW statements, or is a dump of a schema. It runs until Ctrl-C or
+    SIGTERM. After an edit, SIGHUP or a new start computes the views again, and changes only the
+    rows that differ.
 
     \b
     Example:
-      aegis view run views.sql --source sqlite:shop.db --into sqlite:report.db
+      aegis view run views.sql --dialect source --source sqlite:shop.db --into sqlite:report.db
     """
     from aegis_cluster.cli.programs.views import ViewsProgram
 
-    name = name or file.stem
     return Launch(
         ViewsProgram(
-            file, source, into, name, refresh=refresh, memory=memory, skip=skip, on_error=on_error
+            given, into, name, refresh=refresh, memory=memory, skip=skip, on_error=on_error
         )
     )
 
@@ -146,6 +138,7 @@ def _as_json(name: str, freshness: Freshness) -> dict[str, Any]:
         "lag_seconds": freshness.lag,
         "lag_records": freshness.lag_records,
         "commits": commits,
+        "is_computed": freshness.is_computed,
         "error": freshness.error or None,
     }
 
@@ -155,6 +148,7 @@ def _as_row(view: dict[str, Any]) -> tuple[str, ...]:
         f"{it['lsn']} of {feed}, at {it['timestamp']}" for feed, it in view["commits"].items()
     ]
     shown = "; ".join(commits) if view["is_loaded"] else "none: it is loading"
+    shown += "; computed by its source" * view["is_computed"]
     if view["error"]:
         shown = f"{shown}; it has failed" if view["is_loaded"] else "none: it has failed"
     return view["view"], f"{view['lag_seconds']:.1f} s", f"{view['lag_records']:,}", shown

@@ -11,13 +11,14 @@ import pyarrow as pa
 from aegis_cluster.errors import CorruptRecord, Misuse
 from aegis_cluster.query.bounds import Bounds
 from aegis_cluster.query.records import Records
-from aegis_cluster.wire.view_topics import HEADER, columns_in
+from aegis_cluster.wire.view_topics import ANY_DECIMAL, HEADER, columns_in
 
 if TYPE_CHECKING:
     from aegis_cluster.query.source import Topics
 
 _TEXTS: Final = msgspec.json.Decoder(list[str | None]).decode
 _PAGE_ROWS: Final = 10_000
+_DIGITS_MAX: Final = 38
 
 
 def view_rows(connection: Any, source: Topics, topic: str, name: str) -> Any:
@@ -33,11 +34,27 @@ def view_rows(connection: Any, source: Topics, topic: str, name: str) -> Any:
         batches = [pa.record_batch([*zip(*map(_TEXTS, it), strict=True)], schema) for it in pages]
     except (msgspec.DecodeError, ValueError) as error:
         raise CorruptRecord(f"Another program has written to {topic}: {error}.") from error
+    texts = connection.from_arrow(pa.Table.from_batches(batches, schema))
+    kinds = [
+        _decimal_for(texts, text) if kind == ANY_DECIMAL else kind
+        for text, (_, kind) in zip(schema.names, columns, strict=True)
+    ]
     typed = (
         duckdb.ColumnExpression(text).cast(connection.sqltype(kind)).alias(column)
-        for text, (column, kind) in zip(schema.names, columns, strict=True)
+        for text, (column, _), kind in zip(schema.names, columns, kinds, strict=True)
     )
-    return connection.from_arrow(pa.Table.from_batches(batches, schema)).select(*typed)
+    return texts.select(*typed)
+
+
+def _decimal_for(texts: Any, column: str) -> str:
+    """Return a DECIMAL that holds all values of a column, or else DOUBLE."""
+    whole, scale, is_plain = texts.aggregate(
+        f"max(length(split_part(ltrim({column}, '-0'), '.', 1))),"
+        f" max(length(split_part({column}, '.', 2))),"
+        rf" bool_and(regexp_full_match({column}, '-?\d+(\.\d+)?'))"
+    ).fetchall()[0]
+    fits = is_plain and whole + scale <= _DIGITS_MAX
+    return f"DECIMAL({_DIGITS_MAX}, {scale})" if fits else ANY_DECIMAL
 
 
 def _latest(records: Records) -> tuple[bytes | None, list[bytes]]:

@@ -42,6 +42,8 @@ from aegis_cluster.wire.models.kinds import field_getter
 from aegis_cluster.wire.models.reading import model_of
 
 if TYPE_CHECKING:
+    import os
+
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.stream.deployments.plan import Plan
@@ -185,7 +187,9 @@ class StreamProcessor(Part):
 
     def _view_source(self, source: specs.ViewSource) -> _LiveTable:
         if source.table:
-            return _live(self._captured(changes(*source), None, missing_ok=False))
+            return _live(
+                self._captured(changes(*source), None, missing_ok=source.table == specs.NO_TABLE)
+            )
         name = escaped(f"{source.topic}.messages")
         return _LiveTable(self, self.builder.table(spec.TableOf(), messages(source.topic), name))
 
@@ -198,9 +202,11 @@ class StreamProcessor(Part):
         key: str | Sequence[str] | None = None,
         refresh: Seconds | None = None,
         types: Mapping[str, str] | None = None,
+        dialect: str | None = None,
+        source: str | os.PathLike[str] | None = None,
     ) -> Table:
-        """Return a table that stays equal to the result of a query, in DuckDB's SQL. Its rows are
-        dicts. It needs the extra `sql`.
+        """Return a table that stays equal to the result of a query. Its rows are dicts. It needs
+        the extra `sql`.
 
         query: a `SELECT` over captured tables such as `shop.orders`, over topics and event stores,
             and over the views that this processor has got before, by their names.
@@ -208,10 +214,16 @@ class StreamProcessor(Part):
         feed: that of the tables which the query names without one. It then reads no topics.
         key: the columns that tell its rows apart. By default those of `GROUP BY` or `DISTINCT ON`,
             if it selects them all. Otherwise, or with `()`, rows get a key of their own, `_row`.
-        refresh: how often `now()` and `current_date` move on. A query that uses them needs it.
+        refresh: how often `now()` and `current_date` move on. In DuckDB's dialect, a query that
+            uses them needs it; in the source's, the default is a minute.
         types: those of the fields of topics, as in `engine.sql`.
+        dialect: `"source"` for the SQL and the answer of the database with the tables; `"duckdb"`
+            for DuckDB's. None is DuckDB's too, with a warning where the two may differ.
+        source: for `dialect="source"`, that database: `postgresql://…`, `mysql://…` or a SQLite
+            file. This call asks it about the query. By default, `feed` is the database's name.
 
-        Raises `ConfigError`. Columns are checked by `start`.
+        Raises `ConfigError`, and `SourceUnavailable` if `source` does not answer. In DuckDB's
+        dialect, columns are checked by `start`.
         """
         check_name("name", name)
         if not isinstance(query, str):
@@ -221,13 +233,16 @@ class StreamProcessor(Part):
         names = None if key is None else keys.columns_in("key", key)
         refresh_ms = None if refresh is None else span_ms(refresh, "refresh")
         check_types(types)
-        require("duckdb")
-        from aegis_cluster.stream.views.statements import view_of
+        if dialect not in (None, "source", "duckdb"):
+            raise refusal("dialect", dialect, '"source" or "duckdb"')
+        require("duckdb", *["sqlglot"] * (dialect == "source"))
+        from aegis_cluster.stream.views.dialects.choice import view_in_dialect
 
         earlier = {it.name: it.spec for it in self.builder.nodes if isinstance(it.spec, specs.View)}
-        view = view_of(
-            name, query, earlier, feed=feed, key=names, refresh_ms=refresh_ms, types=types or {}
-        )
+        view = view_in_dialect(
+            dialect, source, name, query, earlier,
+            feed=feed, key=names, refresh_ms=refresh_ms, types=types or {},
+        )  # fmt: skip
         tables = [*map(self._view_source, view.sources)]
         view = replace(view, inputs=tuple(table.input for table in tables))
         port = self.builder.add("view", view, tuple(table.port for table in tables), name)

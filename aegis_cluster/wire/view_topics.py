@@ -19,6 +19,9 @@ from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
 
 HEADER: Final = b"columns"
 """No row has this key, since theirs begin with their length."""
+ANY_DECIMAL: Final = "FLOAT8"
+"""The type of decimals without a fixed scale. A reader chooses one that holds them all; for those
+of release 0.5, this is another name of DOUBLE."""
 _TOPIC: Final = re.compile(r"(.+\..+)\.view(?:-(\d+))?")
 
 

@@ -234,6 +234,7 @@ ARGUMENTS: dict[str, list[str]] = {
     "cdc snapshot": ["users"],
     "stream run": ["processor:processor"],
     "view run": ["views.sql", "--source", "sqlite:shop.db", "--into", "sqlite:report.db"],
+    "view verify": ["views.sql", "--source", "sqlite:shop.db"],
     "view wait": ["v"],
     "stream plan": ["processor:processor"],
     "stream reset": ["app"],

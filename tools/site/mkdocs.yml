@@ -95,6 +95,7 @@ nav:
       - docs/reference/errors.md
       - docs/reference/limits.md
       - docs/reference/cdc.md
+      - docs/reference/dialects.md
       - docs/reference/kafka.md
       - docs/reference/benchmarks.md
       - CHANGELOG.md

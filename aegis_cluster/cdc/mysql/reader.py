@@ -594,6 +594,10 @@ class Reader:
         """See `Database.log_end`."""
         return LogEnd(log_end(self._control))
 
+    def first_number(self, place: LogPosition) -> int:
+        """Return that of a position at a place in the log. Any thread may call it."""
+        return self._output.progress.first(place)
+
     def room_after(self, end: LogEnd, count: int) -> Room | None:
         """See `Database.room_after`."""
         stream = self._stream

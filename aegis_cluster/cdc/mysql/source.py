@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.basics import arguments
 from aegis_cluster.cdc.mysql.connection import Address, LostLog, explained, library
 from aegis_cluster.cdc.mysql.probe import MySQLProbe
+from aegis_cluster.cdc.mysql.progress import LogPosition
 from aegis_cluster.cdc.mysql.reader import Reader
 from aegis_cluster.cdc.mysql.retention import MySQLLag, concern
 from aegis_cluster.cdc.source_thread import LogSource
@@ -98,6 +99,10 @@ class MySQLSource(LogSource[Reader]):
             return None
         behind = self._lag.seconds + system.monotonic() - self._lag_at
         return concern(self._lag._replace(seconds=behind))
+
+    def last_position(self, file: int, offset: int) -> int:
+        """Return the highest first number of the changes before a place in the log."""
+        return self._opened().first_number(LogPosition(file, offset))
 
     def probe(self, opened: ExitStack) -> MySQLProbe:
         """Open the database for a verification.

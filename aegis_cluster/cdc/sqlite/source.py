@@ -168,6 +168,10 @@ class SQLiteSource(SourceThread["_Database"]):
         """See `Source.snapshot`."""
         await self._run(lambda: self._opened().read_again(table))
 
+    def last_position(self, file: int, offset: int) -> int:
+        """Return the highest first number of the changes up to an id of the log."""
+        return offset
+
     def probe(self, opened: contextlib.ExitStack) -> SQLiteProbe:
         """Open the database for a verification.
 

@@ -10,5 +10,6 @@ in flight are settled by the order of the log, and never by waiting.
   rows meet in a temporary file (`spill`).
 - In the connector, `checkpoints` finds these points between its batches, and `resend` sends rows
   again. `requests` carries both to a connector in another process.
+- `holds` stops a feed at the commit of a snapshot, for the verification of views.
 - `schedule` lets a connector verify its feed regularly.
 """

@@ -20,6 +20,7 @@ from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.cdc.control_topic import POLL_S, known_topic_of, make_topic
 from aegis_cluster.cdc.verify.checkpoints import VerifyCheckpoint
+from aegis_cluster.cdc.verify.holds import Cutoff  # noqa: TC001 - msgspec reads it
 from aegis_cluster.cdc.verify.resend import BEHIND, resend
 from aegis_cluster.client.message import Message, Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
@@ -64,7 +65,22 @@ class Snapshot(msgspec.Struct, tag="snapshot"):
     table: str
 
 
-Request = Reach | Resend | Snapshot
+class BeginHold(msgspec.Struct, tag="hold"):
+    """See `Holds`, as for the next two."""
+
+    name: str
+
+
+class AdvanceHold(msgspec.Struct, tag="advance"):
+    name: str
+    cutoff: Cutoff
+
+
+class EndHold(msgspec.Struct, tag="release"):
+    name: str
+
+
+Request = Reach | Resend | Snapshot | BeginHold | AdvanceHold | EndHold
 
 
 async def carry_out(request: Request, connector: Connector) -> Any:
@@ -72,6 +88,12 @@ async def carry_out(request: Request, connector: Connector) -> Any:
     `SourceUnavailable`."""
     if isinstance(request, Reach):
         return await connector.checkpoints.reach()
+    if isinstance(request, BeginHold):
+        return await connector.holds.begin(request.name)
+    if isinstance(request, AdvanceHold):
+        return await connector.holds.advance(request.name, request.cutoff)
+    if isinstance(request, EndHold):
+        return await connector.holds.end(request.name)
     if isinstance(request, Snapshot):
         return await connector.source.snapshot(request.table)
     return await resend(connector, connector.source, *msgspec.structs.astuple(request))

@@ -6,9 +6,9 @@ import asyncio
 import os
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from aegis_cluster.basics.concurrency.failure import unlogged
 from aegis_cluster.basics.concurrency.tasks import meanwhile
@@ -19,21 +19,21 @@ from aegis_cluster.cli.output.bars import Meter
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.programs.connector import LOOK_S, ShownCapture
 from aegis_cluster.cli.programs.processor import ShownProcessor
+from aegis_cluster.cli.programs.view_files import OTHER_DIALECT, GivenViews
+from aegis_cluster.cli.programs.view_indexes import create_indexes
+from aegis_cluster.cli.programs.view_owner import FileOwner
 from aegis_cluster.cli.runner.program import Program
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.databases.address import Address
 from aegis_cluster.databases.names import name_of
 from aegis_cluster.errors import AegisError, ConfigError
-from aegis_cluster.query.calls import require
 from aegis_cluster.removal.view_tables import drop_removed_views
 from aegis_cluster.stream import StreamProcessor, TableSink
 from aegis_cluster.stream.runtime import membership
-from aegis_cluster.stream.tables.specs import CapturedTable
+from aegis_cluster.stream.tables.specs import NO_TABLE, CapturedTable
 from aegis_cluster.stream.topology import WriteTable
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from aegis_cluster import StreamingEngine
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.cli.runner.program import Host
@@ -50,79 +50,73 @@ def feed_of(application_id: str) -> str:
 class ViewsProgram(Program):
     """Runs the views of a file.
 
-    source, into: addresses of databases.
+    into: the address of their target.
+    name: that of their application, if the command has been given one.
     skip: the ids of bad changes to continue without.
     """
 
     def __init__(
         self,
-        file: Path,
-        source: str,
+        given: GivenViews,
         into: str,
-        application_id: str,
+        name: str | None,
         *,
         refresh: Seconds | None,
         memory: str | None,
         skip: Sequence[str],
         on_error: Literal["stop", "skip", "dead_letter"] = "stop",
     ) -> None:
-        super().__init__(str(file))
-        self.files = [file]
-        self._file = file
-        self._source = source
+        super().__init__(str(given))
+        self.files = [given.file] if given.file else []
+        self._given = given
+        self._is_named = name is not None
         self._into = into
         self._refresh = refresh
         self._memory = memory
         self._skip = skip
         self._on_error = on_error
-        self._application_id = application_id
+        self._application_id = given.application_id(name)
         self._shared: list[str] = []
         """The views that have the name of a table of the source."""
-        self._feed = feed_of(application_id)
+        self._feed = feed_of(self._application_id)
 
     def load(self) -> None:
-        require("duckdb")
         self._processor = StreamProcessor(
             None, self._application_id, view_memory=self._memory, on_error=self._on_error
         )
-        queries = self._queries()
-        for name, query in queries.items():
-            view = self._processor.sql(query, name=name, feed=self._feed, refresh=self._refresh)
-            view.sink(TableSink(self._into, name, migrate=True))
+        self._views = self._given.read()
+        for view in self._views:
+            table = self._given.add(view, self._processor, self._feed, self._refresh)
+            table.sink(TableSink(self._into, view.name, migrate=True))
         specs = (node.spec for node in self._processor.topology.nodes)
         tables = [spec.table for spec in specs if isinstance(spec, CapturedTable)]
         read = {table.lower().removeprefix("public.") for table in tables}
-        self._shared = [name for name in queries if name.lower() in read]
-        if self._shared and _is_same_database(self._source, self._into):
+        self._shared = [view.name for view in self._views if view.name.lower() in read]
+        if self._shared and _is_same_database(self._given.source, self._into):
             raise ConfigError(
-                f"{self._file}: view {self._shared[0]} would write into the source's own table"
+                f"{self._given}: view {self._shared[0]} would write into the source's own table"
                 f" {self._shared[0]}. Give the view another name."
             )
+        tables = [f"{table}*" if table == NO_TABLE else table for table in tables]
         # Views need only the current rows, so no lost change matters once these are read again.
         source = source_at(
-            self._source, name=self._feed, tables=tables, descendants=True, on_lost_slot="snapshot"
-        )
+            self._given.source,
+            name=self._feed, tables=tables, descendants=True, on_lost_slot="snapshot",
+        )  # fmt: skip
         self._config = ConnectorConfig(source, TopicConfig(retention=RETENTION), {})
-
-    def _queries(self) -> dict[str, str]:
-        from aegis_cluster.stream.views.files import views_in
-        from aegis_cluster.stream.views.statements import within
-
-        try:
-            views = views_in(self._file.read_text(encoding="utf-8-sig"))
-        except OSError as error:
-            raise ConfigError(f"{self._file} cannot be read: {error.strerror}.") from error
-        except UnicodeDecodeError as error:
-            raise ConfigError(f"{self._file} is not in UTF-8; save it that way.") from error
-        except ConfigError as error:
-            raise ConfigError(f"{self._file}: {error}") from error
-        database = source_at(self._source).name
-        return {name: within(name, query, database, self._feed) for name, query in views.items()}
 
     async def run(self, engine: StreamingEngine, host: Host) -> None:
         config = self._config
         capture = capturing.CDCEngine(engine, config.source, topic=config.topic, skip=self._skip)
-        views = ShownViews(self._processor, capture)
+        owner = FileOwner(engine, self._application_id, self._given.file)
+        if not self._is_named:
+            await owner.check([view.name for view in self._views])
+
+        async def after_start() -> None:
+            await owner.note()
+            await create_indexes(engine, self._application_id, self._views, self._into)
+
+        views = ShownViews(self._processor, capture, after_start)
         try:
             with unlogged(capturing.log), unlogged(membership.LOG):
                 await host.serve(engine, [ShownCapture(capture, config), views])
@@ -136,11 +130,13 @@ class ViewsProgram(Program):
     def _advice_for(self, error: str) -> str:
         """Errors name the settings of connectors and processors; say what this command has."""
         if NEW_FEED in error:
-            words = ["view", "reset", str(self._file), "--name", self._application_id]
+            words = ["view", "reset", str(self._given), "--name", self._application_id]
             return (
                 "Here, that is --name. To keep the name and the tables, run"
                 f" `aegis {shlex.join(words)} --source URL`, and start again."
             )
+        if " is wrong. " in error and self._given.dialect is None:
+            return OTHER_DIALECT
         if "skip = [" in error:
             return "Here, that is --skip ID. This command cannot leave out columns."
         if shared := [name for name in self._shared if f"Table {name} has rows" in error]:
@@ -166,12 +162,21 @@ def _is_same_database(source: str, into: str) -> bool:
 
 
 class ShownViews(ShownProcessor):
-    """Also shows how far the views' first load is."""
+    """Also shows how far the views' first load is.
 
-    def __init__(self, processor: StreamProcessor, capture: capturing.CDCEngine) -> None:
+    after_start: runs beside the views.
+    """
+
+    def __init__(
+        self,
+        processor: StreamProcessor,
+        capture: capturing.CDCEngine,
+        after_start: Callable[[], Coroutine[Any, Any, None]],
+    ) -> None:
         super().__init__(processor, until_end=False, closes_windows=False)
         self.is_rejected = False
         self._capture = capture
+        self._after_start = after_start
         self._application_id = processor.application_id
         specs = (node.spec for node in processor.topology.nodes)
         self._sinks = [spec.target for spec in specs if isinstance(spec, WriteTable)]
@@ -182,7 +187,7 @@ class ShownViews(ShownProcessor):
         except AegisError as error:
             self.is_rejected = not error.retriable
             raise
-        work = self._show_load(engine), self._drop_removed_views()
+        work = self._show_load(engine), self._drop_removed_views(), self._after_start()
         await self.block.enter_async_context(meanwhile(*work))
 
     async def _drop_removed_views(self) -> None:

@@ -12,11 +12,13 @@ import click
 from aegis_cluster.cli.loading import processor_maker, users_code
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.removal.flow import removing
+from aegis_cluster.cli.view_checks import given_views, name_option
 from aegis_cluster.errors import GroupNotFound, SourceError, SourceUnavailable
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
     from aegis_cluster.cdc.configuration import ConnectorConfig
+    from aegis_cluster.cli.programs.view_files import GivenViews
     from aegis_cluster.databases.address import Address
     from aegis_cluster.removal.plan import Removal
 
@@ -25,16 +27,6 @@ _DROP_TABLES: Final = click.option(
 )
 _KEEP_TABLES: Final = click.option(
     "--keep-tables", is_flag=True, help="Keep the tables with the results."
-)
-_VIEW_SOURCE: Final = click.option(
-    "--source",
-    required=True,
-    envvar="AEGIS_VIEW_SOURCE",
-    metavar="URL",
-    help="The database with the tables.  [or AEGIS_VIEW_SOURCE]",
-)
-_VIEW_NAME: Final = click.option(
-    "--name", help="That of the application.  [default: the file's, without .sql]"
 )
 
 
@@ -191,8 +183,7 @@ async def remove_processor(
 
 
 @click.command("remove")
-@click.argument("file", type=click.Path(path_type=Path))
-@_VIEW_SOURCE
+@given_views
 @click.option(
     "--into",
     required=True,
@@ -200,11 +191,11 @@ async def remove_processor(
     metavar="URL",
     help="The database with the views' tables.  [or AEGIS_VIEW_INTO]",
 )
-@_VIEW_NAME
+@name_option
 @_KEEP_TABLES
 @removing
 async def remove_views(
-    engine: StreamingEngine, file: Path, source: str, into: str, name: str | None, keep_tables: bool
+    engine: StreamingEngine, given: GivenViews, into: str, name: str | None, keep_tables: bool
 ) -> Removal:
     """Remove all that `aegis view run` has set up with the same arguments.
 
@@ -223,24 +214,21 @@ async def remove_views(
     from aegis_cluster.removal.plan import Removal
     from aegis_cluster.removal.processors import Footprint, plan_processor
 
-    name = name or file.stem
+    name = given.application_id(name)
     removal = Removal(f"the views of {name!r}")
     footprint = Footprint(name, [_address(into)])
     consumers = await ConsumerIndex.of(engine)
     await plan_processor(removal, engine, consumers, footprint, drops_tables=not keep_tables)
     if not removal.obstacles:
-        await plan_feed(removal, engine, consumers, source_at(source, name=feed_of(name)))
+        await plan_feed(removal, engine, consumers, source_at(given.source, name=feed_of(name)))
     return removal
 
 
 @click.command("reset")
-@click.argument("file", type=click.Path(path_type=Path))
-@_VIEW_SOURCE
-@_VIEW_NAME
+@given_views
+@name_option
 @removing
-async def reset_views(
-    engine: StreamingEngine, file: Path, source: str, name: str | None
-) -> Removal:
+async def reset_views(engine: StreamingEngine, given: GivenViews, name: str | None) -> Removal:
     """Let stopped views begin again with another server, or a restored one.
 
     This removes their feed, their state, and the capture in --source: name the old server while it
@@ -257,11 +245,11 @@ async def reset_views(
     from aegis_cluster.removal.plan import Artifact, Removal
     from aegis_cluster.stream import reset_application
 
-    app = name or file.stem
+    app = given.application_id(name)
     removal = Removal(f"the feed and the state of the views of {app!r}")
     consumers = await ConsumerIndex.of(engine)
     consumers.claim(removal, consumers.where(lambda c: c.subject == ("processor", "", app)))
-    await plan_feed(removal, engine, consumers, source_at(source, name=feed_of(app)))
+    await plan_feed(removal, engine, consumers, source_at(given.source, name=feed_of(app)))
     if not removal.obstacles:
         with suppress(GroupNotFound):
             await reset_application(engine, app, dry_run=True)

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
     from aegis_cluster.stream.runtime.task import Task
     from aegis_cluster.stream.topology import Node, Topology
+    from aegis_cluster.stream.views.step import ViewStep
 
 REPEAT_S: Final = 60.0
 """All is published again after this time. So readers find it near the topic's end, and a late
@@ -43,6 +44,7 @@ class Shown(msgspec.Struct, frozen=True, omit_defaults=True):
         is furthest behind, since release 0.5 reads no others.
     error: why a held view has failed; empty if it is just behind.
     failed_at, failed_in: the offset up to which it is known to fail, and the generation.
+    is_computed, current_ms: see `ViewStep`.
     """
 
     log: int
@@ -54,6 +56,8 @@ class Shown(msgspec.Struct, frozen=True, omit_defaults=True):
     error: str = ""
     failed_at: int = -1
     failed_in: int = 0
+    is_computed: bool = False
+    current_ms: int | None = None
 
     def of_view(self, name: str) -> Shown:
         return self.held.get(name) or self.others or self
@@ -95,6 +99,8 @@ class ShownOffsets:
         self._has_news = asyncio.Event()
         self._repeat_at = 0.0
         self._last: WeakKeyDictionary[Task, Shown] = WeakKeyDictionary()
+        self._requests: WeakKeyDictionary[ViewStep, dict[int, Shown | None]] = WeakKeyDictionary()
+        """For each open request of a view to its source, how far its answer will take the view."""
 
     async def note(self, subscriber: Subscriber) -> None:
         """Call it between a commit's write to the table sinks and the next records."""
@@ -128,21 +134,28 @@ class ShownOffsets:
         return Shown(task.log, max(offset, read) if is_idle else offset, commit, generation)
 
     async def _with_held_views(self, task: Task, shown: Shown) -> Shown:
-        """Let each view that has failed stay where it was last said to be."""
-        if failures := task.view_failures:
+        """Let each view that has failed, or waits for its source, stay where it has come to."""
+        if views := [view for view in task.views if view.error or view.is_computed]:
             last = self._last.get(task) or await self._published(task, shown.log)
-            outdated = {view.node.name for view in task.views if view.is_outdated or view.untried}
-            held = {}
-            for name, error in failures.items():
-                before = last.of_view(name)
-                failed_at = before.failed_at if name in outdated else shown.offset
-                held[name] = replace(
-                    before, error=error, failed_at=failed_at, failed_in=shown.generation
-                )
+            held = {it.node.name: self._held(it, last.of_view(it.node.name), shown) for it in views}
             first = min(held.values(), key=lambda it: (it.generation, it.offset))
             shown = Shown(shown.log, first.offset, first.commit, first.generation, held, shown)
         self._last[task] = shown
         return shown
+
+    def _held(self, view: ViewStep, before: Shown, shown: Shown) -> Shown:
+        reached = None if view.is_outdated or view.untried else shown
+        if view.is_computed:
+            requests = self._requests.setdefault(view, {})
+            requests[view.requested] = reached or requests.get(view.requested)
+            served = [number for number in requests if number <= view.served]
+            reached = [None, *filter(None, map(requests.pop, served))][-1]
+        if view.error:
+            failed_at = reached.offset if reached else before.failed_at
+            return replace(
+                before, error=view.error, failed_at=failed_at, failed_in=shown.generation
+            )
+        return replace(reached or before, error="", is_computed=True, current_ms=view.current_ms)
 
     async def _published(self, task: Task, log: int) -> Shown:
         """Return what an earlier worker has said of a task."""

@@ -328,6 +328,10 @@ class StreamWorker(Work):
             yield self._desk.serve()
         if self._tasks.layout.topology.views:
             yield self._shown.publish()
+            if any(view.spec.origin for view in self._tasks.layout.topology.views):
+                from aegis_cluster.stream.views.verify.first_load import verify_first_loads
+
+                yield verify_first_loads(self._tasks)
             # An edit has no revision, so nothing else says that this worker is to be replaced.
             app = Application(self._tasks.engine, self._tasks.application_id)
             yield app.watch(self._tasks.layout.deployment)

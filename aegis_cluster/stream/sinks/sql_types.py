@@ -36,6 +36,10 @@ SELECT coalesce(attname, ''), description FROM pg_description
     LEFT JOIN pg_attribute ON (attrelid, attnum) = (objoid, objsubid)
     WHERE classoid = 'pg_class'::regclass AND objoid = to_regclass({PLACEHOLDER})
 """
+_SIZED: Final = f"""
+SELECT attname, format_type(atttypid, atttypmod) FROM pg_attribute
+    WHERE attrelid = to_regclass({PLACEHOLDER}) AND attnum > 0 AND NOT attisdropped
+"""
 _TYPES: Final[dict[type, str]] = {
     bool: "boolean", int: "bigint", float: "double precision", Decimal: "numeric", str: "text",
     bytes: "bytea", UUID: "uuid", date: "date", timedelta: "interval", datetime: "timestamp",
@@ -111,8 +115,9 @@ def retype(
     if isinstance(target, PostgresTarget):
         types = target.types_of(sink.table)
         for column, field in fields.items():
-            if types.get(column) == "text" and widest(field) not in ("", "text"):
-                _Table(target, sink, []).narrow(column, widest(field))
+            kind = field.column.type if field.is_exact else widest(field)
+            if types.get(column) == "text" and kind not in ("", "text"):
+                _Table(target, sink, []).narrow(column, kind)
 
 
 class _Table:
@@ -133,6 +138,9 @@ class _Table:
         if not (types := target.types_of(table, is_fresh=True)):
             self._create(kinds, key)
         else:
+            exact = {column for column, field in expected.items() if field.is_exact}
+            if any(types.get(column) not in kinds[column] for column in exact & kinds.keys()):
+                types = {**types, **{c: t for c, t in target.ask(_SIZED, self._name) if c in exact}}
             given = {c for c in kinds for row in self._rows if row.get(c) is not None}
             unfit = [c for c in kinds if c not in types or (c in given and kinds[c] - {types[c]})]
             comments = dict(target.ask(_COMMENTS, self._name)) if unfit else {}
@@ -140,7 +148,9 @@ class _Table:
                 return
             self._is_marked = any("Aegis" in text for name, text in comments.items() if name)
             for column in unfit:
-                self._fit_column(column, types.get(column), kinds[column], comments.get(column))
+                # No type is wider than two exact ones but text, until `retype`.
+                wanted = {"text"} if column in exact and column in types else kinds[column]
+                self._fit_column(column, types.get(column), wanted, comments.get(column))
         target.types_of(table, is_fresh=True)
 
     def narrow(self, column: str, kind: str) -> None:
@@ -254,6 +264,8 @@ def _guessable() -> set[str]:
 
 def _kinds(values: list[Any], field: Field | None) -> set[str]:
     """Return the types of a column's values, or that of their captured column where they fit it."""
+    if field is not None and field.is_exact:
+        return {field.column.type}
     declared = "" if field is None else widest(field)
     present = [value for value in values if value is not None]
     if field is None or declared in ("", "jsonb[]"):

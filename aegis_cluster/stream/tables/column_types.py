@@ -52,12 +52,14 @@ class Field(NamedTuple):
     """A field with the values of a column, or of an aggregate.
 
     table: the full name of the table that has the column.
+    is_exact: a sink is to give it this very type of PostgreSQL.
     """
 
     column: Column
     connector: str = ""
     table: str = ""
     is_certain: bool = True
+    is_exact: bool = False
 
     @property
     def may_be_tuple(self) -> bool:

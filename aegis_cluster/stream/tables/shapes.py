@@ -267,9 +267,12 @@ class Shapes:
     # ---- views
 
     def _viewed(self, node: Node) -> Shape:
-        from aegis_cluster.stream.views import database, inputs  # they need the extra `sql`
+        # They need the extra `sql`.
+        from aegis_cluster.stream.views import database, differences, inputs
 
         view = node.spec
+        if view.origin is not None:
+            return self._viewed_by_source(node)
         found = (inputs.TableInput.of(it, self._catalogs) for it in view.sources if it.table)
         tables = [table for table in found if table is not None]
         needed = (column for table in tables for column in table.needed_by(view).columns)
@@ -289,10 +292,28 @@ class Shapes:
             self.refusals.append(Refusal(text, view.feeds[0], (node.name,)))
             return Shape()
         self.ways[node.name] = way
-        fields = {it.name: Field(Column(it.name, it.declared), POSTGRES) for it in results}
-        key = tuple(fields[name] for name in view.key)
-        key = key or (Field(Column(specs.ROW, "text"), POSTGRES),)
-        return Shape(fields, True, key, is_typed=True)
+        if not view.has_dialect:
+            self.warnings += differences.differences_of(view, self._catalogs)
+        return _of_view(view, [Field(Column(it.name, it.declared), POSTGRES) for it in results])
+
+    def _viewed_by_source(self, node: Node) -> Shape:
+        from aegis_cluster.stream.views.failures import ViewError
+
+        view = node.spec
+        (feed,) = view.feeds
+        if feed not in self._catalogs:
+            return Shape()
+        try:
+            plan = view.origin.plan(view, self._catalogs)
+        except ViewError as error:
+            self.refusals.append(
+                Refusal(f"View {node.name} is wrong. {error}.", feed, (node.name,))
+            )
+            return Shape()
+        self.ways[node.name] = plan.way
+        is_exact = self._catalogs[feed].connector == POSTGRES
+        columns = (Column(column.name, column.declared) for column in plan.columns)
+        return _of_view(view, [Field(column, POSTGRES, is_exact=is_exact) for column in columns])
 
     def _written(self, node: Node, rows: Shape) -> Shape:
         """Refuse the columns of a view that a sink would fail at with its first row."""
@@ -332,6 +353,12 @@ class Shapes:
             declared = column_types.of_total(read, is_mean=kind is Avg)
         connector = read.connector if kind in (Min, Max) else POSTGRES
         return Field(Column(name, declared, column.members), connector, "", read.is_certain)
+
+
+def _of_view(view: specs.View, results: Sequence[Field]) -> Shape:
+    fields = {result.column.name: result for result in results}
+    key = tuple(fields[name] for name in view.key if name in fields)
+    return Shape(fields, True, key or (Field(Column(specs.ROW, "text"), POSTGRES),), is_typed=True)
 
 
 def steps_with_types(topology: Topology, readings: Mapping[int, Reading]) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 if TYPE_CHECKING:
@@ -12,6 +12,8 @@ if TYPE_CHECKING:
 
 ROW: Final = "_row"
 """The name of the key of a view that has no key among its columns."""
+NO_TABLE: Final = "aegis_no_table"
+"""The input of a view that reads no captured table, so that it still has a task."""
 
 
 class Transform(NamedTuple):
@@ -121,6 +123,9 @@ class View(TableSpec):
     types: those that the user has declared for the fields of topics, by path.
     key: the columns of its key; none: it may have duplicates.
     refresh_ms: how often it reads the clock; None: it does not use it.
+    origin: the `SourceQuery` of a view in its source's dialect, whose `queries` are not DuckDB's.
+    has_dialect: whether its author has chosen one, so that it needs no warning.
+    parsers: None, unless it is the translation of such a view; see `Translation`.
     """
 
     is_automatic: ClassVar[bool] = False
@@ -132,6 +137,9 @@ class View(TableSpec):
     types: tuple[tuple[str, str], ...] = ()
     key: tuple[str, ...]
     refresh_ms: int | None = None
+    origin: Any = field(default=None, compare=False, repr=False)
+    has_dialect: bool = field(default=False, compare=False)
+    parsers: tuple[tuple[int, Callable[[Any], Any]], ...] | None = None
 
     @property
     def feeds(self) -> list[str]:

@@ -59,6 +59,7 @@ class Freshness:
     is_loaded: False until it has shown a whole result of its present query.
     error: why it has failed and keeps an earlier result, with the row if that is known; empty if it
         has not failed.
+    is_computed: whether its source computes it now, instead of DuckDB.
     """
 
     commits: Mapping[str, SourceCommit]
@@ -66,6 +67,7 @@ class Freshness:
     lag_records: int
     is_loaded: bool
     error: str = ""
+    is_computed: bool = False
 
 
 class _Place(NamedTuple):
@@ -104,6 +106,7 @@ class MaterializedView:
         lags = [0.0]
         lag_records = 0
         error = ""
+        is_computed = False
         is_loaded = bool(topics)
         for topic in topics:
             logs = await self._logs(topic)
@@ -111,6 +114,7 @@ class MaterializedView:
             is_loaded &= shown.keys() == logs.keys()
             is_loaded &= all(it.generation >= place.rebuilt for it in shown.values())
             error = max([error, *(it.error for it in shown.values())])
+            is_computed |= any(each.is_computed for each in shown.values())
             for partition in logs:
                 offset = shown[partition].offset if partition in shown else 0
                 count, age_s = await self._backlog(partition, offset)
@@ -120,7 +124,7 @@ class MaterializedView:
                 commits[topic] = _commit_of(max(found, key=lambda commit: commit[:2]))
             if self._is_feed(topic):
                 lags.append(await _connector_lag(self._engine, topic))
-        return Freshness(commits, max(lags), lag_records, is_loaded, error)
+        return Freshness(commits, max(lags), lag_records, is_loaded, error, is_computed)
 
     async def wait(self, *, timeout: Timeout = None) -> None:
         """Wait until the view and its table sinks include all that was committed to its databases
@@ -148,6 +152,7 @@ class MaterializedView:
 
         awaited: gets what it waits for, in words.
         """
+        begun_ms = now_ms()
         place = await self._place()
         start = Offset.at((await stored_offsets(self._engine, place.partition)).stop)
         async with self._engine.subscribe(place.partition.topic, start=start) as news:
@@ -159,7 +164,7 @@ class MaterializedView:
                 ends = await self._ends(topic, seconds)
                 awaited.append(f"the worker that reads {topic}")
                 shown = await self._shown(place, logs)
-                await _until_shown(news, logs, ends, shown, place)
+                await _until_shown(news, logs, ends, shown, place, begun_ms)
 
     async def _ends(self, topic: str, seconds: float) -> dict[TopicPartition, int]:
         """Return the offsets before which a topic has all that is committed now."""
@@ -248,12 +253,17 @@ async def _until_shown(
     ends: Mapping[TopicPartition, int],
     shown: dict[TopicPartition, Shown],
     place: _Place,
+    begun_ms: int,
 ) -> None:
     partitions = {key_of_task(partition): partition for partition in logs}
-    while any(
-        it not in shown or shown[it].offset < ends[it] or shown[it].generation < place.rebuilt
-        for it in logs
-    ):
+
+    def is_behind(partition: TopicPartition) -> bool:
+        if (now := shown.get(partition)) is None:
+            return True
+        is_old = now.current_ms is not None and now.current_ms < begun_ms
+        return is_old or now.offset < ends[partition] or now.generation < place.rebuilt
+
+    while any(map(is_behind, logs)):
         for failed in (it for at, it in shown.items() if it.error and it.failed_at >= ends[at]):
             if failed.failed_in >= place.rebuilt:
                 raise ProcessingFailed(failed.error, step=place.name)

@@ -16,12 +16,13 @@ from aegis_cluster.query.trees import nodes_in, sentence_of
 from aegis_cluster.stream.tables.specs import ROW
 from aegis_cluster.stream.views import clock, syntax
 from aegis_cluster.stream.views.compiler import Compiler, point_to
+from aegis_cluster.stream.views.dialects import macros
 from aegis_cluster.stream.views.failures import OF_THE_MACHINE, QueryFailed, ViewError, explained
 from aegis_cluster.stream.views.relations import Relation, Tables, in_order
 from aegis_cluster.stream.views.scopes import Source
 from aegis_cluster.stream.views.sources import ClockRow, SourceRows
 from aegis_cluster.stream.views.values import Outgoing
-from aegis_cluster.wire.view_topics import header_of
+from aegis_cluster.wire.view_topics import ANY_DECIMAL, header_of
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.tables.specs import View
@@ -87,6 +88,8 @@ class QueryPlan:
         self.previous: int | None = None
         self._now_ms = 0
         with explained():
+            if view.parsers is not None:
+                macros.define(connection)
             self._compile("")
             if state is not None and not self._restore(state):
                 self._compile_again("")
@@ -152,7 +155,11 @@ class QueryPlan:
         spelled = {name.lower(): name for name in self.view.key}
         names = [spelled.get(name.lower(), name) for name in source.columns]
         self.results = [*map(Outgoing.of, names, types)]
-        self.header = header_of([*zip(names, map(str, types), strict=True)])
+        kinds = [*map(str, types)]
+        for number, parse in self.view.parsers or ():
+            self.results[number] = Outgoing(names[number], "numeric", parse)
+            kinds[number] = ANY_DECIMAL if kinds[number] == "VARCHAR" else kinds[number]
+        self.header = header_of([*zip(names, kinds, strict=True)])
         self._texts = f"to_json([{', '.join(f'{it}::VARCHAR' for it in columns)}])::VARCHAR"
 
     # ---- its saved state
@@ -203,7 +210,8 @@ class QueryPlan:
                 self.follow()
             except duckdb.Error as error:
                 # The query itself may never look at the value at which a part has failed.
-                if self._has_failed or isinstance(error, OF_THE_MACHINE):
+                is_final = self._has_failed or self.view.parsers is not None  # the source steps in
+                if is_final or isinstance(error, OF_THE_MACHINE):
                     raise
                 self._compile_again(_A_FAILING_VALUE)
                 self.follow()

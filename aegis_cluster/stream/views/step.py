@@ -48,6 +48,8 @@ class SharedViews(Protocol):
     def current_table(self, given: LoggedStep) -> SharedTable | None: ...
     def note_change(self) -> None: ...
 
+    def rearrange(self) -> None: ...
+
 
 class ViewReading(NamedTuple):
     """What DuckDB computes for a view.
@@ -82,9 +84,13 @@ class ViewStep(ResultStep):
     inputs: the steps with the logs of its sources.
     plan: None while it has none.
     is_outdated: whether its sources have changed since its last attempt.
+    requested, served: how often it has asked its source to compute it, and the last of these
+        requests that its result includes.
     """
 
     needs_rows = False
+    requested = 0
+    served = 0
 
     def __init__(
         self, node: Node, context: Context, views: SharedViews, inputs: Sequence[LoggedStep]
@@ -109,6 +115,19 @@ class ViewStep(ResultStep):
     def error(self) -> str:
         """Why it shows an earlier result; empty if it has not failed."""
         return self._failure.text if self._failure else min(self.rejections.values(), default="")
+
+    @property
+    def is_computed(self) -> bool:
+        """Whether its source computes it, so that it may be behind its task."""
+        return False
+
+    @property
+    def current_ms(self) -> int | None:
+        """When its result was last known to be the source's, if its feed does not show that."""
+        return None
+
+    def stop_computing(self) -> None:
+        """End its work in the background."""
 
     @property
     def is_due(self) -> bool:

@@ -22,6 +22,7 @@ from aegis_cluster.query.shapes import Mismatch
 from aegis_cluster.stream.tables.specs import CapturedTable, View, ViewInput
 from aegis_cluster.stream.views.changes import completed
 from aegis_cluster.stream.views.database import ViewDatabase
+from aegis_cluster.stream.views.dialects.step import SourceViewStep
 from aegis_cluster.stream.views.failures import OF_THE_MACHINE, FileFailed, ViewError, explained
 from aegis_cluster.stream.views.input_log import changes_of
 from aegis_cluster.stream.views.input_steps import (
@@ -84,7 +85,8 @@ class TaskViews:
         context = self._context
         inputs: list[Any] = [self._stand_ins.get(it.node) or earlier[it.node] for it in node.inputs]
         if isinstance(node.spec, View):
-            self.steps.append(ViewStep(node, context, self, inputs))
+            kind = SourceViewStep if node.spec.origin else ViewStep
+            self.steps.append(kind(node, context, self, inputs))
             return self.steps[-1]
         if isinstance(node.spec, CapturedTable):
             return LoggedTableStep(node, context, self)
@@ -119,6 +121,8 @@ class TaskViews:
 
     def close(self) -> None:
         """Free its memory. The file stays as it was last saved."""
+        for step in self.steps:
+            step.stop_computing()
         self._tables = {}
         if self._database is not None:
             is_copy = self._context.rebuild.is_suspended
@@ -285,6 +289,10 @@ class TaskViews:
         plans = [step.plan for step in self.steps if step.plan is not None]
         await self.in_thread(database.keep_only, [*self._tables.values()], plans)
         self._is_arranged = True
+
+    def rearrange(self) -> None:
+        """Ask each view again what it reads, at the next consistent point."""
+        self._is_arranged = False
 
     def note_change(self) -> None:
         """Note that a plan has changed its tables."""

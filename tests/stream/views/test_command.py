@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from aegis_cluster.cdc.source import NEW_FEED
+from aegis_cluster.cli.programs.view_files import GivenViews
 from aegis_cluster.cli.programs.views import ViewsProgram
 from aegis_cluster.errors import ConfigError
 
@@ -14,7 +15,9 @@ SHOP = "postgresql://app@127.0.0.1:1/shop"
 def program(tmp_path, source, into):
     file = tmp_path / "views.sql"
     file.write_text("CREATE MATERIALIZED VIEW orders AS SELECT id FROM orders")
-    return ViewsProgram(file, source, into, "Daily-views", refresh=None, memory=None, skip=())
+    return ViewsProgram(
+        GivenViews(file, source), into, "Daily-views", refresh=None, memory=None, skip=()
+    )
 
 
 @pytest.mark.parametrize(

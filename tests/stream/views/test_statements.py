@@ -9,8 +9,12 @@ from aegis_cluster.schemas.catalog import POSTGRES, Catalog, CatalogTable
 from aegis_cluster.stream import StreamProcessor
 from aegis_cluster.stream.tables.planner import distributed
 from aegis_cluster.stream.tables.shapes import Shapes
-from aegis_cluster.stream.views.files import views_in
+from aegis_cluster.stream.views.files import definitions_in
 from aegis_cluster.testing import TopologyTestDriver
+
+
+def views_in(text):
+    return {view.name.name: view.query for view in definitions_in(text)}
 
 
 def view(query, **options):
@@ -84,7 +88,7 @@ def test_a_file_is_split_outside_of_its_texts_and_comments():
     ("text", "words"),
     [
         ("-- nothing", "has no CREATE"),
-        ("\nCREATE VIEW v AS FROM t", "line 2 is no CREATE MATERIALIZED VIEW"),
+        ("\nCREATE MATERIALISED VIEW v AS FROM t", "line 2 is no CREATE MATERIALIZED VIEW"),
         (
             "CREATE MATERIALIZED VIEW v AS FROM t; /* open\nCREATE MATERIALIZED VIEW w AS FROM t;",
             "from line 1 on has no end",

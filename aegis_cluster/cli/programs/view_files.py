@@ -1,0 +1,128 @@
+"""Gathers the views that a command is given, from a file and from their database."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from aegis_cluster.cdc.configuration import source_at
+from aegis_cluster.errors import ConfigError
+from aegis_cluster.query.calls import require
+from aegis_cluster.schemas.catalog import POSTGRES
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from aegis_cluster.basics.quantities import Seconds
+    from aegis_cluster.stream import StreamProcessor, Table
+    from aegis_cluster.stream.views.definitions import ViewDefinition, ViewIndex
+
+
+OTHER_DIALECT: Final = "If the query is in the SQL of its source, give --dialect source."
+
+
+class KeptView(NamedTuple):
+    """A view that gets a table.
+
+    query: names the earlier ones, and has the definitions of all other views that it reads.
+    whole_query: has them all.
+    """
+
+    name: str
+    query: str
+    whole_query: str
+    indexes: Sequence[ViewIndex]
+
+    @property
+    def key(self) -> tuple[str, ...] | None:
+        return next(filter(None, (index.unique_columns for index in self.indexes)), None)
+
+
+@dataclass(frozen=True)
+class GivenViews:
+    """The arguments that say which views there are.
+
+    existing: the names of views in the source.
+    dialect: see `StreamProcessor.sql`.
+    """
+
+    file: Path | None
+    source: str
+    existing: Sequence[str] = ()
+    dialect: str | None = None
+
+    def __str__(self) -> str:
+        return str(self.file or "views")
+
+    def application_id(self, name: str | None) -> str:
+        return name or (self.file.stem if self.file else "views")
+
+    def read(self) -> list[KeptView]:
+        """Return the views, each after those that it reads. Raises `ConfigError`, and for existing
+        views the errors of their source."""
+        require("duckdb", *["sqlglot"] * (self.dialect == "source"))
+        from aegis_cluster.stream.views.definitions import Definitions
+        from aegis_cluster.stream.views.dialects.source_query import session_at, session_class
+
+        source_at(self.source)
+        connector = session_class(self.source).connector if self.dialect == "source" else POSTGRES
+        views = self._in_file(connector) if self.file else []
+        if self.existing:
+            with session_at(self.source) as session:
+                views = [*session.definitions(self.existing), *views]
+        definitions = Definitions(views, connector)
+        # A plain view needs no table if it is there for others. mysqldump has only plain ones.
+        are_plain = not any(view.is_materialized for view in views)
+        read = {other for view in views for other in definitions.read_by(view)}
+        wanted = [view for view in views if view.is_materialized or are_plain or view not in read]
+        kept = [view for view in definitions.in_order(wanted) if view in wanted]
+        names = [view.name.name.lower() for view in kept]
+        unique = [view for view in kept if names.count(view.name.name.lower()) == 1]
+        return [
+            KeptView(
+                view.name.name if view in unique else "_".join(filter(None, view.name)),
+                definitions.whole_query(view, [other for other in unique if other is not view]),
+                definitions.whole_query(view),
+                view.indexes,
+            )
+            for view in kept
+        ]
+
+    def _in_file(self, connector: str) -> list[ViewDefinition]:
+        from aegis_cluster.stream.views.files import definitions_in
+
+        assert self.file is not None
+        lowers_names = (self.dialect, connector) == ("source", POSTGRES)
+        try:
+            text = self.file.read_text(encoding="utf-8-sig")
+            return definitions_in(text, connector, lowers_names=lowers_names)
+        except OSError as error:
+            raise ConfigError(f"{self.file} cannot be read: {error.strerror}.") from error
+        except UnicodeDecodeError as error:
+            raise ConfigError(f"{self.file} is not in UTF-8; save it that way.") from error
+        except ConfigError as error:
+            raise ConfigError(f"{self.file}: {error}") from error
+
+    def add(
+        self, view: KeptView, processor: StreamProcessor, feed: str, refresh: Seconds | None
+    ) -> Table:
+        """Give a processor one of the views. Raises as `StreamProcessor.sql` does."""
+        from aegis_cluster.stream.views.statements import within
+
+        is_of_source = self.dialect == "source"
+        database = source_at(self.source).name
+        try:
+            return processor.sql(
+                view.query if is_of_source else within(view.name, view.query, database, feed),
+                name=view.name,
+                feed=feed,
+                key=view.key,
+                refresh=refresh,
+                dialect=self.dialect,
+                source=self.source if is_of_source else None,
+            )
+        except ConfigError as error:
+            if self.dialect is None and error.details.get("key") == "sql":
+                error.add_note(OTHER_DIALECT)
+            raise

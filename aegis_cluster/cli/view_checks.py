@@ -1,0 +1,212 @@
+"""`aegis view plan | verify`: the commands that ask a source about views."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import wraps
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from aegis_cluster.cli.cdc_verify import EXIT_CODES
+from aegis_cluster.cli.connection import as_seconds, json_option, on_cluster
+from aegis_cluster.cli.output.tables import show
+from aegis_cluster.cli.output.terminal import say, write_json
+from aegis_cluster.errors import ConfigError, SourceError
+
+if TYPE_CHECKING:
+    from aegis_cluster import StreamingEngine
+    from aegis_cluster.basics.quantities import Seconds
+    from aegis_cluster.cli.programs.view_files import GivenViews, KeptView
+    from aegis_cluster.stream.views.verify.verification import ViewVerdict, ViewVerification
+
+REFUSED: Final = 3
+
+
+def given_views(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Give a command FILE and the options that say which views it is about, as `given`."""
+
+    @click.argument("file", type=click.Path(path_type=Path), required=False)
+    @click.option(
+        "--source",
+        required=True,
+        envvar="AEGIS_VIEW_SOURCE",
+        metavar="URL",
+        help="The database with the tables: sqlite:shop.db, postgresql://… or mysql://…."
+        "  [or AEGIS_VIEW_SOURCE]",
+    )
+    @click.option(
+        "--dialect",
+        type=click.Choice(["source", "duckdb"]),
+        help="Whose answer a view equals: the source database's own, or DuckDB's.  [default:"
+        " DuckDB's, with a warning where they may differ]",
+    )
+    @click.option(
+        "--existing",
+        multiple=True,
+        metavar="VIEW",
+        help="Take this view of the source, as it is defined there. It implies --dialect source.",
+    )
+    @wraps(command)
+    def with_views(
+        *,
+        file: Path | None,
+        source: str,
+        dialect: str | None,
+        existing: tuple[str, ...],
+        **more: Any,
+    ) -> Any:
+        from aegis_cluster.cli.programs.view_files import GivenViews
+
+        if file is None and not existing:
+            raise click.UsageError("Give a FILE with views, or name one with --existing VIEW.")
+        if existing and dialect == "duckdb":
+            raise click.UsageError("--existing needs --dialect source.")
+        given = GivenViews(file, source, existing, "source" if existing else dialect)
+        return command(given=given, **more)
+
+    return with_views
+
+
+def name_option(command: Callable[..., Any]) -> Callable[..., Any]:
+    return click.option(
+        "--name",
+        help="That of the application. Its feed is NAME-source."
+        "  [default: the file's, without .sql]",
+    )(command)
+
+
+@click.command()
+@given_views
+@json_option
+def plan(given: GivenViews, as_json: bool) -> None:
+    """Say for each view whether it is incremental or computed by its source, and why.
+
+    It needs no cluster, and changes nothing in the source. The exit code is 3 if a view is wrong.
+
+    \b
+    Example:
+      aegis view plan views.sql --source sqlite:shop.db --dialect source
+    """
+    from aegis_cluster.stream import StreamProcessor
+    from aegis_cluster.stream.tables.planner import distributed
+    from aegis_cluster.stream.tables.shapes import Shapes
+    from aegis_cluster.stream.views.dialects.source_query import session_at
+
+    processor = StreamProcessor(None, "views")
+    refusals = []
+    for view in given.read():
+        try:
+            given.add(view, processor, "source", "1m")
+        except ConfigError as error:
+            refusals.append(str(error))
+    ways = {}
+    warnings: list[str] = []
+    if views := [node for node in processor.builder.nodes if hasattr(node.spec, "queries")]:
+        with session_at(given.source) as session:
+            catalog = session.catalog([each.table for node in views for each in node.spec.sources])
+        topology = distributed(processor.topology, {"source": 1})
+        shapes = Shapes(topology, {"source": catalog}, {"source": 1})
+        ways = shapes.ways
+        warnings = shapes.warnings
+        refusals += dict.fromkeys(refusal.text for refusal in shapes.refusals)
+    if as_json:
+        listed = [{"view": name, "way": way} for name, way in ways.items()]
+        write_json({"views": listed, "refusals": refusals, "warnings": warnings})
+    else:
+        show(("view", "way"), [*ways.items()])
+        for line in (*refusals, *(f"Warning: {warning}" for warning in warnings)):
+            say(line)
+    if refusals:
+        raise click.exceptions.Exit(REFUSED)
+
+
+@click.command()
+@given_views
+@click.option(
+    "--into",
+    envvar="AEGIS_VIEW_INTO",
+    metavar="URL",
+    help="Also compare the views' tables in this database.  [or AEGIS_VIEW_INTO]",
+)
+@name_option
+@click.option("--view", "chosen", multiple=True, metavar="VIEW", help="Compare only this view.")
+@click.option(
+    "--refresh",
+    callback=as_seconds,
+    default="1m",
+    metavar="DURATION",
+    help="How often the views read the clock, as for `run`.",
+)
+@click.option(
+    "--rows-max", type=click.IntRange(0), default=20, help="The most rows to name on each side."
+)
+@json_option
+@on_cluster("10m", with_json=False)
+async def verify(
+    engine: StreamingEngine,
+    given: GivenViews,
+    into: str | None,
+    name: str | None,
+    chosen: tuple[str, ...],
+    refresh: Seconds,
+    rows_max: int,
+    as_json: bool,
+) -> int:
+    """Compare each view with its source's answer at the same commit, and name the rows that differ.
+
+    Give it the arguments of `aegis view run`, which has to be running. The application may go on
+    writing. The exit code is 0 if all is equal, 3 if rows differ, and 4 if something cannot be
+    known.
+
+    \b
+    Example:
+      aegis view verify views.sql --source sqlite:shop.db --into sqlite:report.db --dialect source
+    """
+    from aegis_cluster.basics.text.hints import listed
+    from aegis_cluster.cli.programs.views import feed_of
+    from aegis_cluster.stream.views.verify.verification import ViewVerification
+    from aegis_cluster.stream.windows import span_ms
+
+    views = await asyncio.to_thread(given.read)
+    names = [view.name for view in views]
+    if unknown := [each for each in chosen if each not in names]:
+        raise ConfigError(f"{given} has no view {unknown[0]}; {listed(unknown[0], names)}")
+    name = given.application_id(name)
+    wait_s = engine.request_timeout
+    verification = ViewVerification(engine, name, feed_of(name), given.source, into, wait_s)
+    verdicts = []
+    for view in (view for view in views if not chosen or view.name in chosen):
+        verdicts.append(
+            found := await _verdict(verification, given, view, span_ms(refresh, "refresh"))
+        )
+        if not as_json:
+            say(
+                f"{found.name}: {found.verdict}, {found.rows:,} rows.",
+                *(f"  {line}" for line in found.lines(rows_max)),
+            )
+    if as_json:
+        write_json([verdict.as_data(rows_max) for verdict in verdicts])
+    codes = {EXIT_CODES[verdict.verdict] for verdict in verdicts}
+    return min(codes - {0}, default=0)
+
+
+async def _verdict(
+    verification: ViewVerification, given: GivenViews, view: KeptView, refresh_ms: int
+) -> ViewVerdict:
+    from aegis_cluster.stream.views.dialects.source_query import session_at
+    from aegis_cluster.stream.views.verify.verification import CheckedView, ViewVerdict
+
+    def describe() -> CheckedView:
+        with session_at(given.source) as session:
+            return CheckedView.of(
+                view.name, view.whole_query, session.outline(view.whole_query), refresh_ms
+            )
+
+    try:
+        checked = await asyncio.to_thread(describe)
+    except SourceError as error:  # DuckDB's dialect has more than the source's
+        return ViewVerdict(view.name, "unknown", note=f"{error}.")
+    return await verification.verify(checked)

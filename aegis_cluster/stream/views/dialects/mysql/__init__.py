@@ -1,0 +1,1 @@
+"""Translates the queries of MySQL and MariaDB."""

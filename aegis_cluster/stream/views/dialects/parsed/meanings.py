@@ -1,0 +1,103 @@
+"""Defines what a dialect has to say about the parts of a query."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+from aegis_cluster.stream.views.dialects.terms import Term
+from aegis_cluster.stream.views.syntax import Unsupported
+
+if TYPE_CHECKING:
+    from aegis_cluster.schemas.catalog import CatalogTable, Column
+
+NULL: Final = Term("NULL", "null", is_null=True)
+Over = Callable[[str, str], str]
+"""Gets the name of DuckDB's aggregate and its argument, and returns SQL for its call."""
+
+
+class Meanings(ABC):
+    """The allow-list of a dialect. Its methods raise `Unsupported`.
+
+    All dialects have the types `null`, `bool` for a condition, `int` and `text`.
+
+    operators: by the keys of sqlglot's nodes; functions, aggregates: by their names.
+    rank_type: that of `rank()` and `row_number()`.
+    """
+
+    connector: ClassVar[str]
+    rank_type = "int"
+    operators: Mapping[str, Callable[..., Term]]
+    functions: Mapping[str, Callable[..., Term]]
+    aggregates: Mapping[str, Callable[[Term, Over], Term]]
+
+    @abstractmethod
+    def column(self, sql: str, table: CatalogTable, column: Column) -> tuple[Term, str]:
+        """Return a column's term, and its kind as in `Translation`."""
+
+    @abstractmethod
+    def number(self, text: str) -> Term:
+        """Translate a literal."""
+
+    @abstractmethod
+    def cast(self, term: Term, words: Sequence[str]) -> Term:
+        """Translate a CAST.
+
+        words: those of its type, in lower case.
+        """
+
+    @abstractmethod
+    def truth(self, term: Term) -> str:
+        """Return a condition for a value that is none."""
+
+    @abstractmethod
+    def compared(self, left: Term, right: Term, *, is_ordered: bool) -> tuple[str, str]:
+        """Return SQL for the sides of a comparison, which DuckDB compares as the source does."""
+
+    @abstractmethod
+    def equality_key(self, term: Term) -> str:
+        """Return SQL for a value that is equal where the term is."""
+
+    @abstractmethod
+    def order_key(self, term: Term) -> str:
+        """Return SQL for a value that sorts as the term does."""
+
+    @abstractmethod
+    def aligned(self, terms: Sequence[Term]) -> tuple[Term, list[str]]:
+        """Return a model for a value that is one of these, and their SQL in one type of DuckDB."""
+
+    def passed_on(self, term: Term, *, is_combined: bool = False) -> Term:
+        """Return the result of a subquery, as the query around it sees it.
+
+        is_combined: it is a part of a UNION.
+        """
+        return term
+
+    def chosen(self, terms: Sequence[Term], template: str) -> Term:
+        """Return one of some values.
+
+        template: has a place for each.
+        """
+        model, values = self.aligned(terms)
+        return model.computed(template.format(*values))
+
+
+def expect(term: Term, *types: str, of: str) -> Term:
+    """Refuse an argument of another type.
+
+    of: names the function.
+    """
+    if term.type not in types:
+        raise Unsupported(f"{of} of {term.type}")
+    return term
+
+
+def constant_of(term: Term, kind: type, of: str) -> Any:
+    if type(term.constant) is not kind:
+        raise Unsupported(f"{of} with a varying argument")
+    return term.constant
+
+
+def as_template(sql: str) -> str:
+    return sql.replace("{", "{{").replace("}", "}}")

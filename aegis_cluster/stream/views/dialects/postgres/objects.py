@@ -1,0 +1,158 @@
+"""Looks up the types, functions and relations that a tree names by their ids."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from aegis_cluster.cdc.postgres.types import OWN_TYPES
+from aegis_cluster.stream.views.dialects.postgres.trees import PgNode, tree_in
+
+if TYPE_CHECKING:
+    from aegis_cluster.cdc.postgres.connection import Ask
+
+_TYPE: Final = """
+SELECT typname, typtype, typbasetype, CASE WHEN typcategory = 'A' THEN typelem ELSE 0 END, typlen,
+    format_type(oid, NULL),
+    ARRAY(SELECT enumlabel::text FROM pg_enum WHERE enumtypid = t.oid ORDER BY enumsortorder)
+FROM pg_type t WHERE oid = %s
+"""
+_FUNCTION: Final = r"""
+SELECT proname, proargtypes::oid[]::int8[], provolatile,
+    coalesce(prosqlbody::text ~ 'RANGETBLREF', false) OR prosrc ~* '\m(from|execute)\M'
+FROM pg_proc WHERE oid = %s
+"""
+_RELATION: Final = """
+WITH RECURSIVE parts (oid) AS (
+    SELECT %s::oid UNION SELECT inhrelid FROM pg_inherits JOIN parts ON inhparent = parts.oid)
+SELECT nspname, relname, relkind, relrowsecurity, pg_has_role(relowner, 'USAGE'),
+    pg_get_userbyid(relowner) = current_user, (SELECT count(*) > 1 FROM parts),
+    (SELECT count(*) > 1 FROM pg_class WHERE relname = c.relname AND relkind IN ('r', 'p')),
+    (SELECT bool_and(p.relkind = 'p' OR p.relkind = 'r' AND p.relpersistence = 'p'
+        AND p.relreplident <> 'n' AND NOT row_security_active(p.oid) AND EXISTS (
+            SELECT FROM pg_index WHERE indrelid = p.oid AND indimmediate
+            AND (indisprimary OR indisreplident)))
+        FROM parts JOIN pg_class p USING (oid)),
+    (SELECT ev_action FROM pg_rewrite WHERE ev_class = c.oid AND relkind = 'v' AND ev_type = '1')
+FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = %s
+"""
+_ATTRIBUTES: Final = "SELECT attnum, attname FROM pg_attribute WHERE attrelid = %s AND attnum > 0"
+
+
+class PgType(NamedTuple):
+    """A type, or the one below a domain.
+
+    name: as the allow-list has it: `int4`, `anyenum`, `_text`. Those of users begin with `user `.
+    title: for people.
+    item: the id of an array's items, or 0.
+    size: in bytes; -1 if it varies.
+    """
+
+    oid: int
+    name: str
+    title: str
+    item: int
+    size: int
+    is_pseudo: bool
+    members: tuple[str, ...]
+
+
+class PgFunction(NamedTuple):
+    """A function or an operator.
+
+    signature: as the allow-list has it: `lower(text)`, `+(int4,int8)`.
+    title: for people.
+    volatility: as in `pg_proc`.
+    has_query: whether its body seems to have one.
+    """
+
+    name: str
+    signature: str
+    title: str
+    is_built_in: bool
+    volatility: str = "i"
+    has_query: bool = False
+
+
+class PgRelation(NamedTuple):
+    """A table or a view.
+
+    feed_name: the name to give to a connector.
+    obstacle: why no feed can have its changes; empty if one can.
+    query: that of a plain view.
+    """
+
+    full_name: str
+    feed_name: str
+    obstacle: str
+    has_parts: bool
+    has_policies: bool
+    is_of_another_user: bool
+    query: PgNode | None
+
+
+class PgObjects:
+    """The objects of one database. It asks once for each."""
+
+    def __init__(self, ask: Ask) -> None:
+        self._ask = ask
+        self.type = cache(self._type)
+        self.function = cache(self._function)
+        self.operator = cache(self._operator)
+        self.relation = cache(self._relation)
+        self.attributes = cache(self._attributes)
+
+    def _type(self, oid: int) -> PgType:
+        ((name, kind, base, item, size, title, members),) = self._ask(_TYPE, oid)
+        if base:
+            return self._type(base)
+        if oid >= OWN_TYPES:
+            name = "anyenum" if kind == "e" else f"user {name}"
+        return PgType(oid, name, title, item, size, kind == "p", tuple(members))
+
+    def _function(self, oid: int) -> PgFunction:
+        ((name, arguments, volatility, has_query),) = self._ask(_FUNCTION, oid)
+        types = [*map(self.type, arguments)]
+        title = f"{name}({', '.join(kind.title for kind in types)})"
+        signature = _signature(oid, name, types)
+        return PgFunction(name, signature, title, oid < OWN_TYPES, volatility, has_query)
+
+    def _operator(self, oid: int) -> PgFunction:
+        query = "SELECT oprname, oprleft, oprright FROM pg_operator WHERE oid = %s"
+        ((name, *sides),) = self._ask(query, oid)
+        types = [self.type(side) for side in sides if side]
+        title = " ".join([*(kind.title for kind in types[:-1]), name, types[-1].title])
+        return PgFunction(name, _signature(oid, name, types), title, oid < OWN_TYPES)
+
+    def _relation(self, oid: int) -> PgRelation:
+        (row,) = self._ask(_RELATION, oid, oid)
+        schema, name, kind, has_policies, is_owned, is_own, has_parts, is_shared, has_key, tree = (
+            row
+        )
+        full_name = f"{schema}.{name}"
+        obstacle = ""
+        if kind not in "rp" or oid < OWN_TYPES:
+            obstacle = "is no table of the database's users"
+        elif not has_key:
+            obstacle = "has no primary key, no log, or row security"
+        elif not is_owned:
+            obstacle = "belongs to another user"
+        elif {*full_name} & {*"*?["} or "." in name:
+            obstacle = "has a name that looks like a pattern"
+        feed_name = name if schema == "public" and not is_shared else full_name
+        query = tree and tree_in(tree)[0]
+        return PgRelation(
+            full_name, feed_name, obstacle, has_parts, has_policies, not is_own, query
+        )
+
+    def label(self, oid: int) -> str:
+        """Return a member of an enumeration."""
+        return str(self._ask("SELECT enumlabel FROM pg_enum WHERE oid = %s", oid)[0][0])
+
+    def _attributes(self, oid: int) -> dict[int, str]:
+        return dict(self._ask(_ATTRIBUTES, oid))
+
+
+def _signature(oid: int, name: str, types: list[PgType]) -> str:
+    owner = "" if oid < OWN_TYPES else "user "
+    return f"{owner}{name}({','.join(kind.name for kind in types)})"

@@ -1,0 +1,108 @@
+"""Finds what a query of PostgreSQL depends on, also through views, and the key of its rows."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.stream.views.dialects.postgres import trees
+from aegis_cluster.stream.views.dialects.postgres.trees import PgNode, nodes_below, results_of
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.views.dialects.postgres.objects import PgFunction, PgObjects
+
+_FUNCTION_FIELDS: Final = ("funcid", "opfuncid", "aggfnoid", "winfnoid")
+_OF_THE_CLOCK: Final = re.compile(
+    r"(now|(transaction|statement)_timestamp)\(\)|age\(timestamp(tz)?\)"
+)
+_OF_THE_DATABASE: Final = re.compile(
+    r"pg_(?!typeof|size_pretty|sleep|column_size).*|has_.*|.*_to_xml.*|ts_stat|ts_rewrite|lo_.*"
+    r"|.*_description|currval|enum_(range|first|last)|to_reg.*"
+)
+_LAST_OF_THE_CLOCK: Final = 8
+"""The later kinds of `SQLVALUEFUNCTION` are names, such as `current_user`."""
+
+
+class PgDependencies:
+    """See `ViewOutline`."""
+
+    def __init__(self, query: PgNode, objects: PgObjects) -> None:
+        self._objects = objects
+        self._seen: set[int] = set()
+        self.tables: list[str] = []
+        self.unfollowed = ""
+        self.varying = ""
+        for node in self._nodes(query):
+            self._note(node)
+        relations = [*map(objects.relation, self._seen)]
+        # A view reads its tables with the policies of its owner.
+        if any(each.query and each.is_of_another_user for each in relations):
+            for relation in (each for each in relations if each.has_policies):
+                self.unfollowed = f"the row security of {relation.full_name}"
+
+    def _nodes(self, query: PgNode) -> Iterator[PgNode]:
+        for node in nodes_below(query):
+            yield node
+            is_relation = node.get("rtekind") == trees.TABLE and node["inFromCl"]
+            if is_relation and node["relid"] not in self._seen:
+                self._seen.add(node["relid"])
+                relation = self._objects.relation(node["relid"])
+                if relation.query is not None:
+                    yield from self._nodes(relation.query)
+                elif relation.obstacle:
+                    self.unfollowed = f"{relation.full_name}, which {relation.obstacle}"
+                else:
+                    self.tables.append(relation.feed_name)
+
+    def _note(self, node: PgNode) -> None:
+        if node["node"] == "SQLVALUEFUNCTION" and node["op"] <= _LAST_OF_THE_CLOCK:
+            self.varying = "the current date or time"
+        for field in _FUNCTION_FIELDS:
+            if node.get(field):
+                self._note_function(self._objects.function(node[field]))
+
+    def _note_function(self, function: PgFunction) -> None:
+        name = f"{function.name}()"
+        if function.is_built_in:
+            if _OF_THE_DATABASE.fullmatch(function.name):
+                self.unfollowed = f"{name}, which reads the database"
+            if function.volatility == "v" or _OF_THE_CLOCK.fullmatch(function.signature):
+                self.varying = name
+            return
+        if function.volatility != "i" or function.has_query:
+            self.unfollowed = f"{name}, which may read any table"
+        if function.volatility != "i":
+            self.varying = name
+
+
+def key_places(query: PgNode, ctes: tuple[PgNode, ...] = ()) -> list[int]:
+    """Return the numbers of the results that a query's rows are grouped by; none unless it returns
+    them all."""
+    results = results_of(query)
+    if query["groupingSets"] or query["hasTargetSRFs"] or query["setOperations"]:
+        return []
+    clauses = query["distinctClause"] if query["hasDistinctOn"] else query["groupClause"]
+    if not clauses:
+        return _inherited_key(query, (*(query["cteList"] or ()), *ctes))
+    places = {entry["ressortgroupref"]: number for number, entry in enumerate(results)}
+    wanted = [clause["tleSortGroupRef"] for clause in clauses]
+    return [places[each] for each in wanted] if places.keys() >= {*wanted} else []
+
+
+def _inherited_key(query: PgNode, ctes: tuple[PgNode, ...]) -> list[int]:
+    """Return the key of the one subquery that a query selects from."""
+    items = query["jointree"]["fromlist"] or []
+    if len(items) != 1 or items[0]["node"] != "RANGETBLREF":
+        return []
+    entry = query["rtable"][items[0]["rtindex"] - 1]
+    named = (cte["ctequery"] for cte in ctes if cte["ctename"] == entry.get("ctename"))
+    if (inner := entry.get("subquery") or next(named, None)) is None:
+        return []
+    places = {
+        result["expr"]["varattno"] - 1: number
+        for number, result in enumerate(results_of(query))
+        if result["expr"]["node"] == "VAR"
+    }
+    key = key_places(inner, tuple(cte for cte in ctes if cte["ctequery"] is not inner))
+    return [places[each] for each in key] if places.keys() >= {*key} else []

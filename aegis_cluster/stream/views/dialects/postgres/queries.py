@@ -1,0 +1,420 @@
+"""Translates the clauses of a tree: FROM, GROUP BY, windows, subqueries and set operations."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from aegis_cluster.stream.views.dialects.postgres import trees
+from aegis_cluster.stream.views.dialects.postgres.aggregates import (
+    AGGREGATES,
+    WINDOW_FUNCTIONS,
+    AggregateCall,
+)
+from aegis_cluster.stream.views.dialects.postgres.calls import (
+    RuleCall,
+    aligned,
+    applied,
+    distinct_key,
+    equality_key,
+    numeric_text,
+    order_key,
+    restored,
+    stored,
+)
+from aegis_cluster.stream.views.dialects.postgres.expressions import PgExpressions
+from aegis_cluster.stream.views.dialects.postgres.rules import RULES
+from aegis_cluster.stream.views.dialects.postgres.trees import PgNode, nodes_below, results_of
+from aegis_cluster.stream.views.dialects.terms import Term
+from aegis_cluster.stream.views.syntax import Unsupported
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.views.dialects.postgres.inputs import PgInputs
+    from aegis_cluster.stream.views.dialects.postgres.locales import PgLocales
+    from aegis_cluster.stream.views.dialects.postgres.objects import PgObjects
+
+_REFUSED: Final = {
+    "hasRecursive": "WITH RECURSIVE",
+    "hasTargetSRFs": "a function that returns rows",
+    "groupingSets": "GROUPING SETS, ROLLUP or CUBE",
+    "rowMarks": "FOR UPDATE",
+}
+_JOINS: Final = ("JOIN", "LEFT JOIN", "FULL JOIN", "RIGHT JOIN")
+_SET_OPERATIONS: Final = {1: "UNION", 2: "INTERSECT", 3: "EXCEPT"}
+_EXISTS: Final = 0
+_ANY: Final = 2
+_SCALAR: Final = 4
+_ROWS: Final = 0x4
+_GROUPS_OR_EXCLUDE: Final = 0x38008
+_STARTS: Final = {
+    0x20: "UNBOUNDED PRECEDING", 0x200: "CURRENT ROW", 0x800: "{} PRECEDING",
+    0x2000: "{} FOLLOWING",
+}  # fmt: skip
+_ENDS: Final = {
+    0x100: "UNBOUNDED FOLLOWING", 0x400: "CURRENT ROW", 0x1000: "{} PRECEDING",
+    0x4000: "{} FOLLOWING",
+}  # fmt: skip
+"""The bits of a window's `frameOptions`."""
+
+
+class PgSelect(NamedTuple):
+    """A translated query, whose results may still be given another form.
+
+    head, rest: the SQL before and after them.
+    """
+
+    terms: Sequence[Term]
+    head: str
+    rest: str
+
+    def sql(self, columns: Sequence[str] | None = None) -> str:
+        """Return it with these results, or with all of them as `c0`, `c1`, …."""
+        if columns is None:
+            columns = [f"{stored(term)} AS c{at}" for at, term in enumerate(self.terms)]
+        return f"{self.head} {', '.join(columns) or 1}{self.rest}"
+
+
+class PgQuery(PgExpressions):
+    """One level of a query.
+
+    outer: the level around it.
+    """
+
+    def __init__(
+        self,
+        query: PgNode,
+        objects: PgObjects,
+        locales: PgLocales,
+        inputs: PgInputs,
+        outer: PgQuery | None = None,
+    ) -> None:
+        super().__init__(objects, locales)
+        self._inputs = inputs
+        self.query = query
+        self.levels: list[PgQuery] = [self, *(outer.levels if outer else ())]
+        self.named: dict[object, PgSelect] = {}
+        """The queries of its WITH by their names, and at the top also the views by their ids. All
+        readers of one get the same text, which is then computed once."""
+        self._columns: dict[int, Callable[[PgNode], Term]] = {}
+        """What translates the columns of each entry of FROM."""
+        self._keys: dict[str, Term] | None = None
+        """While it translates expressions over groups, their keys by their SQL."""
+        self._readers |= {
+            "VAR": self._variable, "AGGREF": self._aggregate, "WINDOWFUNC": self._window_function,
+            "SUBLINK": self._subquery,
+        }  # fmt: skip
+
+    def below(self, query: PgNode) -> PgSelect:
+        return PgQuery(query, self._objects, self._locales, self._inputs, self).select()
+
+    def select(self) -> PgSelect:
+        query = self.query
+        for field, words in _REFUSED.items():
+            if query[field]:
+                raise Unsupported(words)
+        rest = self._from()
+        if condition := query["jointree"]["quals"]:
+            rest += f" WHERE {self.term(condition).sql}"
+        if query["hasAggs"] or query["groupClause"] or query["havingQual"]:
+            self._keys = dict(map(self._group_key, query["groupClause"] or ()))
+        terms = self._terms([entry["expr"] for entry in results_of(query)])
+        having = f" HAVING {self.term(query['havingQual']).sql}" if query["havingQual"] else ""
+        head = self._head(terms)
+        ending = self._ending()
+        if self._keys:  # the expressions have added those that depend on a primary key
+            rest += f" GROUP BY {', '.join(self._keys)}"
+        return PgSelect(terms, head, rest + having + ending)
+
+    # ---- FROM
+
+    def _from(self) -> str:
+        if operation := self.query["setOperations"]:
+            while (leftmost := operation["larg"])["node"] != "RANGETBLREF":
+                operation = leftmost
+            combined = self._combined(self.query["setOperations"])
+            return f" FROM {self._derived(leftmost['rtindex'], *combined)}"
+        items = [*map(self._item, self.query["jointree"]["fromlist"] or ())]
+        return f" FROM {' CROSS JOIN '.join(items)}" if items else ""
+
+    def _item(self, node: PgNode) -> str:
+        number = node["rtindex"]
+        entry = self.query["rtable"][number - 1]
+        if node["node"] == "JOINEXPR":
+            left = self._item(node["larg"])
+            right = self._item(node["rarg"])
+            condition = self.term(node["quals"]).sql if node["quals"] else "true"
+            return f"({left} {_JOINS[node['jointype']]} {right} ON {condition})"
+        if entry["lateral"]:
+            raise Unsupported("LATERAL")
+        if entry["rtekind"] == trees.TABLE and not self._objects.relation(entry["relid"]).query:
+            return self._table(number, entry)
+        if entry["rtekind"] == trees.VALUES:
+            return self._derived(number, *self._values(entry["values_lists"]))
+        select = self._select_of(entry)
+        return self._derived(number, select.sql(), select.terms)
+
+    def _select_of(self, entry: PgNode) -> PgSelect:
+        if entry["rtekind"] == trees.SUBQUERY:
+            return self.below(entry["subquery"])
+        if entry["rtekind"] == trees.TABLE:
+            owner = self.levels[-1]
+            name = entry["relid"]
+            query = self._objects.relation(name).query
+        elif entry["rtekind"] == trees.WITH:
+            owner = self.levels[entry["ctelevelsup"]]
+            name = str(entry["ctename"])
+            (query,) = (c["ctequery"] for c in owner.query["cteList"] if str(c["ctename"]) == name)
+        else:
+            raise Unsupported("a function in FROM")
+        assert query is not None
+        if name not in owner.named:
+            owner.named[name] = owner.below(query)
+        return owner.named[name]
+
+    def _table(self, number: int, entry: PgNode) -> str:
+        relation = self._objects.relation(entry["relid"])
+        if entry["tablesample"] or (relation.has_parts and not entry["inh"]):
+            raise Unsupported("TABLESAMPLE or ONLY")
+        alias = self._inputs.new_alias()
+
+        def column(variable: PgNode) -> Term:
+            name = self._objects.attributes(entry["relid"])[variable["varattno"]]
+            kind = self._objects.type(variable["vartype"])
+            return self._inputs.column(relation.full_name, alias, name, kind)
+
+        self._columns[number] = column
+        return f"{self._inputs.path(relation.full_name)} AS {alias}"
+
+    def _derived(self, number: int, sql: str, models: Sequence[Term]) -> str:
+        alias = self._inputs.new_alias()
+        columns = [restored(f"{alias}.c{at}", model) for at, model in enumerate(models)]
+        self._columns[number] = lambda variable: columns[variable["varattno"] - 1]
+        return f"({sql}) AS {alias}"
+
+    def _variable(self, node: PgNode) -> Term:
+        if levels := node["varlevelsup"]:
+            return self.levels[levels].term({**node, "varlevelsup": 0})
+        if (number := node["varattno"]) < 1:
+            raise Unsupported("a whole row, or a column of the system")
+        entry = self.query["rtable"][node["varno"] - 1]
+        if entry["rtekind"] == trees.JOIN:
+            return self.term(entry["joinaliasvars"][number - 1])
+        if entry["rtekind"] == trees.GROUP:
+            return self.term(entry["groupexprs"][number - 1])
+        return self._columns[node["varno"]](node)
+
+    # ---- set operations
+
+    def _combined(self, node: PgNode) -> tuple[str, Sequence[Term]]:
+        """Return the SQL of a set operation or of one of its queries, and models of its results."""
+        if node["node"] == "RANGETBLREF":
+            select = self.below(self.query["rtable"][node["rtindex"] - 1]["subquery"])
+            return select.sql(), select.terms
+        sides = [self._combined(node[side]) for side in ("larg", "rarg")]
+        aliases = [self._inputs.new_alias() for _ in sides]
+        rows = [
+            [restored(f"{alias}.c{at}", model) for at, model in enumerate(models)]
+            for alias, (_, models) in zip(aliases, sides, strict=True)
+        ]
+        types = node["colTypes"][1:]  # a letter says what the list has
+        columns, models = _in_one_form([[*map(self._coerced, row, types)] for row in rows])
+        if not (node["all"] and node["op"] == 1):
+            for model in models:
+                distinct_key(model)
+        parts = []
+        for alias, (sql, _), row in zip(aliases, sides, columns, strict=True):
+            is_same = row == [f"{alias}.c{at} AS c{at}" for at in range(len(row))]
+            parts.append(
+                f"({sql})" if is_same else f"(SELECT {', '.join(row)} FROM ({sql}) AS {alias})"
+            )
+        return f" {_SET_OPERATIONS[node['op']]}{' ALL' * node['all']} ".join(parts), models
+
+    def _coerced(self, term: Term, oid: int) -> Term:
+        kind = self._objects.type(oid)
+        if kind.name == term.type or (rule := RULES.get(f"{kind.name}({term.type})")) is None:
+            return self._cast(term, oid)
+        return applied(rule, RuleCall([term], kind.name, 0, "", self._locales))
+
+    def _values(self, lists: Sequence[Sequence[PgNode]]) -> tuple[str, Sequence[Term]]:
+        columns, models = _in_one_form([*map(self._terms, lists)])
+        return " UNION ALL ".join(f"SELECT {', '.join(row)}" for row in columns), models
+
+    # ---- groups
+
+    def term(self, node: PgNode, *, may_be_json_part: bool = False) -> Term:
+        keys = self._keys
+        if keys is None or not _is_of_one_row(node):
+            return self._translated(node, may_be_json_part=may_be_json_part)
+        with self._over_rows():
+            term = self._translated(node, may_be_json_part=True)
+        if key := keys.get(term.sql):
+            return replace(term, places=key.places, text=key.text)
+        if node["node"] != "VAR" or node["varlevelsup"]:
+            return self._translated(node, may_be_json_part=may_be_json_part)
+        if not self.query["constraintDeps"]:
+            raise Unsupported("a column that is not grouped")
+        keys.setdefault(term.text or term.sql, term)  # a grouped primary key determines it
+        return term
+
+    @contextmanager
+    def _over_rows(self) -> Iterator[None]:
+        keys = self._keys
+        self._keys = None
+        yield
+        self._keys = keys
+
+    def _entry(self, clause: PgNode, entries: Sequence[PgNode] | None = None) -> PgNode:
+        """Return the expression that a term of GROUP BY, ORDER BY or DISTINCT stands for."""
+        wanted = clause["tleSortGroupRef"]
+        found = (e for e in entries or self.query["targetList"] if e["ressortgroupref"] == wanted)
+        expression: PgNode = next(found)["expr"]
+        return expression
+
+    def _group_key(self, clause: PgNode) -> tuple[str, Term]:
+        if not _is_of_one_row(node := self._entry(clause)):
+            raise Unsupported("a subquery in GROUP BY")
+        term = self.term(node)
+        sql = distinct_key(replace(term, places=""))
+        return sql, replace(term, places=term.places and f"max(DISTINCT {term.places})", text="")
+
+    def _aggregate(self, node: PgNode) -> Term:
+        function = self._objects.function(node["aggfnoid"])
+        if function.signature not in AGGREGATES or node["agglevelsup"] or node["aggvariadic"]:
+            raise Unsupported(function.title)
+        entries = node["args"] or ()
+        with self._over_rows():
+            terms = self._terms([entry["expr"] for entry in entries if not entry["resjunk"]])
+            condition = self.term(node["aggfilter"]).sql if node["aggfilter"] else ""
+            is_ordered = function.name in ("string_agg", "array_agg")
+            clauses = node["aggorder"] or (node["aggdistinct"] or ())[:1] if is_ordered else ()
+            order = self._order(clauses, entries)
+        call = self._call(function, terms, node["aggtype"], node)
+        use = AggregateCall(call, bool(node["aggdistinct"]), order, condition)
+        return AGGREGATES[function.signature](use)
+
+    # ---- windows
+
+    def _window_function(self, node: PgNode) -> Term:
+        function = self._objects.function(node["winfnoid"])
+        rule = (AGGREGATES | WINDOW_FUNCTIONS).get(function.signature)
+        if rule is None or node.get("ignore_nulls"):
+            raise Unsupported(function.title)
+        (window,) = (w for w in self.query["windowClause"] if w["winref"] == node["winref"])
+        keys = [equality_key(self.term(self._entry(c))) for c in window["partitionClause"] or ()]
+        order = self._order(window["orderClause"] or ())
+        parts = [f"PARTITION BY {', '.join(keys)}" * bool(keys), f"ORDER BY {order}" * bool(order)]
+        frame = self._frame(window)
+        if frame.startswith("ROWS") and not order and frame.count("UNBOUNDED") < 2:
+            raise Unsupported("ROWS without ORDER BY")
+        condition = self.term(node["aggfilter"]).sql if node["aggfilter"] else ""
+        call = self._call(function, self._terms(node["args"]), node["wintype"], node)
+        return rule(AggregateCall(call, False, order, condition, f"({' '.join([*parts, frame])})"))
+
+    def _frame(self, window: PgNode) -> str:
+        options = window["frameOptions"]
+        has_offsets = window["startOffset"] or window["endOffset"]
+        if options & _GROUPS_OR_EXCLUDE or (has_offsets and not options & _ROWS):
+            raise Unsupported("a window with GROUPS, EXCLUDE or a RANGE of values")
+        bounds = [
+            words.format(window[field] and self._count(window[field]))
+            for field, forms in (("startOffset", _STARTS), ("endOffset", _ENDS))
+            for bit, words in forms.items()
+            if options & bit
+        ]
+        return f"{'ROWS' if options & _ROWS else 'RANGE'} BETWEEN {' AND '.join(bounds)}"
+
+    # ---- DISTINCT, ORDER BY and LIMIT
+
+    def _head(self, terms: Sequence[Term]) -> str:
+        if not (clauses := self.query["distinctClause"]):
+            return "SELECT"
+        if not self.query["hasDistinctOn"]:
+            for term in terms:
+                distinct_key(term)
+            return "SELECT DISTINCT"
+        if len(self.query["sortClause"] or ()) <= len(clauses) < len(self.query["targetList"]):
+            raise Unsupported("DISTINCT ON without an order within its groups")
+        keys = (equality_key(self.term(self._entry(clause))) for clause in clauses)
+        return f"SELECT DISTINCT ON ({', '.join(keys)})"
+
+    def _ending(self) -> str:
+        query = self.query
+        fields = {"LIMIT": query["limitCount"], "OFFSET": query["limitOffset"]}
+        limits = "".join(f" {word} {self._count(node)}" for word, node in fields.items() if node)
+        if not (limits or query["hasDistinctOn"]):
+            return ""
+        if limits and query["limitOption"]:
+            raise Unsupported("WITH TIES")
+        if limits and not query["sortClause"]:
+            raise Unsupported("LIMIT without ORDER BY")
+        order = self._order(query["sortClause"] or ())
+        return f" ORDER BY {order}" * bool(order) + limits
+
+    def _count(self, node: PgNode) -> int:
+        count = self.term(node).constant
+        if not isinstance(count, int) or count < 0:
+            raise Unsupported("a number of rows that is no constant")
+        return count
+
+    def _order(self, clauses: Sequence[PgNode], entries: Sequence[PgNode] | None = None) -> str:
+        parts = []
+        for clause in clauses:
+            operator = self._objects.operator(clause["sortop"])
+            if operator.name not in "<>" or not operator.is_built_in:
+                raise Unsupported(f"ORDER BY with {operator.title}")
+            term = self.term(self._entry(clause, entries))
+            direction = "ASC" if operator.name == "<" else "DESC"
+            nulls = "FIRST" if clause["nulls_first"] else "LAST"
+            key = order_key(term, term.collation, self._locales)
+            parts.append(f"{key} {direction} NULLS {nulls}")
+        return ", ".join(parts)
+
+    # ---- subqueries
+
+    def _subquery(self, node: PgNode) -> Term:
+        query = node["subselect"]
+        if node["subLinkType"] == _EXISTS:
+            is_plain = not (query["hasAggs"] or query["groupClause"] or query["havingQual"])
+            if is_plain and not (
+                query["limitOffset"] or query["setOperations"] or query["limitCount"]
+            ):
+                query = {
+                    **query,
+                    "targetList": None,
+                    "distinctClause": None,
+                    "hasDistinctOn": False,
+                }
+            return Term(f"EXISTS ({self.below(query).sql()})", "bool")
+        test = node["testexpr"]
+        is_in = node["subLinkType"] == _ANY and test["node"] == "OPEXPR"
+        if not is_in and node["subLinkType"] != _SCALAR:
+            raise Unsupported("ALL, ARRAY or several columns of a subquery")
+        select = self.below(query)
+        (result,) = select.terms
+        if node["subLinkType"] == _SCALAR:
+            return replace(restored(f"({select.sql()})", result), collation=result.collation)
+        terms = [self.term(test["args"][0]), self._with(result, test["args"][1])]
+        left, right = self._equality(test, terms)
+        if right != result.sql and query["distinctClause"] and " LIMIT " in select.rest:
+            raise Unsupported("a cast of a subquery with DISTINCT and LIMIT")
+        return Term(f"({left} IN ({select.sql([right])}))", "bool")
+
+
+def _is_of_one_row(node: PgNode) -> bool:
+    kinds = {each["node"] for each in nodes_below(node)}
+    return kinds.isdisjoint(("AGGREF", "WINDOWFUNC", "SUBLINK", "PARAM"))
+
+
+def _in_one_form(rows: Sequence[Sequence[Term]]) -> tuple[list[list[str]], list[Term]]:
+    """Return the columns of rows that are put together, and a model of each column."""
+    columns = []
+    models = []
+    for at, terms in enumerate(zip(*rows, strict=True)):
+        model, values = aligned(terms)
+        if model.places:
+            values = [*map(numeric_text, terms)]
+        columns.append([f"{value} AS c{at}" for value in values])
+        models.append(model)
+    return [[*row] for row in zip(*columns, strict=True)], models

@@ -1,0 +1,293 @@
+"""Asks PostgreSQL about queries, and for their answers."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from decimal import Decimal
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID
+
+from aegis_cluster.cdc.mysql.values import single
+from aegis_cluster.cdc.postgres.connection import asking
+from aegis_cluster.cdc.postgres.description import Sending, described
+from aegis_cluster.cdc.postgres.types import OWN_TYPES, TypeTable
+from aegis_cluster.cdc.values import JsonText, exact_document
+from aegis_cluster.cdc.verify.holds import Cutoff
+from aegis_cluster.databases.errors import is_unavailable
+from aegis_cluster.databases.postgres import connect, library
+from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
+from aegis_cluster.schemas.catalog import POSTGRES, Catalog
+from aegis_cluster.stream.views.definitions import ViewDefinition, ViewIndex, ViewName
+from aegis_cluster.stream.views.dialects.postgres.calls import KINDS, padded, stored
+from aegis_cluster.stream.views.dialects.postgres.inputs import PgInputs
+from aegis_cluster.stream.views.dialects.postgres.locales import PgLocales
+from aegis_cluster.stream.views.dialects.postgres.objects import PgObjects
+from aegis_cluster.stream.views.dialects.postgres.outlines import PgDependencies, key_places
+from aegis_cluster.stream.views.dialects.postgres.queries import PgQuery
+from aegis_cluster.stream.views.dialects.postgres.trees import PgNode, tree_in
+from aegis_cluster.stream.views.dialects.session import (
+    ResultColumn,
+    SourceAnswer,
+    SourceSession,
+    Translation,
+    ViewOutline,
+)
+from aegis_cluster.stream.views.dialects.terms import DIGITS_MAX
+from aegis_cluster.stream.views.lexemes import lexemes_in
+from aegis_cluster.stream.views.syntax import Unsupported, quoted
+from aegis_cluster.wire.view_topics import ANY_DECIMAL
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.views.dialects.session import CapturedInput
+
+_VERSIONS: Final = range(14, 19)
+"""Those whose trees are known."""
+_FORMS: Final = "SET bytea_output = 'hex'; SET extra_float_digits = 1"
+_CANNOT_CREATE: Final = ("25006", "42501", "0A000", "42P16")
+"""The codes for a read-only server, a missing privilege, and a column that no view can have."""
+_MOVING_TEXTS: Final = ("now", "today", "tomorrow", "yesterday")
+_WRITERS: Final = """
+SELECT DISTINCT virtualtransaction FROM pg_locks JOIN pg_class c ON c.oid = relation
+WHERE mode IN ('RowExclusiveLock', 'AccessExclusiveLock') AND granted AND relkind IN ('r', 'p')
+    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    AND (relname = ANY (%s) OR EXISTS (SELECT FROM pg_inherits WHERE inhrelid = c.oid))
+"""
+"""A transaction keeps its locks until others see its commit."""
+_SENT: Final = """
+SELECT c.oid,
+    ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attgenerated = ''),
+    ARRAY(SELECT attname::text FROM pg_index JOIN pg_attribute ON attrelid = indrelid
+        WHERE indrelid = c.oid AND attnum = ANY (indkey) AND indimmediate
+        AND CASE relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END)
+FROM pg_class c WHERE relkind = 'r'
+    AND (relname = ANY (%s) OR EXISTS (SELECT FROM pg_inherits WHERE inhrelid = c.oid))
+"""
+_EXISTING: Final = """
+WITH RECURSIVE wanted (oid) AS (
+    SELECT unnest(%s::regclass[])::oid UNION
+    SELECT refobjid FROM wanted JOIN pg_rewrite r ON ev_class = wanted.oid
+    JOIN pg_depend ON (classid, objid, refclassid)
+        = ('pg_rewrite'::regclass, r.oid, 'pg_class'::regclass))
+SELECT nspname, relname, pg_get_viewdef(c.oid), c.oid = ANY (%s::regclass[]),
+    ARRAY(SELECT indexrelid::int8 FROM pg_index WHERE indrelid = c.oid ORDER BY 1)
+FROM wanted JOIN pg_class c USING (oid) JOIN pg_namespace n ON n.oid = relnamespace
+WHERE relkind IN ('v', 'm') AND c.oid >= 16384 ORDER BY c.oid
+"""
+_INDEX: Final = """
+SELECT relname, 'USING ' || substring(pg_get_indexdef(c.oid) FROM ' USING (.*)'),
+    ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum <= indnkeyatts
+        AND indisunique AND indexprs IS NULL AND indpred IS NULL ORDER BY attnum)
+FROM pg_index JOIN pg_class c ON c.oid = indexrelid WHERE c.oid = %s
+"""
+
+
+class PostgresSession(SourceSession):
+    """See `SourceSession`."""
+
+    connector = POSTGRES
+    title = "PostgreSQL"
+
+    def __init__(self, address: str) -> None:
+        self._connection = connect(address, client_encoding="UTF8", application_name="aegis view")
+        self._connection.autocommit = True
+        self._ask = asking(self._connection)
+        self._ask(f"{_FORMS}; SET default_transaction_read_only = on")
+        self._objects = PgObjects(self._ask)
+        self._locales = PgLocales(self._ask)
+        self._tree = cache(self._analyze)
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def interrupt(self) -> None:
+        with suppress(library().Error):
+            self._connection.cancel()
+
+    @staticmethod
+    def explanation(error: Exception) -> AegisError | None:
+        if not isinstance(error, library().Error):
+            return None
+        text = " ".join((error.diag.message_primary or str(error)).split())
+        is_wrong = any(words in text for words in ("authentication failed", "does not exist"))
+        if is_unavailable(error) and not is_wrong and error.pgcode != "57014":
+            return SourceUnavailable(f"PostgreSQL does not answer: {text}")
+        return SourceError(f"PostgreSQL says: {text}")
+
+    # ---- describing
+
+    def outline(self, query: str) -> ViewOutline:
+        columns = self._answer(_without_rows(query)).columns
+        tree = self._tree(query)
+        found = PgDependencies(tree, self._objects)
+        key = [columns[number] for number in dict.fromkeys(key_places(tree))]
+        if any(column.kind.startswith("JSON") for column in key):
+            key = []
+        varying = _moving_text(query) or found.varying
+        names = tuple(column.name for column in key)
+        return ViewOutline(tuple(sorted(found.tables)), columns, names, found.unfollowed, varying)
+
+    def _analyze(self, query: str) -> PgNode:
+        """Return the tree of a query, which the server stores for a view that is rolled back."""
+        try:
+            with self._rolled_back("READ WRITE"):
+                self._ask(f"CREATE TEMPORARY VIEW aegis_view AS SELECT FROM ({query}\n) AS q")
+                stored = "SELECT ev_action FROM pg_rewrite WHERE ev_class = %s::regclass"
+                tree = tree_in(self._ask(stored, "pg_temp.aegis_view")[0][0])[0]
+        except library().Error as error:
+            if error.pgcode not in _CANNOT_CREATE:
+                raise
+            tree = self._logged_tree(query)
+        subquery: PgNode = tree["rtable"][-1]["subquery"]
+        return subquery
+
+    def _logged_tree(self, query: str) -> PgNode:
+        """Return a tree without any privilege. The server also writes it into its log."""
+        with self._rolled_back("READ ONLY"):
+            self._ask(
+                "SET LOCAL client_min_messages = log; SET LOCAL debug_pretty_print = off;"
+                " SET LOCAL debug_print_parse = on"
+            )
+            del self._connection.notices[:]
+            self._ask(_without_rows(query))
+            notice = next(text for text in self._connection.notices if "{QUERY" in text)
+        tree: PgNode = tree_in(notice[notice.index("{QUERY") :].replace("\n", " "))
+        return tree
+
+    @contextmanager
+    def _rolled_back(self, mode: str) -> Iterator[None]:
+        try:
+            self._ask(f"BEGIN {mode}")
+            yield
+        finally:
+            if not self._connection.closed:
+                self._ask("ROLLBACK")
+
+    def catalog(self, tables: Sequence[str]) -> Catalog:
+        sending = {
+            oid: Sending(columns, tuple(key), "")
+            for oid, columns, key in self._ask(_SENT, [name.rpartition(".")[2] for name in tables])
+        }
+        return described(self._ask, sending)
+
+    def translate(self, query: str, inputs: Sequence[CapturedInput]) -> Translation:
+        connection = self._connection
+        if (version := connection.server_version // 10_000) not in _VERSIONS:
+            raise Unsupported(f"version {version} of PostgreSQL")
+        if (encoding := connection.get_parameter_status("server_encoding")) != "UTF8":
+            raise Unsupported(f"the encoding {encoding}")
+        if text := _moving_text(query):
+            raise Unsupported(text)
+        columns = self._answer(_without_rows(query)).columns
+        tables = PgInputs(inputs)
+        select = PgQuery(self._tree(query), self._objects, self._locales, tables).select()
+        results = [
+            f"{padded(term) if term.type == 'bpchar' else stored(term)} AS {quoted(column.name)}"
+            for term, column in zip(select.terms, columns, strict=True)
+        ]
+        parsers: dict[int, Any] = {
+            number: Decimal if term.places else single
+            for number, term in enumerate(select.terms)
+            if term.places or term.type == "float4"
+        }
+        return Translation(select.sql(results), tables.kinds, parsers)
+
+    def definitions(self, names: Sequence[str]) -> list[ViewDefinition]:
+        for name in names:
+            if not self._ask("SELECT 1 FROM pg_rewrite WHERE ev_class = to_regclass(%s)", name):
+                raise SourceError(f"PostgreSQL has no view {name}")
+        oids = [str(oid) for (oid,) in self._ask("SELECT unnest(%s::regclass[])::oid", [*names])]
+        with self._rolled_back("READ ONLY"):
+            self._ask("SET LOCAL search_path = ''")  # so that each name has its schema
+            return [
+                ViewDefinition(
+                    ViewName(schema, name), query.strip().removesuffix(";"), (), is_wanted,
+                    tuple(map(self._index, indexes)),
+                )
+                for schema, name, query, is_wanted, indexes in self._ask(_EXISTING, oids, oids)
+            ]  # fmt: skip
+
+    def _index(self, oid: int) -> ViewIndex:
+        ((name, rest, columns),) = self._ask(_INDEX, oid)
+        return ViewIndex(name, rest, tuple(columns))
+
+    # ---- answering
+
+    def begin(self, tables: Sequence[str]) -> frozenset[Hashable]:
+        writers = self.writers(tables)
+        self._ask("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT")
+        return writers
+
+    def writers(self, tables: Sequence[str]) -> frozenset[Hashable]:
+        return frozenset(self._ask(_WRITERS, [name.rpartition(".")[2] for name in tables]))
+
+    def begin_at_cutoff(self, tables: Sequence[str]) -> Cutoff:
+        self._ask("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
+        return Cutoff(snapshot=str(self.version()))
+
+    def version(self) -> Hashable:
+        return str(self._ask("SELECT pg_current_snapshot()::text")[0][0])
+
+    def answer(self, query: str) -> SourceAnswer:
+        self._ask("SAVEPOINT aegis")
+        try:
+            return self._answer(query)
+        except library().Error:
+            if not self._connection.closed:
+                self._ask("ROLLBACK TO aegis")
+            raise
+
+    def _answer(self, query: str) -> SourceAnswer:
+        extensions = library().extensions
+        texts = extensions.new_type(tuple(extensions.string_types), "TEXTS", lambda text, _: text)
+        with closing(self._connection.cursor()) as cursor:
+            extensions.register_type(texts, cursor)
+            cursor.execute(query)
+            rows = cursor.fetchall()
+            return SourceAnswer(tuple(map(self._column, cursor.description)), rows)
+
+    def _column(self, description: Any) -> ResultColumn:
+        oid = description.type_code
+        kind = self._objects.type(oid)
+        brackets = "[]" * kind.title.endswith("[]")
+        item = self._objects.type(kind.item) if brackets else kind
+        types = TypeTable()
+        if brackets:
+            types.add(oid, base=0, element=item.oid)
+        is_portable = item.oid < OWN_TYPES and not item.is_pseudo
+        declared = item.title if is_portable and not item.name.startswith("reg") else "text"
+        duckdb = ANY_DECIMAL if item.name == "numeric" else KINDS.get(item.name, "VARCHAR")
+        if kind.name == "numeric" and (description.precision or 0) in range(1, 1001):
+            digits, scale = description.precision, description.scale
+            declared += f"({digits},{scale})" * (scale <= digits)
+            duckdb = f"DECIMAL({digits},{scale})" if scale <= digits <= DIGITS_MAX else duckdb
+        elif kind.name in ("varchar", "bpchar") and description.internal_size > 0:
+            declared += f"({description.internal_size})"
+        elif item.name in ("bpchar", "bit"):  # without a length, their usual names mean one
+            declared = {"bpchar": "bpchar", "bit": '"bit"'}[item.name]
+        read = partial(_plain, types.converter(oid))
+        return ResultColumn(description.name, declared + brackets, duckdb + brackets, read)
+
+
+def _plain(convert: Any, text: str) -> Any:
+    """Return a value as a translated view has it."""
+
+    def plain(value: Any) -> Any:
+        if isinstance(value, list):
+            return [*map(plain, value)]
+        if isinstance(value, JsonText):
+            return exact_document(value)
+        return str(value) if isinstance(value, UUID) else value
+
+    return plain(convert(text))
+
+
+def _without_rows(query: str) -> str:
+    return f"SELECT * FROM ({query}\n) AS q LIMIT 0"
+
+
+def _moving_text(query: str) -> str:
+    """Return a literal such as 'today', which the server replaces by a constant."""
+    texts = (each.text for each in lexemes_in(query, POSTGRES) if each.kind == "text")
+    return next((text for text in texts if text[1:-1].strip().lower() in _MOVING_TEXTS), "")

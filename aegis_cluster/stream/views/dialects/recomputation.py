@@ -1,0 +1,216 @@
+"""Has the source compute a view, in a thread, whenever its result may have changed.
+
+The rule it protects: the queries of all views together keep a source busy for at most `DUTY` of the
+time. After a query, its view pauses for its share of the rest.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Hashable
+from contextlib import closing
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from weakref import WeakValueDictionary
+
+from aegis_cluster.client.message import now_ms
+from aegis_cluster.errors import AegisError, SourceUnavailable
+from aegis_cluster.host import system
+from aegis_cluster.stream.views.dialects.answers import AnswerRows
+from aegis_cluster.stream.views.dialects.source_query import session_class
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.views.dialects.session import SourceSession
+    from aegis_cluster.stream.views.dialects.source_query import SourceQuery
+
+LOG = logging.getLogger(__name__)
+DUTY: Final = 0.2
+QUERIES_MAX: Final = 3
+"""So many queries run on one source at the same time."""
+LOOK_S = 1.0
+"""The interval between looks at the source, for changes that no feed reports."""
+RETRY_S: Final = 30.0
+"""A query that has failed is also tried again without a change, since it may have timed out."""
+
+
+class SourceLoad:
+    """What the recomputations of a process share for one source.
+
+    busy: those that run a query, wait for their turn, or pause.
+    """
+
+    def __init__(self, address: str) -> None:
+        self._address = address
+        self.turns = threading.Semaphore(QUERIES_MAX)
+        self.busy: set[object] = set()
+        self._lock = threading.Lock()
+        self._session: SourceSession | None = None
+
+    def look(self, ask: Callable[[SourceSession], Any]) -> Any:
+        """Use the one connection that stays open. Raises `SourceError`, `SourceUnavailable`."""
+        kind = session_class(self._address)
+        with self._lock, kind.explained():
+            self._session = self._session or kind(self._address)
+            try:
+                return ask(self._session)
+            except Exception:
+                self._disconnect()
+                raise
+
+    def close(self) -> None:
+        """Disconnect until the next look."""
+        with self._lock:
+            self._disconnect()
+
+    def _disconnect(self) -> None:
+        if self._session is not None:
+            self._session.close()
+            self._session = None
+
+
+_LOADS: Final[WeakValueDictionary[str, SourceLoad]] = WeakValueDictionary()
+
+
+class SourceOutcome(NamedTuple):
+    """The end of one query.
+
+    request: the last one that it includes.
+    rows: None if it has failed.
+    """
+
+    request: int
+    rows: AnswerRows | None
+    error: str = ""
+
+
+class Recomputation:
+    """Runs one view's query after each `request`, and also when the clock or something that no feed
+    reports may have changed its result.
+
+    requested: the number of the last request.
+    """
+
+    def __init__(self, name: str, query: SourceQuery, refresh_ms: int | None) -> None:
+        self._name = name
+        self._query = query
+        self._refresh_ms = refresh_ms
+        self._load = _LOADS.setdefault(query.address, SourceLoad(query.address))
+        self.requested = 0
+        self._served = 0
+        self._lock = threading.Lock()
+        self._outcome: SourceOutcome | None = None
+        self._took_s = 0.0
+        self._looked_ms = 0
+        self._current_ms = 0
+        self._again_at_ms: float = float("inf")
+        self._version: Hashable = None
+        self._writers: frozenset[Hashable] = frozenset()
+        """Those whose commits the last result may lack, although the feed has had them."""
+        self._session: SourceSession | None = None
+        self._is_unreachable = False
+        self._news = threading.Event()
+        self._closed = threading.Event()
+        threading.Thread(target=self._work, name=f"view {name}", daemon=True).start()
+
+    def request(self, number: int) -> None:
+        self.requested = number
+        self._news.set()
+
+    @property
+    def has_outcome(self) -> bool:
+        return self._outcome is not None
+
+    def take(self) -> SourceOutcome | None:
+        with self._lock:
+            outcome = self._outcome
+            self._outcome = None
+        return outcome
+
+    @property
+    def current_ms(self) -> int:
+        """A time at which the source had what the last outcome that was taken has."""
+        with self._lock:
+            if self._outcome is None:
+                self._current_ms = self._looked_ms
+            return self._current_ms
+
+    def close(self) -> None:
+        self._closed.set()
+        self._news.set()
+        if session := self._session:  # that takes a connection
+            threading.Thread(target=session.interrupt, daemon=True).start()
+
+    # ---- in its thread
+
+    def _work(self) -> None:
+        while not self._closed.is_set():
+            self._news.wait(LOOK_S)
+            self._news.clear()
+            try:
+                self._look()
+                self._is_unreachable = False
+            except AegisError as error:
+                if not self._is_unreachable:
+                    LOG.warning("View %s waits for its source. %s", self._name, error)
+                self._is_unreachable = True
+                self._closed.wait(LOOK_S)
+        self._load.close()
+
+    def _look(self) -> None:
+        begun_ms = now_ms()
+        version = self._version
+        if self._query.outline.unfollowed:
+            version = self._load.look(lambda session: session.version())
+        is_due = self.requested > self._served or begun_ms >= self._again_at_ms
+        if not (is_due or version != self._version or self._has_writer_ended()):
+            self._looked_ms = begun_ms
+        elif self.requested:
+            self._load.busy.add(self)
+            try:
+                self._run(begun_ms)
+                self._version = version
+                self._closed.wait(self._took_s * (len(self._load.busy) / DUTY - 1))
+            finally:
+                self._load.busy.discard(self)
+
+    def _has_writer_ended(self) -> bool:
+        tables = self._query.outline.tables
+        return bool(self._writers) and not self._writers <= (
+            self._load.look(lambda session: session.writers(tables)) or frozenset()
+        )
+
+    def _run(self, begun_ms: int) -> None:
+        """Raises `SourceUnavailable`."""
+        with self._load.turns:
+            request = self.requested
+            try:
+                outcome = SourceOutcome(request, self._answer(is_new=request > self._served))
+            except SourceUnavailable:
+                raise
+            except Exception as error:  # noqa: BLE001 - it becomes the failure of the view
+                outcome = SourceOutcome(request, None, str(error))
+                self._again_at_ms = now_ms() + 1000 * RETRY_S
+        self._served = request
+        with self._lock:
+            self._outcome = outcome
+            self._looked_ms = begun_ms
+
+    def _answer(self, *, is_new: bool) -> AnswerRows | None:
+        if self._closed.is_set():
+            return None
+        kind = session_class(self._query.address)
+        interval = self._refresh_ms
+        again_at_ms = (now_ms() // interval + 1) * interval if interval else float("inf")
+        with kind.explained(), closing(kind(self._query.address)) as session:
+            self._session = session
+            started = system.monotonic()
+            try:
+                writers = session.begin(self._query.outline.tables)
+                answer = session.answer(self._query.text)
+            finally:
+                self._took_s = system.monotonic() - started
+                self._session = None
+        self._writers = writers or frozenset()
+        is_in_doubt = writers is None and is_new
+        self._again_at_ms = now_ms() + 1000 * LOOK_S if is_in_doubt else again_at_ms
+        return AnswerRows(answer)

@@ -1,0 +1,154 @@
+"""Defines what views need of a source database: to describe a query, and to answer it."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+
+if TYPE_CHECKING:
+    from aegis_cluster.cdc.verify.holds import Cutoff
+    from aegis_cluster.errors import AegisError
+    from aegis_cluster.schemas.catalog import Catalog, CatalogTable
+    from aegis_cluster.stream.views.definitions import ViewDefinition
+
+
+def unchanged(value: Any) -> Any:
+    return value
+
+
+class ResultColumn(NamedTuple):
+    """A column of the source's answer.
+
+    declared: its type in PostgreSQL; empty if only its values have types.
+    kind: its type in DuckDB, for the view's topic; empty likewise.
+    read: converts what the driver returns, except for None.
+    scale: that of MySQL's decimals.
+    """
+
+    name: str
+    declared: str
+    kind: str
+    read: Callable[[Any], Any] = unchanged
+    scale: int = 0
+
+
+class ViewOutline(NamedTuple):
+    """What a query reads and returns.
+
+    tables: those that a feed can have, by the names that it knows them by.
+    key: the columns that its rows are grouped by, if it returns them all.
+    unfollowed: names something else that it reads, whose changes no feed reports.
+    varying: names something by which it changes with the time alone.
+    """
+
+    tables: tuple[str, ...]
+    columns: tuple[ResultColumn, ...]
+    key: tuple[str, ...] = ()
+    unfollowed: str = ""
+    varying: str = ""
+
+
+class CapturedInput(NamedTuple):
+    """A table of a feed.
+
+    path: its name for DuckDB, in SQL.
+    """
+
+    path: str
+    table: CatalogTable
+
+
+class Translation(NamedTuple):
+    """A query in DuckDB's SQL.
+
+    kinds: for the full name of each table, the columns that it reads, each with the type in which
+        it wants the values; empty for their usual type.
+    parsers: for the numbers of some results, what converts their values.
+    """
+
+    query: str
+    kinds: Mapping[str, Mapping[str, str]]
+    parsers: Mapping[int, Callable[[Any], Any]] = {}
+
+
+class SourceAnswer(NamedTuple):
+    """The rows of a query, as the driver returns them."""
+
+    columns: tuple[ResultColumn, ...]
+    rows: Sequence[tuple[Any, ...]]
+
+
+class SourceSession(ABC):
+    """A connection with the settings that the database gives to any client. It changes nothing.
+
+    Its methods block. Within `explained`, they raise `SourceError` if the database refuses a query,
+    and `SourceUnavailable` if it does not answer.
+    """
+
+    connector: ClassVar[str]
+    title: str
+    """The name of the database's program."""
+
+    @abstractmethod
+    def __init__(self, address: str) -> None: ...
+
+    @abstractmethod
+    def outline(self, query: str) -> ViewOutline:
+        """Describe a query without running it."""
+
+    @abstractmethod
+    def catalog(self, tables: Sequence[str]) -> Catalog:
+        """Return a catalog as a connector of these tables would."""
+
+    @abstractmethod
+    def translate(self, query: str, inputs: Sequence[CapturedInput]) -> Translation:
+        """Raises `Unsupported`, which names what is not on the allow-list."""
+
+    @abstractmethod
+    def definitions(self, names: Sequence[str]) -> list[ViewDefinition]:
+        """Return existing views, and the materialized ones that they read, as plain ones."""
+
+    @abstractmethod
+    def begin(self, tables: Sequence[str]) -> frozenset[Hashable] | None:
+        """Begin a read-only transaction with one snapshot. Returns the `writers` whose commits it
+        may miss although the log has them; None if these are not known."""
+
+    def writers(self, tables: Sequence[str]) -> frozenset[Hashable] | None:
+        """Return the open transactions that have written to these tables."""
+        return frozenset()
+
+    @abstractmethod
+    def begin_at_cutoff(self, tables: Sequence[str]) -> Cutoff:
+        """As `begin`, and return the snapshot's place in the log."""
+
+    @abstractmethod
+    def answer(self, query: str) -> SourceAnswer:
+        """Run a query in the open transaction, which stays usable if the query fails."""
+
+    @abstractmethod
+    def version(self) -> Hashable:
+        """Return a value that changes with each commit of another session."""
+
+    @abstractmethod
+    def interrupt(self) -> None:
+        """Cancel the running query. Another thread calls this."""
+
+    @abstractmethod
+    def close(self) -> None: ...
+
+    @staticmethod
+    @abstractmethod
+    def explanation(error: Exception) -> AegisError | None:
+        """Return the error to raise in the place of the driver's; None for any other."""
+
+    @classmethod
+    @contextmanager
+    def explained(cls) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            if (explanation := cls.explanation(error)) is None:
+                raise
+            raise explanation from error

@@ -1,0 +1,173 @@
+"""Decides how a view in its source's dialect is kept: by a translation, or by the source."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from aegis_cluster.databases.address import Address
+from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
+from aegis_cluster.stream.views.database import ViewError, bound
+from aegis_cluster.stream.views.dialects.macros import expanded_size
+from aegis_cluster.stream.views.dialects.session import CapturedInput, ResultColumn, SourceSession
+from aegis_cluster.stream.views.inputs import TableInput
+from aegis_cluster.stream.views.statements import view_of
+from aegis_cluster.stream.views.syntax import Unsupported, quoted
+from aegis_cluster.stream.views.values import Incoming
+
+if TYPE_CHECKING:
+    from aegis_cluster.schemas.catalog import Catalog, CatalogTable
+    from aegis_cluster.stream.tables.specs import View
+    from aegis_cluster.stream.views.definitions import ViewDefinition
+    from aegis_cluster.stream.views.dialects.session import Translation, ViewOutline
+
+WORDS_MAX: Final = 40_000
+"""DuckDB would take too long to plan each change of a larger translation."""
+_OF_MYSQL: Final = re.compile(r"(mysql|mariadb)://")
+
+
+def session_class(address: str) -> type[SourceSession]:
+    """Raises `ConfigError`. Each database needs another library."""
+    if _OF_MYSQL.match(address):
+        from aegis_cluster.stream.views.dialects.mysql.session import MySQLSession
+
+        return MySQLSession
+    if (known := Address.of(address)) is None:
+        raise ConfigError(
+            "A view's source is sqlite:PATH, postgresql://… or mysql://….", key="source"
+        )
+    if known.is_postgres:
+        from aegis_cluster.stream.views.dialects.postgres.session import PostgresSession
+
+        return PostgresSession
+    from aegis_cluster.stream.views.dialects.sqlite.session import SQLiteSession
+
+    return SQLiteSession
+
+
+@contextmanager
+def session_at(address: str) -> Iterator[SourceSession]:
+    """Connect to a database. Raises `SourceError`, `SourceUnavailable`, also from the block."""
+    kind = session_class(address)
+    with kind.explained(), closing(kind(address)) as session:
+        yield session
+
+
+class ViewPlan(NamedTuple):
+    """How a view is kept while its tables stay as they are.
+
+    way: that in words.
+    view: its translation; None if the source computes it.
+    inputs: what the translation reads of each source.
+    is_provisional: the source has not answered, so it is to be asked again.
+    """
+
+    way: str
+    columns: Sequence[ResultColumn]
+    view: View | None = None
+    inputs: Sequence[TableInput] = ()
+    is_provisional: bool = False
+
+
+class SourceQuery:
+    """The query of a view, which its source can run as it is.
+
+    definition: that of the view, for later ones that read it.
+    objection: why its translation is not to be used, if a verification has found a reason.
+    """
+
+    def __init__(self, address: str, text: str, definition: ViewDefinition) -> None:
+        self.address = address
+        self.text = text
+        self.definition = definition
+        self.objection = ""
+        with session_at(address) as session:
+            self.title = session.title
+            self.outline: ViewOutline = session.outline(text)
+        self._known: tuple[object, ViewPlan] | None = None
+
+    def plan(self, view: View, catalogs: Mapping[str, Catalog]) -> ViewPlan:
+        """Ask the source, unless the tables are those of the last call. Raises `ViewError`."""
+        catalog = catalogs[view.feeds[0]]
+        found = [catalog.named(source.table)[:1] for source in view.sources]
+        tables = [table for some in found for table in some]
+        if self._known is None or self._known[0] != (tables, self.objection):
+            try:
+                with session_at(self.address) as session:
+                    plan = self._plan(session, view, catalog.connector, tables)
+            except SourceUnavailable:
+                way = f"it is checked once {self.title} answers"
+                return ViewPlan(way, self.outline.columns, is_provisional=True)
+            except SourceError as error:
+                raise ViewError(str(error).rstrip(".")) from error
+            self._known = (tables, self.objection), plan
+        return self._known[1]
+
+    def _plan(
+        self, session: SourceSession, view: View, connector: str, tables: Sequence[CatalogTable]
+    ) -> ViewPlan:
+        outline = session.outline(self.text)
+        if lost := [name for name in view.key if name not in [c.name for c in outline.columns]]:
+            raise ViewError(f"It has no column {lost[0]!r} for its key any more")
+        if others := sorted({*outline.tables} - {*self.outline.tables}):
+            raise ViewError(f"It now also reads {others[0]}; start it again")
+        computed = f"computed by {self.title}"
+        if outline.unfollowed:
+            way = f"{computed} at any change of the database, because of {outline.unfollowed}"
+            return ViewPlan(way, outline.columns)
+        try:
+            if self.objection or not outline.tables or len(tables) < len(view.sources):
+                raise Unsupported(self.objection or "its lack of captured tables")
+            paths = (".".join(map(quoted, source.path)) for source in view.sources)
+            translation = session.translate(self.text, [*map(CapturedInput, paths, tables)])
+            return _translated(view, translation, connector, tables, outline.columns)
+        except Unsupported as error:
+            reason = str(error)
+        except RecursionError:
+            reason = "its deep nesting"
+        return ViewPlan(f"{computed}, because of {reason}", outline.columns)
+
+
+def _translated(
+    view: View,
+    translation: Translation,
+    connector: str,
+    tables: Sequence[CatalogTable],
+    columns: Sequence[ResultColumn],
+) -> ViewPlan:
+    """Raises `Unsupported` unless DuckDB takes a translation."""
+    inputs = [
+        _input(connector, table, translation.kinds.get(table.full_name, {})) for table in tables
+    ]
+    if expanded_size(translation.query) > WORDS_MAX:
+        raise Unsupported("the size of its expressions")
+    read = ([column.name for column in each.columns] for each in inputs)
+    for names in ([column.name for column in columns], *read):
+        if len({*map(str.lower, names)}) < len(names):
+            raise Unsupported("names that differ only in their case")
+    try:
+        name = view.queries[-1][0]
+        spec = view_of(name, translation.query, {}, key=view.key, refresh_ms=view.refresh_ms)
+        spec = replace(spec, sources=view.sources, parsers=tuple(translation.parsers.items()))
+        results, way = bound(spec, tuple(each.columns for each in inputs))
+    except (ConfigError, ViewError) as error:
+        raise Unsupported(f"what DuckDB says of its translation ({error})") from error
+    typed = [
+        column._replace(declared=column.declared or result.declared)
+        for column, result in zip(columns, results, strict=True)
+    ]
+    return ViewPlan(way, typed, spec, inputs)
+
+
+def _input(connector: str, table: CatalogTable, kinds: Mapping[str, str]) -> TableInput:
+    columns = tuple(
+        Incoming(column.name, kinds[column.name])
+        if kinds[column.name]
+        else Incoming.of(connector, column)
+        for column in table.columns
+        if column.name in kinds
+    )
+    return TableInput(columns or (Incoming("", "BIGINT"),))

@@ -1,0 +1,1 @@
+"""Translates SQLite's queries, for columns whose values have the type that they declare."""

@@ -1,0 +1,170 @@
+"""Asks a SQLite file about queries, and for their answers."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Hashable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.cdc.sqlite.description import described
+from aegis_cluster.cdc.sqlite.file import BUSY_S, CANDIDATE
+from aegis_cluster.cdc.sqlite.schema import LOG, describe, user_tables
+from aegis_cluster.cdc.sqlite.table_rows import text_of
+from aegis_cluster.cdc.verify.holds import Cutoff
+from aegis_cluster.databases.errors import is_unavailable
+from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
+from aegis_cluster.schemas.catalog import SQLITE, Catalog
+from aegis_cluster.stream.views.definitions import ViewDefinition, with_views
+from aegis_cluster.stream.views.dialects.parsed.queries import ParsedTranslation
+from aegis_cluster.stream.views.dialects.parsed.trees import key_names
+from aegis_cluster.stream.views.dialects.session import (
+    ResultColumn,
+    SourceAnswer,
+    SourceSession,
+    Translation,
+    ViewOutline,
+)
+from aegis_cluster.stream.views.dialects.sqlite.meanings import SQLiteMeanings, whole_if_possible
+from aegis_cluster.stream.views.files import definitions_in
+from aegis_cluster.stream.views.lexemes import lexemes_in
+from aegis_cluster.stream.views.syntax import Unsupported, quoted
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.views.dialects.session import CapturedInput
+
+_VARYING: Final = ("random", "randomblob", "current_date", "current_time", "current_timestamp")
+_OF_TIMES: Final = ("date", "time", "datetime", "julianday", "unixepoch")
+"""Without an argument, they read the clock."""
+
+
+class SQLiteSession(SourceSession):
+    """See `SourceSession`."""
+
+    connector = SQLITE
+    title = "SQLite"
+
+    def __init__(self, address: str) -> None:
+        path = Path(address.removeprefix("sqlite:")).expanduser()
+        if not path.is_file():
+            raise SourceError(f"There is no database at {path}")
+        self._connection = sqlite3.connect(
+            path, BUSY_S, isolation_level=None, check_same_thread=False
+        )
+        self._connection.text_factory = text_of
+        self._connection.execute("PRAGMA query_only = true")
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def interrupt(self) -> None:
+        with suppress(sqlite3.Error):
+            self._connection.interrupt()
+
+    @staticmethod
+    def explanation(error: Exception) -> AegisError | None:
+        if not isinstance(error, sqlite3.Error):
+            return None
+        return (SourceUnavailable if is_unavailable(error) else SourceError)(
+            f"SQLite says: {error}"
+        )
+
+    # ---- describing
+
+    def outline(self, query: str) -> ViewOutline:
+        columns = self._described(query)
+        tables = {name.lower(): name for name in user_tables(self._connection)}
+        read: set[str] = set()
+
+        def note(action: int, table: Any, *_: Any) -> int:
+            if action == sqlite3.SQLITE_READ:
+                read.add(table.lower())
+            return sqlite3.SQLITE_OK
+
+        self._connection.set_authorizer(note)
+        try:
+            self._connection.execute(f"EXPLAIN {query}").fetchall()
+        finally:
+            self._connection.set_authorizer(None)
+        whole = with_views(query, self._views(), SQLITE)
+        names = {lexeme.identifier.lower() for lexeme in lexemes_in(whole, SQLITE)}
+        # The authorizer is not asked about the columns of USING.
+        read |= tables.keys() & names if {"using", "natural"} & names else set()
+        listed = "SELECT lower(name) FROM pragma_table_list WHERE type <> 'view'"
+        others = read & {name for (name,) in self._connection.execute(listed)} - tables.keys()
+        others |= {name for name in read if name.startswith(("pragma_", "sqlite_"))}
+        return ViewOutline(
+            tuple(sorted(tables[name] for name in read & tables.keys())),
+            columns,
+            key_names(query, SQLITE, [column.name for column in columns]),
+            f"{min(others)}, which is no ordinary table" if others else "",
+            _varying(whole),
+        )
+
+    def _described(self, query: str) -> tuple[ResultColumn, ...]:
+        return self._answer(f"SELECT * FROM ({query}\n) LIMIT 0").columns
+
+    def _views(self) -> list[ViewDefinition]:
+        found = self._connection.execute("SELECT sql FROM sqlite_master WHERE type = 'view'")
+        return [view for (sql,) in found for view in definitions_in(sql, SQLITE)]
+
+    def definitions(self, names: Sequence[str]) -> list[ViewDefinition]:
+        views = {view.name.name.lower(): view for view in self._views()}
+        if missing := [name for name in names if name.lower() not in views]:
+            raise SourceError(f"SQLite has no view {missing[0]}")
+        return [views[name.lower()].as_materialized() for name in names]
+
+    def catalog(self, tables: Sequence[str]) -> Catalog:
+        wanted = {name.lower() for name in tables}
+        names = (name for name in user_tables(self._connection) if name.lower() in wanted)
+        return described(self._connection, [describe(self._connection, name) for name in names], {})
+
+    def translate(self, query: str, inputs: Sequence[CapturedInput]) -> Translation:
+        if self._connection.execute("PRAGMA encoding").fetchone() != ("UTF-8",):
+            raise Unsupported("the encoding UTF-16")
+        columns = self._described(query)
+        translation = ParsedTranslation(SQLiteMeanings(), inputs, "main")
+        select = translation.select(with_views(query, self._views(), SQLITE))
+        if len(select.terms) != len(columns):
+            raise Unsupported("a column that the feed lacks")
+        results = [
+            f"{t.sql} AS {quoted(c.name)}" for t, c in zip(select.terms, columns, strict=True)
+        ]
+        numbers = (at for at, term in enumerate(select.terms) if term.type == "number")
+        return Translation(
+            select.sql(results), translation.kinds, dict.fromkeys(numbers, whole_if_possible)
+        )
+
+    # ---- answering
+
+    def begin(self, tables: Sequence[str]) -> frozenset[Hashable]:
+        self._connection.execute("BEGIN")
+        self._connection.execute("SELECT count(*) FROM sqlite_master").fetchall()
+        return frozenset()
+
+    def begin_at_cutoff(self, tables: Sequence[str]) -> Cutoff:
+        self.begin(tables)
+        last = f"SELECT max(id) FROM {LOG} WHERE op <> '{CANDIDATE}'"
+        return Cutoff(offset=self._connection.execute(last).fetchone()[0] or 0)
+
+    def version(self) -> Hashable:
+        return int(self._connection.execute("PRAGMA data_version").fetchone()[0])
+
+    def answer(self, query: str) -> SourceAnswer:
+        return self._answer(f"SELECT * FROM ({query}\n)")
+
+    def _answer(self, query: str) -> SourceAnswer:
+        cursor = self._connection.execute(query)
+        columns = tuple(ResultColumn(name, "", "") for name, *_ in cursor.description)
+        return SourceAnswer(columns, cursor.fetchall())
+
+
+def _varying(query: str) -> str:
+    words = [each.word or each.text.lower() for each in lexemes_in(query, SQLITE)]
+    for at, word in enumerate(words):
+        is_bare = word in _OF_TIMES and words[at + 1 : at + 3] == ["(", ")"]
+        is_bare |= word == "strftime" and words[at + 3 : at + 4] == [")"]
+        if is_bare or word in (*_VARYING, "'now'", '"now"'):
+            return word
+    return ""

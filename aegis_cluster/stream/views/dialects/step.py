@@ -1,0 +1,152 @@
+"""Runs a view in its source's dialect: by its translation if it can, or else by the source."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.errors import UnsupportedPayload
+from aegis_cluster.stream.views.dialects.macros import guard_in
+from aegis_cluster.stream.views.dialects.recomputation import Recomputation, SourceOutcome
+from aegis_cluster.stream.views.failures import QueryFailed, ViewError
+from aegis_cluster.stream.views.step import ViewReading, ViewStep
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.views.database import Examples
+    from aegis_cluster.stream.views.dialects.answers import AnswerRows
+    from aegis_cluster.stream.views.dialects.source_query import SourceQuery
+
+LOG = logging.getLogger(__name__)
+FOLLOW_AGAIN_MS = 30_000
+"""A translation that has failed is tried again at the first change after this time."""
+WORK_PER_ATTEMPT: Final = 20
+"""After a slow attempt, it pauses for this many times as long."""
+
+
+class SourceViewStep(ViewStep):
+    """See `ViewStep`."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._query: SourceQuery = self._view.origin
+        self._recomputation: Recomputation | None = None
+        self._answer: AnswerRows | None = None
+        """The source's answer that it has stored."""
+        self._cause: ViewError | None = None
+        """The failure of its translation."""
+        self._follow_at_ms = 0
+        self._is_provisional = False
+        self._objection = self._query.objection
+
+    @property
+    def is_due(self) -> bool:
+        if self._objection != self._query.objection:
+            return True
+        if self._recomputation is None:
+            return super().is_due
+        return self.is_outdated or self._recomputation.has_outcome
+
+    @property
+    def is_computed(self) -> bool:
+        return self._recomputation is not None
+
+    @property
+    def current_ms(self) -> int | None:
+        if self._recomputation is None or not self._query.outline.unfollowed:
+            return None
+        return self._recomputation.current_ms
+
+    def stop_computing(self) -> None:
+        if self._recomputation is not None:
+            self._recomputation.close()
+            self._recomputation = None
+        self._answer = None
+
+    async def reading(self, examples: Examples) -> ViewReading:
+        self._objection = self._query.objection
+        catalogs = self.context.catalogs or {}
+        if self.node.name in self.context.refusals or self._view.feeds[0] not in catalogs:
+            return await super().reading(examples)
+        try:
+            plan = await self._views.in_thread(self._query.plan, self._view, catalogs)
+        except ViewError as error:
+            return ViewReading(None, problem=str(error))
+        self._is_provisional = plan.is_provisional
+        self._follow_at_ms = 0
+        self.is_outdated |= plan.view is None  # a migration may change no row
+        return ViewReading(plan.view, plan.inputs)
+
+    async def _settle(self) -> None:
+        has_answered = self._recomputation is not None and self._recomputation.has_outcome
+        if self._objection != self._query.objection or (self._is_provisional and has_answered):
+            self._views.rearrange()
+        await super()._settle()
+
+    async def _attempt(self) -> None:
+        if self._problem:
+            self.stop_computing()
+            self.served = self.requested
+            await super()._attempt()
+            return
+        has_news = self.is_outdated or self._recomputation is None
+        self.is_outdated = False
+        may_follow = self._failure is not None or self.context.now_ms() >= self._follow_at_ms
+        if has_news and self.plan is not None and may_follow and await self._follow():
+            return
+        if self._recomputation is None:
+            self._recomputation = Recomputation(self.node.name, self._query, self._view.refresh_ms)
+        if has_news:
+            self.requested += 1
+            self._recomputation.request(self.requested)
+        if outcome := self._recomputation.take():
+            await self._take_outcome(outcome)
+
+    async def _follow(self) -> bool:
+        """Try its translation. Returns whether that has given the result."""
+        begun_ms = self.context.now_ms()
+        if begun_ms < self._retry_at_ms and self._failure is not None:
+            return False
+        try:
+            await self._update()
+        except (ViewError, UnsupportedPayload) as error:
+            if self._cause is None:
+                text = "View %s is computed by %s for now. %s."
+                LOG.warning(text, self.node.name, self._query.title, guard_in(str(error)))
+            self._cause = error if isinstance(error, ViewError) else ViewError(str(error))
+            now_ms = self.context.now_ms()
+            self._follow_at_ms = now_ms + max(
+                FOLLOW_AGAIN_MS, WORK_PER_ATTEMPT * (now_ms - begun_ms)
+            )
+            return False
+        if self._cause is not None:
+            LOG.info("View %s is incremental again.", self.node.name)
+        self.stop_computing()
+        self.served = self.requested
+        self._cause = self._failure = None
+        return True
+
+    async def _take_outcome(self, outcome: SourceOutcome) -> None:
+        begun_ms = self.context.now_ms()
+        self.served = outcome.request
+        try:
+            if outcome.rows is None:
+                # Where the translation has failed too, it can name the row.
+                kind = QueryFailed if isinstance(self._cause, QueryFailed) else ViewError
+                raise kind(outcome.error, self._cause.rows if self._cause else None)
+            await self._store_rows(outcome.rows)
+        except (ViewError, UnsupportedPayload) as error:
+            await self._fail(error, begun_ms)
+            return
+        if self._failure is not None:
+            self._failure = None
+            LOG.info("View %s follows its sources again.", self.node.name)
+
+    async def _store_rows(self, rows: AnswerRows) -> None:
+        earlier = self._answer
+        self._answer = None
+        if earlier is None or earlier.header != rows.header:
+            await self._replace_rows(rows.pages, rows.header)
+        else:
+            pages = await self._views.in_thread(rows.changes_since, earlier, self._view.key)
+            await self._change_rows(pages.__iter__)
+        self._answer = rows

@@ -1,0 +1,151 @@
+"""Finds the rows in which two results differ, by their values and not by how these are written."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from contextlib import closing, suppress
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import duckdb
+import pyarrow as pa
+
+from aegis_cluster.cdc.values import exact_document
+from aegis_cluster.query.trees import SETTINGS
+from aegis_cluster.stream.views.dialects.answers import kinds_of, text_for, values_of
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.views.dialects.session import SourceAnswer
+
+TextRow = tuple[str | None, ...]
+_NUMBERS: Final = (
+    "DECIMAL",
+    "FLOAT",
+    "DOUBLE",
+    "TINYINT",
+    "SMALLINT",
+    "INTEGER",
+    "BIGINT",
+    "HUGEINT",
+)
+_TOLERANCES: Final = {"DOUBLE": 1e-9, "FLOAT": 1e-5}
+"""A sum of floats depends on the order of its rows."""
+
+
+class RowDifference(NamedTuple):
+    """The rows that a result lacks, and those that it has too many."""
+
+    missing: Sequence[TextRow] = ()
+    extra: Sequence[TextRow] = ()
+
+    def __bool__(self) -> bool:
+        return bool(self.missing or self.extra)
+
+
+class RowComparison:
+    """Compares rows in the types of one view.
+
+    kinds: DuckDB's type of each of its columns.
+    """
+
+    def __init__(self, kinds: Sequence[str]) -> None:
+        self._kinds = kinds
+        self._tolerances = [_TOLERANCES.get(kind, 0.0) for kind in kinds]
+
+    def rows_of(self, answer: SourceAnswer) -> list[TextRow]:
+        """Return the rows of a database, which has to have as many columns."""
+        kinds = kinds_of(answer)
+        for number, kind in enumerate(kinds):
+            self._tolerances[number] = max(self._tolerances[number], _TOLERANCES.get(kind, 0.0))
+        texts = (map(text_for, values_of(answer.columns, row), kinds) for row in answer.rows)
+        return self.normalized(map(tuple, texts))
+
+    def normalized(self, rows: Iterable[Sequence[str | None]]) -> list[TextRow]:
+        """Return rows in which equal values have the same text."""
+        if not (columns := [*zip(*rows, strict=True)]):
+            return []
+        with closing(duckdb.connect(config={**SETTINGS, "threads": 1})) as connection:
+            connection.execute("SET TimeZone = 'UTC'; SET enable_external_access = false")
+            pairs = zip(columns, self._kinds, strict=True)
+            return [*zip(*(_normalized(connection, *pair) for pair in pairs), strict=True)]
+
+    def difference(self, wanted: Iterable[TextRow], found: Iterable[TextRow]) -> RowDifference:
+        counts = Counter(wanted)
+        counts.subtract(found)
+        missing = sorted((+counts).elements(), key=self._order)
+        candidates: defaultdict[TextRow, list[TextRow]] = defaultdict(list)
+        for row in sorted((-counts).elements(), key=self._order, reverse=True):
+            candidates[self._exact_part(row)].append(row)
+        unmatched = [
+            row for row in missing if not self._take(row, candidates[self._exact_part(row)])
+        ]
+        extra = sorted((row for rows in candidates.values() for row in rows), key=self._order)
+        return RowDifference(unmatched, extra)
+
+    def _exact_part(self, row: TextRow) -> TextRow:
+        pairs = zip(row, self._tolerances, strict=True)
+        return tuple("" if tolerance and _is_number(text) else text for text, tolerance in pairs)
+
+    def _order(self, row: TextRow) -> list[tuple[float, str]]:
+        return [
+            (float(text or 0), "") if _is_number(text) else (math.inf, str(text)) for text in row
+        ]
+
+    def _take(self, row: TextRow, candidates: list[TextRow]) -> bool:
+        """Remove a row whose floats are close to this one's. The nearest ones are at the end."""
+        for number in reversed(range(max(0, len(candidates) - 100), len(candidates))):
+            if all(map(_is_close, row, candidates[number], self._tolerances)):
+                del candidates[number]
+                return True
+        return False
+
+
+def _is_number(text: str | None) -> bool:
+    try:
+        return math.isfinite(float(text or ""))
+    except ValueError:
+        return False
+
+
+def _is_close(first: str | None, second: str | None, tolerance: float) -> bool:
+    if first == second:
+        return True
+    return math.isclose(float(first or 0), float(second or 0), rel_tol=tolerance, abs_tol=tolerance)
+
+
+def _normalized(connection: Any, texts: Sequence[str | None], kind: str) -> Sequence[str | None]:
+    if kind == "VARCHAR":
+        return texts
+    if kind == "JSON":
+        return [text and _document(text) for text in texts]
+    if kind.removeprefix("U").startswith(_NUMBERS) and not kind.endswith("]"):
+        return [text and _number(text) for text in texts]
+    column = connection.from_arrow(pa.table({"x": pa.array(texts, pa.string())}))
+    cast = f"coalesce(TRY_CAST(x AS {connection.sqltype(kind)})::VARCHAR, x)"
+    return [text for (text,) in column.select(cast).fetchall()]
+
+
+def _number(text: str) -> str:
+    with suppress(ArithmeticError):
+        text = f"{Decimal(text):f}"
+        text = text.rstrip("0").removesuffix(".") if "." in text else text
+    return "0" if text == "-0" else text
+
+
+def _document(text: str) -> str:
+    def plain(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {name: plain(item) for name, item in value.items()}
+        if isinstance(value, list):
+            return [*map(plain, value)]
+        is_whole = isinstance(value, float | Decimal) and value == int(value)
+        return int(value) if is_whole else value
+
+    with suppress(ValueError, ArithmeticError):
+        return json.dumps(
+            plain(exact_document(text)), sort_keys=True, default=str, ensure_ascii=False
+        )
+    return text

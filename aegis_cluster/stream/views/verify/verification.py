@@ -1,0 +1,337 @@
+"""Compares views, and their tables in a target, with one snapshot of their source.
+
+A view that the source computes is of a later commit than its feed. So it can be compared only if
+nothing was committed meanwhile. A difference counts once a second attempt shows one too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import Iterator, Sequence
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+
+from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.cdc.engine import running_connector
+from aegis_cluster.cdc.verify.holds import HOLD_S, HoldReport
+from aegis_cluster.cdc.verify.probe import ProbeThread
+from aegis_cluster.cdc.verify.requests import (
+    AdvanceHold,
+    BeginHold,
+    ConnectorLink,
+    EndHold,
+    Unanswered,
+)
+from aegis_cluster.client.message import now_ms
+from aegis_cluster.errors import ProcessingFailed, RequestTimeout, SourceError, SourceUnavailable
+from aegis_cluster.host.loop_thread import in_thread_to_end
+from aegis_cluster.stream.views.dialects.source_query import session_class
+from aegis_cluster.stream.views.freshness import MaterializedView
+from aegis_cluster.stream.views.syntax import Unsupported, quoted
+from aegis_cluster.stream.views.verify import ties
+from aegis_cluster.stream.views.verify.comparison import RowComparison, RowDifference, TextRow
+from aegis_cluster.stream.views.verify.stored import PublishedRows
+from aegis_cluster.wire.view_topics import view_topic
+
+if TYPE_CHECKING:
+    from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.stream.views.dialects.session import SourceAnswer, SourceSession, ViewOutline
+
+ATTEMPTS_MAX: Final = 8
+CLOCK_WAIT_MS: Final = 60_000
+"""The longest wait for a view's next reading of the clock."""
+_LOOK_S: Final = 0.02
+
+
+class CheckedView(NamedTuple):
+    """A view to verify.
+
+    query: in the source's SQL, with all that it reads.
+    tables: its captured ones.
+    refresh_ms: how often it reads the clock.
+    is_steady: its result follows from these tables alone.
+    """
+
+    name: str
+    query: str
+    tables: Sequence[str]
+    refresh_ms: int | None = None
+    is_steady: bool = True
+
+    @classmethod
+    def of(cls, name: str, query: str, outline: ViewOutline, refresh_ms: int | None) -> CheckedView:
+        is_steady = not (outline.varying or outline.unfollowed)
+        return cls(name, query, outline.tables, refresh_ms if outline.varying else None, is_steady)
+
+
+@dataclass(frozen=True)
+class ViewVerdict:
+    """What a verification has found for one view.
+
+    rows: the number that the view has.
+    of_view: how it differs from the source's answer.
+    of_table: how its table in the target differs from the view.
+    note: what else there is to know; for `unknown`, the reason.
+    """
+
+    name: str
+    verdict: Literal["equal", "differs", "unknown"]
+    rows: int = 0
+    columns: Sequence[str] = ()
+    of_view: RowDifference = field(default_factory=RowDifference)
+    of_table: RowDifference = field(default_factory=RowDifference)
+    note: str = ""
+
+    @property
+    def _sides(self) -> dict[str, Sequence[TextRow]]:
+        return {
+            "only_in_source": self.of_view.missing,
+            "only_in_view": self.of_view.extra,
+            "missing_in_table": self.of_table.missing,
+            "only_in_table": self.of_table.extra,
+        }
+
+    def lines(self, rows_max: int) -> Iterator[str]:
+        """Yield its note, and some rows of each side that has any."""
+        yield from filter(None, [self.note])
+        for side, rows in self._sides.items():
+            words = side.replace("_in_", " in the ").capitalize()
+            for row in rows[:rows_max]:
+                pairs = zip(self.columns, row, strict=True)
+                values = (f"{name} = {'NULL' if v is None else repr(v[:200])}" for name, v in pairs)
+                yield f"{words}: {', '.join(values)}."
+            if len(rows) > rows_max:
+                yield f"{words}: {len(rows) - rows_max:,} more."
+
+    def as_data(self, rows_max: int) -> dict[str, Any]:
+        data = {"view": self.name, "verdict": self.verdict, "rows": self.rows, "note": self.note}
+        for side, rows in self._sides.items():
+            named = [dict(zip(self.columns, row, strict=True)) for row in rows[:rows_max]]
+            data[side] = {"count": len(rows), "rows": named}
+        return data
+
+
+class _Database:
+    """A session in a thread of its own."""
+
+    def __init__(self, address: str, opened: AsyncExitStack) -> None:
+        self.kind = session_class(address)
+        self._address = address
+        self._thread = ProbeThread("views", self.kind.explanation)
+        self._session: SourceSession | None = None
+        opened.push_async_callback(self.close)
+
+    async def call(self, method: str, *arguments: Any) -> Any:
+        def work() -> Any:
+            if self._session is None:
+                self._session = self.kind(self._address)
+                self._thread.opened.callback(self._session.close)
+            return getattr(self._session, method)(*arguments)
+
+        return await self._thread.run(work)
+
+    async def answer(self, query: str) -> SourceAnswer | SourceError:
+        try:
+            answer: SourceAnswer = await self.call("answer", query)
+        except SourceError as error:
+            return error
+        return answer
+
+    async def end(self) -> None:
+        """Disconnect, which lets the writers of a SQLite file without a WAL go on."""
+        await self._thread.run(self._thread.opened.close)
+        self._session = None
+
+    async def close(self) -> None:
+        if self._session is not None:
+            await asyncio.to_thread(self._session.interrupt)
+        await self._thread.aclose()
+
+
+class ViewVerification:
+    """Verifies views of one application and one feed.
+
+    source, target: addresses; without a target, no tables are compared.
+    wait_s: how long it waits for a view that is behind.
+    """
+
+    def __init__(
+        self,
+        engine: StreamingEngine,
+        application_id: str,
+        feed: str,
+        source: str,
+        target: str | None,
+        wait_s: float,
+    ) -> None:
+        self._engine = engine
+        self._application_id = application_id
+        self._feed = feed
+        self._source = source
+        self._target = target
+        self._wait_s = wait_s
+
+    async def verify(self, view: CheckedView) -> ViewVerdict:
+        """Raises `SourceError`, `SourceUnavailable`, `TopicNotFound`."""
+        stored = PublishedRows(self._engine, view_topic(self._application_id, view.name))
+        shown = MaterializedView(self._engine, f"{self._application_id}.{view.name}")
+        suspected: ViewVerdict | None = None
+        verdict = ViewVerdict(view.name, "unknown", note="Its feed could not be held at a commit.")
+        for _ in range(ATTEMPTS_MAX):
+            try:
+                await shown.wait(timeout=self._wait_s)
+                await stored.catch_up()
+                async with AsyncExitStack() as opened:
+                    found = await self._attempt(view, shown, stored, opened)
+            except (ProcessingFailed, RequestTimeout, Unanswered) as error:
+                return ViewVerdict(view.name, "unknown", note=str(error))
+            if found is None:
+                continue
+            verdict = found
+            if found.verdict != "differs":
+                return found
+            if suspected is not None:
+                return found if view.is_steady else _lasting(suspected, found)
+            suspected = found
+            if found.of_view and not await _next_tick(view):
+                return _lasting(ViewVerdict(view.name, "unknown"), found)
+        return replace(verdict, verdict="unknown")
+
+    async def _attempt(
+        self,
+        view: CheckedView,
+        shown: MaterializedView,
+        stored: PublishedRows,
+        opened: AsyncExitStack,
+    ) -> ViewVerdict | None:
+        """Returns None if it has not met one commit."""
+        source = _Database(self._source, opened)
+        target = _Database(self._target, opened) if self._target else None
+        connector = running_connector(self._engine, self._feed)
+        link = ConnectorLink(self._engine, self._feed, connector, None, self._wait_s)
+        hold = uuid.uuid4().hex
+        await source.call("version")  # it connects before the feed waits
+        await link.ask(BeginHold(hold))
+        async with AsyncExitStack() as running:
+            try:
+                cutoff = await source.call("begin_at_cutoff", view.tables)
+                (answering,) = await running.enter_async_context(meanwhile(_answer(source, view)))
+                await link.ask(AdvanceHold(hold, cutoff))
+                is_computed = await self._caught_up(shown)
+                await stored.catch_up()
+                if target is not None:
+                    await target.call("begin", ())
+                is_changed = await stored.catch_up()
+            finally:
+                report = HoldReport(*await link.ask(EndHold(hold)))
+            if (
+                is_computed is None
+                or (is_changed and target)
+                or not (report.is_exact or is_computed)
+            ):
+                return None
+            answer = await answering
+        columns, texts = stored.decoded()
+        names = [name for name, _ in columns]
+        comparison = RowComparison([kind for _, kind in columns])
+        rows = await in_thread_to_end(partial(comparison.normalized, texts))
+        verdict = ViewVerdict(view.name, "equal", len(rows), names)
+        if is_computed and not report.is_quiet:
+            verdict = replace(verdict, note="The source computes it, and was written to meanwhile.")
+        else:
+            verdict = await _against_source(verdict, view, answer, source, comparison, rows)
+        if target is not None:
+            verdict = await _against_table(verdict, target, comparison, rows)
+        return verdict
+
+    async def _caught_up(self, shown: MaterializedView) -> bool | None:
+        """Wait until a view shows all of its feed. Returns whether the source computes it, which is
+        not waited for; None if it takes too long."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(HOLD_S):
+                while True:
+                    fresh = await shown.freshness()
+                    if fresh.is_computed or not fresh.lag_records:
+                        return fresh.is_computed
+                    await asyncio.sleep(_LOOK_S)
+        return None
+
+
+async def _answer(source: _Database, view: CheckedView) -> SourceAnswer | Exception:
+    try:
+        answer = await source.answer(view.query)
+    except SourceUnavailable as error:
+        return error
+    if not ties.may_have_ties(view.query, source.kind.connector):
+        await source.end()
+    return answer
+
+
+async def _against_source(
+    verdict: ViewVerdict,
+    view: CheckedView,
+    answer: SourceAnswer | Exception,
+    source: _Database,
+    comparison: RowComparison,
+    rows: Sequence[TextRow],
+) -> ViewVerdict:
+    if isinstance(answer, Exception):
+        return replace(verdict, verdict="unknown", note=f"{answer}.")
+    if len(answer.columns) != len(verdict.columns):
+        note = f"The source's answer has {len(answer.columns)} columns."
+        return replace(verdict, verdict="differs", note=note)
+    difference = await in_thread_to_end(
+        lambda: comparison.difference(comparison.rows_of(answer), rows)
+    )
+    connector = source.kind.connector
+    if difference and ties.may_have_ties(view.query, connector):
+        try:
+            query = ties.shuffled(view.query, connector)
+            answers = partial(_shuffled_rows, source, query, comparison)
+            difference = await ties.beyond_ties(difference, comparison, answers)
+        except (Unsupported, SourceError):
+            note = "These rows may be ties. Give each ORDER BY a unique last term."
+            return replace(verdict, verdict="unknown", of_view=difference, note=note)
+        verdict = verdict if difference else replace(verdict, note="It has other rows among ties.")
+    return replace(verdict, verdict="differs", of_view=difference) if difference else verdict
+
+
+async def _shuffled_rows(source: _Database, query: str, comparison: RowComparison) -> list[TextRow]:
+    return await in_thread_to_end(partial(comparison.rows_of, await source.call("answer", query)))
+
+
+async def _against_table(
+    verdict: ViewVerdict, target: _Database, comparison: RowComparison, rows: Sequence[TextRow]
+) -> ViewVerdict:
+    table = quoted(verdict.name)
+    columns = ", ".join(f"{table}.{quoted(name)}" for name in verdict.columns)
+    answer = await target.answer(f"SELECT {columns} FROM {table}")
+    if isinstance(answer, SourceError):
+        return replace(verdict, verdict="differs", note=f"Its table cannot be read. {answer}.")
+    difference = await in_thread_to_end(
+        lambda: comparison.difference(rows, comparison.rows_of(answer))
+    )
+    return replace(verdict, verdict="differs", of_table=difference) if difference else verdict
+
+
+async def _next_tick(view: CheckedView) -> bool:
+    """Wait until a view has read the clock again. Returns False if that is too far away."""
+    if not view.refresh_ms:
+        return True
+    if (left_ms := view.refresh_ms - now_ms() % view.refresh_ms) > CLOCK_WAIT_MS:
+        return False
+    await asyncio.sleep(left_ms / 1000 + 2)
+    return True
+
+
+def _lasting(first: ViewVerdict, second: ViewVerdict) -> ViewVerdict:
+    """Judge a view that may differ for a moment, by whether it still has the same difference."""
+    if second.of_table or second.of_view == first.of_view:
+        return second
+    note = (
+        "It follows the clock, chance, or a table that is not captured, so it may just be behind."
+    )
+    return replace(second, verdict="unknown", note=note)

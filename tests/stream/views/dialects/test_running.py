@@ -1,0 +1,373 @@
+"""Views in their source's dialect, with a worker and a real database."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, closing
+from decimal import Decimal
+from random import Random
+
+import pytest
+
+from aegis_cluster import StreamingEngine
+from aegis_cluster.cdc import CDCEngine
+from aegis_cluster.cdc.configuration import source_at
+from aegis_cluster.cdc.verify.holds import Holds
+from aegis_cluster.errors import ConfigError, ProcessingFailed
+from aegis_cluster.stream import MaterializedView, StreamProcessor, TableSink
+from aegis_cluster.stream.views.dialects import recomputation, step
+from aegis_cluster.stream.views.dialects.source_query import session_at
+from aegis_cluster.stream.views.dialects.sqlite import meanings
+from aegis_cluster.stream.views.dialects.terms import Term
+from aegis_cluster.stream.views.verify import first_load
+from aegis_cluster.stream.views.verify.verification import CheckedView, ViewVerification
+from chaos.cdc.databases import connect, run
+from tests.needs import needs_postgres
+from tests.stream.views.dialects.judging import DATABASES, MARIADB, POSTGRES, answer_of
+from tests.waiting import PATIENCE_S
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+class RunningViews:
+    def __init__(self, engine, source, into, queries):
+        self.engine = engine
+        self.source = source
+        self.into = into
+        self.queries = queries
+
+    async def commit(self, *statements):
+        await asyncio.to_thread(run, self.source, *statements)
+
+    async def rows(self, name):
+        """Return those of a view's table, once it includes all commits."""
+        await MaterializedView(self.engine, name).wait(timeout=PATIENCE_S)
+        rows, columns = answer_of(self.into, f'SELECT * FROM "{name}"')
+        kept = [at for at, column in enumerate(columns) if column.name != "_row"]
+        return sorted(([row[at] for at in kept] for row in rows), key=repr)
+
+    async def check(self):
+        for name, query in self.queries.items():
+            assert await self.rows(name) == sorted(answer_of(self.source, query)[0], key=repr), name
+
+    async def is_computed(self, name):
+        await MaterializedView(self.engine, name).wait(timeout=PATIENCE_S)
+        return (await MaterializedView(self.engine, name).freshness()).is_computed
+
+    async def verify(self, name, query=None):
+        query = query or self.queries[name]
+        with session_at(self.source) as session:
+            view = CheckedView.of(name, query, session.outline(query), None)
+        return await ViewVerification(
+            self.engine, "app", "shop", self.source, self.into, PATIENCE_S
+        ).verify(view)
+
+
+@asynccontextmanager
+async def running(directory, source, queries, into=None, tables=None):
+    into = into or f"sqlite:{directory}/report.db"
+    app = StreamProcessor(None, "app")
+    for name, query in queries.items():
+        view = app.sql(query, name=name, feed="shop", dialect="source", source=source)
+        view.sink(TableSink(into, name))
+    async with (
+        StreamingEngine.open(directory / "data") as engine,
+        CDCEngine(engine, source_at(source, name="shop", tables=tables)),
+        await app.start(engine),
+    ):
+        yield RunningViews(engine, source, into, queries)
+
+
+async def until(is_true):
+    async with asyncio.timeout(PATIENCE_S):
+        while not is_true():  # noqa: ASYNC110 - another task logs it
+            await asyncio.sleep(0.05)
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch):
+    monkeypatch.setattr(recomputation, "LOOK_S", 0.05)
+
+
+@pytest.fixture
+def shop(new_database):
+    run(
+        address := new_database("sqlite"),
+        "CREATE TABLE orders (id INTEGER PRIMARY KEY, item TEXT, total INTEGER)",
+        "INSERT INTO orders VALUES (1, 'a', 7), (2, 'A', 2), (3, 'a', 8)",
+    )
+    return address
+
+
+def test_the_source_computes_what_is_not_allowed_and_only_the_difference_is_sent(shop, tmp_path):
+    queries = {
+        "halves": "SELECT item, sum(total) / 2 AS half FROM orders GROUP BY 1",
+        "labels": "SELECT item, printf('%03d', max(total)) AS label FROM orders GROUP BY 1",
+        "plain": "SELECT hex(item) AS code FROM orders",
+        "constant": "SELECT 7 / 2 AS n",
+    }
+
+    async def work():
+        async with running(tmp_path, shop, queries) as views:
+            await views.check()
+            assert [await views.is_computed(name) for name in queries] == [False, True, True, True]
+            await views.commit(
+                "UPDATE orders SET total = 9 WHERE id = 2", "DELETE FROM orders WHERE id = 1"
+            )
+            await views.check()
+            sent = await views.engine.sql('SELECT count(*) AS n FROM "app.labels.view"')
+            assert sent.to_pylist() == [{"n": 4}]  # its header, two rows, and one change
+            assert (await views.engine.sql("FROM constant")).to_pylist() == [{"n": 3}]
+
+    asyncio.run(work())
+
+
+def test_the_source_steps_in_while_a_value_is_in_doubt(shop, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(step, "FOLLOW_AGAIN_MS", 0)
+    monkeypatch.setattr(step, "WORK_PER_ATTEMPT", 0)
+
+    async def work():
+        async with running(tmp_path, shop, {"v": "SELECT sum(total) AS n FROM orders"}) as views:
+            await views.commit("INSERT INTO orders VALUES (4, 'b', '1.5 kg')")
+            assert (await views.rows("v"), await views.is_computed("v")) == ([[18.5]], True)
+            await views.commit("UPDATE orders SET total = 3 WHERE id = 4")
+            assert (await views.rows("v"), await views.is_computed("v")) == ([[20]], False)
+
+    asyncio.run(work())
+    assert "View v is computed by SQLite for now" in caplog.text
+
+
+def test_a_view_pauses_for_four_times_as_long_as_its_query_took(shop, monkeypatch):
+    clock = iter(range(0, 100, 3))
+    monkeypatch.setattr(recomputation, "system", type("System", (), {"monotonic": clock.__next__}))
+    app = StreamProcessor(None, "app")
+    app.sql("SELECT hex(item) FROM orders", name="v", dialect="source", source=shop)
+    pauses = []
+    with closing(recomputation.Recomputation("v", app.builder.nodes[-1].spec.origin, None)) as work:
+        monkeypatch.setattr(work._closed, "wait", pauses.append)
+        work.request(1)
+        asyncio.run(until(lambda: pauses))
+        assert (work.take().request, pauses) == (1, [12])
+
+
+@needs_postgres()
+def test_names_types_and_values_are_those_of_postgres(new_database, tmp_path):
+    source = new_database("postgres")
+    into = new_database("postgres")
+    run(
+        source,
+        "CREATE TABLE t (id int PRIMARY KEY, n numeric, m numeric(8, 2), s varchar(9), c char(3),"
+        " r real, j jsonb, a int[], i interval, u uuid, b bytea, d date, z timestamptz)",
+        "INSERT INTO t VALUES (1, 1.50, 10.05, 'x', 'y', 0.1, '{\"k\": 1.10}', '{1,NULL}',"
+        " '1 mon -1 hour',"
+        " gen_random_uuid(), '\\x00ff', '0044-03-15 BC', now()),"
+        " (2, 2, 10.10, '', '', 0, '\"s\"', '{}',"
+        " '0', NULL, '', 'infinity', NULL)",
+    )
+    queries = {
+        "copied": "SELECT *, j ->> 'k' AS K FROM t",
+        "means": "SELECT avg(m) AS Mean, sum(n), count(*)::int AS rows FROM t",
+        "computed": "SELECT *, inet '10.0.0.1', int4range(0, id), to_json(s) AS doc,"
+        " ARRAY[j] AS docs,"
+        " ARRAY[[1], [id]] AS nested, ARRAY[n] AS ns, point(1, 2), B'01' AS bits FROM t",
+    }
+    described = (
+        "SELECT attname, format_type(atttypid, atttypmod) FROM pg_attribute"
+        " WHERE attrelid = '{}'::regclass AND attnum > 0 AND attname <> '_row' ORDER BY attnum"
+    )
+
+    async def work():
+        async with running(tmp_path, source, queries, into) as views:
+            await views.check()
+            assert [await views.is_computed(name) for name in queries] == [False, False, True]
+            for name, query in queries.items():
+                run(source, f"CREATE VIEW {name} AS {query}")
+                assert (
+                    answer_of(into, described.format(name))[0]
+                    == answer_of(source, described.format(name))[0]
+                )
+                run(source, f"DROP VIEW {name}")
+                assert (await views.verify(name)).verdict == "equal"
+                assert len(await views.engine.sql(f"FROM {name}")) == len(await views.rows(name))
+            mean = (await views.engine.sql("SELECT mean FROM means")).to_pylist()
+            assert mean == [{"mean": Decimal("10.075")}]
+            await views.commit(
+                "ALTER TABLE t ALTER s TYPE varchar(20)", "UPDATE t SET s = repeat('x', 20)"
+            )
+            await views.check()
+            assert ["s", "character varying(20)"] in answer_of(into, described.format("copied"))[0]
+
+    asyncio.run(work())
+
+
+@needs_postgres()
+def test_what_no_feed_reports_is_followed_too_and_a_failure_names_its_row(new_database, tmp_path):
+    run(
+        source := new_database("postgres"),
+        "CREATE TABLE t (id int PRIMARY KEY, n text); INSERT INTO t VALUES (1, '2')",
+        "CREATE TABLE log (n int)",
+        "CREATE FUNCTION logged() RETURNS bigint STABLE LANGUAGE plpgsql AS"
+        " 'BEGIN RETURN (SELECT count(*) FROM log); END'",
+    )
+    queries = {
+        "keyless": "SELECT sum(n) FROM log",
+        "called": "SELECT id, logged() FROM t",
+        "numbers": "SELECT sum(n::int) FROM t",
+    }
+
+    async def work():
+        async with running(tmp_path, source, queries, tables=["t"]) as views:
+            await views.check()
+            await views.commit("INSERT INTO log VALUES (5)")
+            await views.check()
+            await views.commit("INSERT INTO t VALUES (4711, '')")
+            with pytest.raises(ProcessingFailed, match=r"invalid input syntax.*id = 4711"):
+                await views.rows("numbers")
+            await views.commit("UPDATE t SET n = '3' WHERE id = 4711")
+            await views.check()
+
+    asyncio.run(work())
+
+
+@pytest.mark.parametrize("kind", [POSTGRES, MARIADB])
+def test_a_new_member_of_an_enum_takes_its_place_in_the_order(new_database, kind, tmp_path):
+    source = new_database(kind)
+    is_postgres = kind == "postgres"
+    declared = "level" if is_postgres else "enum('low', 'high')"
+    run(
+        source,
+        *["CREATE TYPE level AS ENUM ('low', 'high')"] * is_postgres,
+        f"CREATE TABLE t (id int PRIMARY KEY, p {declared})",
+        "INSERT INTO t VALUES (1, 'low'), (2, 'high')",
+    )
+
+    async def work():
+        async with running(
+            tmp_path, source, {"v": "SELECT id FROM t ORDER BY p DESC LIMIT 1"}
+        ) as views:
+            assert await views.rows("v") == [[2]]
+            alter = (
+                "TYPE level ADD VALUE 'all'"
+                if is_postgres
+                else "TABLE t MODIFY p enum('low', 'high', 'all')"
+            )
+            await views.commit(f"ALTER {alter}", "INSERT INTO t VALUES (3, 'all')")
+            assert (await views.rows("v"), await views.is_computed("v")) == ([[3]], False)
+
+    asyncio.run(work())
+
+
+# ---- verifying
+
+
+def write(source, stop, seed):
+    rng = Random(seed)
+    with closing(connect(source)) as connection, closing(connection.cursor()) as cursor:
+        while not stop.wait(0.002):
+            cursor.execute(f"UPDATE t SET n = n + 1, x = x + 0.1 WHERE id = {rng.randrange(20)}")
+
+
+def verify_while_writing(source, directory):
+    run(
+        source,
+        "CREATE TABLE t (id integer PRIMARY KEY, n integer, x double precision)",
+        f"INSERT INTO t VALUES {', '.join(f'({n}, 0, 0.{n}1)' for n in range(20))}",
+    )
+    query = "SELECT id % 2 AS k, sum(n) AS n, sum(x) AS x FROM t GROUP BY 1"
+    stop = threading.Event()
+
+    async def work():
+        async with running(directory, source, {"v": query}) as views:
+            return await views.verify("v"), await views.verify(
+                "v", query.replace("sum(n)", "sum(n) + 1")
+            )
+
+    with ThreadPoolExecutor() as threads:
+        writers = [threads.submit(write, source, stop, seed) for seed in range(2)]
+        try:
+            return asyncio.run(work())
+        finally:
+            stop.set()
+            for writer in writers:
+                writer.result()
+
+
+@pytest.mark.parametrize("kind", DATABASES)
+def test_a_verification_meets_the_sources_commit_while_it_is_written_to(
+    new_database, kind, tmp_path
+):
+    right, wrong = verify_while_writing(new_database(kind), tmp_path)
+    assert (right.verdict, right.rows, right.note) == ("equal", 2, "")
+    assert wrong.verdict == "differs"
+    for ours, theirs in zip(wrong.of_view.extra, wrong.of_view.missing, strict=True):
+        assert int(theirs[1]) == int(ours[1]) + 1
+
+
+@pytest.mark.release
+def test_without_its_cutoff_it_would_not(new_database, tmp_path, monkeypatch):
+    monkeypatch.setattr(Holds, "_are_later", lambda _, changes, cutoff: [True] * len(changes))
+    assert verify_while_writing(new_database("sqlite"), tmp_path)[0].verdict == "differs"
+
+
+def test_ties_raise_no_alarm_but_a_changed_table_does(shop, tmp_path):
+    top = "SELECT id, total FROM orders ORDER BY {} LIMIT 1"
+    run(shop, "UPDATE orders SET total = 8 WHERE id = 1")
+
+    async def work():
+        async with running(tmp_path, shop, {"v": top.format("total DESC, id DESC")}) as views:
+            tied = await views.verify("v", top.format("total DESC"))
+            assert (tied.verdict, tied.note) == ("equal", "It has other rows among ties.")
+            assert (await views.verify("v", top.format("total DESC, id"))).verdict == "differs"
+            run(views.into, "UPDATE v SET total = 1")
+            assert [*(await views.verify("v")).lines(5)] == [
+                "Missing in the table: id = '3', total = '8'.",
+                "Only in the table: id = '3', total = '1'.",
+            ]
+
+    asyncio.run(work())
+
+
+def test_a_wrong_translation_is_found_at_the_first_load(shop, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(first_load, "LOOK_S", 0.05)
+    monkeypatch.setattr(meanings, "_negated", lambda term: Term(term.sql, term.type))
+    caplog.set_level(logging.INFO)
+    queries = {
+        "right": "SELECT sum(total) AS n FROM orders",
+        "wrong": "SELECT -sum(total) AS n FROM orders",
+    }
+
+    async def work():
+        async with running(tmp_path, shop, queries) as views:
+            await until(lambda: "Only in the source: n = '-17'" in caplog.text)
+            assert "View right equals the answer of SQLite" in caplog.text
+            await until(lambda: answer_of(views.into, "SELECT n FROM wrong")[0] == [[-17]])
+
+    asyncio.run(work())
+
+
+# ---- mistakes
+
+
+@pytest.mark.parametrize(
+    ("query", "options", "words"),
+    [
+        ("SELECT nothing_here FROM orders", {}, "View v is wrong. SQLite says: no such column"),
+        ("DELETE FROM orders", {}, "View v is wrong"),
+        ("SELECT 1; DELETE FROM orders", {}, "Give one query"),
+        ("SELECT id FROM orders", {"key": "ib"}, "no column 'ib' for its key"),
+        ("SELECT id FROM orders", {"source": None}, "needs the address of its database"),
+        ("SELECT id FROM orders", {"source": "sqlite:missing.db"}, "There is no database"),
+        ("SELECT id FROM orders", {"dialect": "postgres"}, '"source" or "duckdb"'),
+        ("SELECT id FROM orders", {"dialect": None}, 'needs dialect="source"'),
+        ("SELECT id FROM other", {}, "another dialect"),
+    ],
+)
+def test_a_mistake_is_refused_at_once(shop, query, options, words):
+    app = StreamProcessor(None, "app")
+    app.sql("FROM shop.orders", name="other")
+    with pytest.raises(ConfigError, match=words):
+        app.sql(query, name="v", **{"dialect": "source", "source": shop, **options})
+    assert len(answer_of(shop, "SELECT * FROM orders")[0]) == 3
