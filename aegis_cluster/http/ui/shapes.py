@@ -383,6 +383,42 @@ class Reset(Struct, forbid_unknown_fields=True):
     moves: Annotated[list[OffsetMove], Meta(min_length=1, max_length=GROUP_COMMIT_POSITIONS_MAX)]
 
 
+class ShownCommit(Struct):
+    """The last transaction of a captured database that a view shows."""
+
+    feed: str
+    lsn: str
+    timestamp: datetime
+
+
+class SqlViewRow(Struct):
+    """How fresh a materialized view is. `error`: why it keeps an earlier result."""
+
+    name: str
+    is_loaded: bool | None = None
+    lag_seconds: float | None = None
+    lag_records: int | None = None
+    error: str | None = None
+    commits: list[ShownCommit] = []
+    unknown: str | None = None
+
+
+class SqlViews(Struct):
+    """A page of `total` materialized views."""
+
+    total: int
+    views: list[SqlViewRow]
+
+
+class SqlView(Struct):
+    """A materialized view. `query` is null until a worker of release 0.6 has run it."""
+
+    status: SqlViewRow
+    application: str
+    name: str
+    query: str | None
+
+
 class Feed(Struct):
     """A change feed. `status` and `skipped` are as in `aegis cdc status --json`, and need the right
     `read` on its control topic."""

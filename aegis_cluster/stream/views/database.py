@@ -27,7 +27,7 @@ from aegis_cluster.stream.views.failures import ViewError as ViewError
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.query_plan import PlanState, QueryPlan
 from aegis_cluster.stream.views.relations import GROUP_ROWS, Relation, Tables
-from aegis_cluster.stream.views.sources import SharedTable, TableState
+from aegis_cluster.stream.views.sources import ArrowSlot, SharedTable, TableState
 from aegis_cluster.stream.views.values import Incoming, Outgoing, literal
 
 if TYPE_CHECKING:
@@ -41,6 +41,8 @@ LISTED_KEYS: Final = 500
 """Up to so many keys of a join skip row groups one by one, and more only by their range."""
 _SLOW_OPTIMIZERS: Final = "statistics_propagation,compressed_materialization,common_subplan"
 """They take a quarter of the time of a small change."""
+_FREED_BYTES_KEPT: Final = "32MiB"
+"""DuckDB gives larger amounts back to the system, so that a sort leaves no peak behind."""
 _WRITER: Final = f"aegis-cluster {versions.PROGRAM}, DuckDB {duckdb.__version__}"
 _BY_PATH: Final[WeakValueDictionary[Path, ViewDatabase]] = WeakValueDictionary()
 """A process can open a file only once. Since a worker locks its folder, an earlier database of the
@@ -143,8 +145,10 @@ class ViewDatabase:
             f"SET dynamic_or_filter_threshold = {LISTED_KEYS}; SET TimeZone = 'UTC';"
             f" SET disabled_optimizers = '{_SLOW_OPTIMIZERS}'; SET enable_progress_bar = false;"
             " SET enable_external_access = false;"
+            f" SET allocator_bulk_deallocation_flush_threshold = '{_FREED_BYTES_KEPT}';"
             f" CREATE TEMPORARY SEQUENCE ids START {self._saved.next_id}"
         )
+        self._slot = ArrowSlot(self._connection)
         self._forget_state()
 
     @property
@@ -177,7 +181,8 @@ class ViewDatabase:
         if prefix not in self._tables:
             with explained():
                 tables = Tables(self._connection, prefix)
-                self._tables[prefix] = SharedTable(tables, given, self._saved.tables.get(prefix))
+                state = self._saved.tables.get(prefix)
+                self._tables[prefix] = SharedTable(tables, self._slot, given, state)
         self._tables[prefix].input = given
         return self._tables[prefix]
 
@@ -201,7 +206,7 @@ class ViewDatabase:
         self._plans = {name: it for name, it in self._plans.items() if it in plans}
         self._saved = _Saved()
         with explained():
-            self._own.drop_all(but=["saved", *self._tables, *self._plans])
+            self._own.drop_all(but=["saved", ArrowSlot.NAME, *self._tables, *self._plans])
 
     # ---- its file
 

@@ -14,7 +14,14 @@ from aegis_cluster.errors import ProcessingFailed, RequestTimeout, SourceUnavail
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.runtime.reading import last_values, read_some, stored_offsets
-from aegis_cluster.stream.runtime.shown import Shown, decoded, key_of_task, key_of_view
+from aegis_cluster.stream.runtime.shown import (
+    Shown,
+    decoded,
+    key_of_query,
+    key_of_task,
+    key_of_view,
+)
+from aegis_cluster.stream.topology import Topology
 from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.view_topics import find_view, view_in
 
@@ -52,6 +59,7 @@ class Freshness:
     is_loaded: False until it has shown a whole result of its present query.
     error: why it has failed and keeps an earlier result, with the row if that is known; empty if it
         has not failed.
+    is_computed: whether its source computes it now, instead of DuckDB.
     """
 
     commits: Mapping[str, SourceCommit]
@@ -59,6 +67,7 @@ class Freshness:
     lag_records: int
     is_loaded: bool
     error: str = ""
+    is_computed: bool = False
 
 
 class _Place(NamedTuple):
@@ -97,6 +106,7 @@ class MaterializedView:
         lags = [0.0]
         lag_records = 0
         error = ""
+        is_computed = False
         is_loaded = bool(topics)
         for topic in topics:
             logs = await self._logs(topic)
@@ -104,6 +114,7 @@ class MaterializedView:
             is_loaded &= shown.keys() == logs.keys()
             is_loaded &= all(it.generation >= place.rebuilt for it in shown.values())
             error = max([error, *(it.error for it in shown.values())])
+            is_computed |= any(each.is_computed for each in shown.values())
             for partition in logs:
                 offset = shown[partition].offset if partition in shown else 0
                 count, age_s = await self._backlog(partition, offset)
@@ -113,7 +124,7 @@ class MaterializedView:
                 commits[topic] = _commit_of(max(found, key=lambda commit: commit[:2]))
             if self._is_feed(topic):
                 lags.append(await _connector_lag(self._engine, topic))
-        return Freshness(commits, max(lags), lag_records, is_loaded, error)
+        return Freshness(commits, max(lags), lag_records, is_loaded, error, is_computed)
 
     async def wait(self, *, timeout: Timeout = None) -> None:
         """Wait until the view and its table sinks include all that was committed to its databases
@@ -141,6 +152,7 @@ class MaterializedView:
 
         awaited: gets what it waits for, in words.
         """
+        begun_ms = now_ms()
         place = await self._place()
         start = Offset.at((await stored_offsets(self._engine, place.partition)).stop)
         async with self._engine.subscribe(place.partition.topic, start=start) as news:
@@ -152,7 +164,7 @@ class MaterializedView:
                 ends = await self._ends(topic, seconds)
                 awaited.append(f"the worker that reads {topic}")
                 shown = await self._shown(place, logs)
-                await _until_shown(news, logs, ends, shown, place)
+                await _until_shown(news, logs, ends, shown, place, begun_ms)
 
     async def _ends(self, topic: str, seconds: float) -> dict[TopicPartition, int]:
         """Return the offsets before which a topic has all that is committed now."""
@@ -171,10 +183,7 @@ class MaterializedView:
     # ---- what the workers have published
 
     async def _place(self) -> _Place:
-        topic = find_view(await self._engine.list_topics(), self.name)
-        if topic is None or (view := view_in(topic)) is None:
-            raise TopicNotFound(f"There is no view {self.name!r}, or this user may not see it.")
-        application_id, name = view
+        application_id, name = await _named(self._engine, self.name)
         app = Application(self._engine, application_id)
         deployment = await app.deployment()
         return _Place(TopicPartition(app.names.shown_topic, 0), name, deployment.rebuilt)
@@ -214,18 +223,47 @@ class MaterializedView:
         return len(left), max(0, now_ms() - (since_ms or 0)) / 1000
 
 
+async def view_names(engine: StreamingEngine) -> list[str]:
+    """Return all views that the user may see, as `APPLICATION.NAME`."""
+    topics = await engine.list_topics()
+    # Any topic may have a name like `web.page.view`.
+    found = [it for it in map(view_in, topics) if it and Topology(it[0], ()).shown_topic in topics]
+    return sorted(map(".".join, found))
+
+
+async def definition_of(engine: StreamingEngine, name: str) -> tuple[str, str, str | None]:
+    """Return a view's application, its own name, and its query once a worker has published that."""
+    application_id, bare_name = await _named(engine, name)
+    key = key_of_query(bare_name).encode()
+    shown = TopicPartition(Topology(application_id, ()).shown_topic, 0)
+    found = await last_values(engine, shown, [key])
+    return application_id, bare_name, msgspec.json.decode(found.get(key, b"null"), type=str | None)
+
+
+async def _named(engine: StreamingEngine, name: str) -> tuple[str, str]:
+    topic = find_view(await engine.list_topics(), name)
+    if topic is None or (view := view_in(topic)) is None:
+        raise TopicNotFound(f"There is no view {name!r}, or this user may not see it.")
+    return view
+
+
 async def _until_shown(
     news: Subscriber,
     logs: Mapping[TopicPartition, int],
     ends: Mapping[TopicPartition, int],
     shown: dict[TopicPartition, Shown],
     place: _Place,
+    begun_ms: int,
 ) -> None:
     partitions = {key_of_task(partition): partition for partition in logs}
-    while any(
-        it not in shown or shown[it].offset < ends[it] or shown[it].generation < place.rebuilt
-        for it in logs
-    ):
+
+    def is_behind(partition: TopicPartition) -> bool:
+        if (now := shown.get(partition)) is None:
+            return True
+        is_old = now.current_ms is not None and now.current_ms < begun_ms
+        return is_old or now.offset < ends[partition] or now.generation < place.rebuilt
+
+    while any(map(is_behind, logs)):
         for failed in (it for at, it in shown.items() if it.error and it.failed_at >= ends[at]):
             if failed.failed_in >= place.rebuilt:
                 raise ProcessingFailed(failed.error, step=place.name)
