@@ -19,7 +19,7 @@ from aegis_cluster.client.admin.quotas import set_quotas
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.security.acl.model import ANONYMOUS, Caller
 from aegis_cluster.testing import simulated
-from aegis_cluster.wire.messages.quotas import DEFAULT, AskUsages, Change, Direction, Entity
+from aegis_cluster.wire.messages.quotas import DEFAULT, AskUsages, Direction, Entity, QuotaChange
 
 if TYPE_CHECKING:
     from aegis_cluster.testing.world import World
@@ -85,8 +85,8 @@ class Run:
                 await admin.create_topic(topic, partitions=6)
             for number, value in enumerate(self._values if self.direction == "read" else ()):
                 await admin.publish("work", value, key=str(number))
-            changes = [Change(self.entity, self.direction, RATE)]
-            changes.append(Change(Entity("other"), self.direction, 100 * RATE))
+            changes = [QuotaChange(self.entity, self.direction, RATE)]
+            changes.append(QuotaChange(Entity("other"), self.direction, 100 * RATE))
             await set_quotas(admin.cluster, changes, admin.deadline(None))
             async with meanwhile(self._other(world), self._kill(world, admin)) as (other, _):
                 began = world.now

@@ -36,7 +36,7 @@ NODES = (
     "storage.types", "storage.files", "storage.log", "storage.journal", "storage.layout",
     "storage.compaction", "storage.recovery", "storage.inspect", "storage.shard", "storage",
     "broker.context", "broker.machine_clock", "broker.network", "broker.parts", "broker.replica",
-    "broker.environment", "broker.witness", "broker.majority", "broker.command_log",
+    "broker.environment", "broker.disk_rollback", "broker.majority", "broker.command_log",
     "broker.quotas.bookings",
     "broker.quotas.delays", "broker.records",
     "broker.reconcile", "broker.metadata", "broker.groups", "broker.transactions.leaders",

@@ -26,6 +26,7 @@ PACKAGES = {
     " basics.seldom=repeated_warnings basics.blame=user_traceback basics.extras basics.json_text"
     " basics.printable basics.repeated_warnings basics.suggestions basics.user_traceback"
     " basics.wall_clock basics.web_addresses",
+    "broker": "broker.witness=disk_rollback",
     "broker.acl": "broker.rights=__init__ broker.rights.acts=audit_text broker.rights.requests"
     " broker.rights.owners=producer_owners broker.rights.needs=permissions"
     " broker.rights.gate=authorization broker.rights.screens=reply_filters"
@@ -40,7 +41,9 @@ PACKAGES = {
     "broker.metadata": "broker.metadata.fold=state_machine"
     " broker.metadata.founders=initial_members",
     "broker.moves": "broker.moves.survey=shard_reports",
-    "broker.network": "broker.network.crowd=connection_limit",
+    "broker.network": "broker.network.crowd=connection_limit"
+    " broker.network.supervisor_line=supervisor_channel",
+    "broker.records": "broker.records.lines=write_order",
     "broker.recovery": "broker.recovery.survey=inventory",
     "broker.replica": "broker.replica.patrol=check_rotation broker.replica.offers=snapshot_offers"
     " broker.replica.pace=move_throttle broker.replica.fold=state_machine",
@@ -81,7 +84,7 @@ PACKAGES = {
     " client.subscription_holdings=holdings client.subscription_scout=read_ahead"
     " client.subscription_session=session client.subscription_settling=settling"
     " client.burials=dead_letters client.lease_reader=record_reader",
-    "cluster": "cluster.rights=acls cluster.own_logs=internal_logs",
+    "cluster": "cluster.rights=acls cluster.own_logs=internal_logs cluster.evening=leveling",
     "databases": "basics.postgres basics.database_errors=errors",
     "engine": "channel embedded engine_calls=calls shared_directory",
     "event": "client.events=link client.event_transactions=transactions",
@@ -110,7 +113,8 @@ PACKAGES = {
     " cli.explain.groups cli.explain.partitions cli.explain.subscriptions cli.explain.topics"
     " cli.explain.transactions explain=__init__ explain.findings explain.gather explain.groups"
     " explain.partitions explain.subscriptions explain.topics explain.transactions",
-    "network": "tcp_info host_name zeromq read_ahead=flood_guard basics.pacing",
+    "network": "tcp_info host_name zeromq read_ahead=flood_guard basics.pacing"
+    " network.packet_line=packet_channel",
     "node": "node.machine_facts=diagnostics",
     "node.bootstrap": "node.founding=__init__ node.founding.answers node.founding.asking"
     " node.founding.candidate=empty_node node.founding.initializing"

@@ -19,7 +19,7 @@ from aegis_cluster.client.admin.quotas import set_quotas
 from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from aegis_cluster.security import keys
-from aegis_cluster.wire.messages.quotas import Change, Direction, Entity
+from aegis_cluster.wire.messages.quotas import Direction, Entity, QuotaChange
 
 if TYPE_CHECKING:
     from aegis_cluster.bench.stage import Stage
@@ -38,7 +38,7 @@ async def at_quota(stage: Stage, seconds: float) -> Sample:
     """Write and then read as quickly as the quota allows."""
     engine = stage.engine
     others_keys = await _add_user(stage, "other")
-    changes = [Change(Entity("client"), direction, RATE) for direction in Direction]
+    changes = [QuotaChange(Entity("client"), direction, RATE) for direction in Direction]
     await set_quotas(engine.cluster, changes, engine.deadline(WAIT_S))
     figures = {}
     alone = 0.0

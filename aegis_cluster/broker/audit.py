@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.ids import LogId
     from aegis_cluster.security.acl.authorizer import AuditEvent
-    from aegis_cluster.wire.messages.audit import Entry
+    from aegis_cluster.wire.messages.audit import AuditEntry
     from aegis_cluster.wire.protocol import Reply
 
 ANSWER_MS: Final = 5_000
@@ -44,7 +44,7 @@ class Audit:
         self._env = env
         self._controller = controller
         self._queue = AuditQueue()
-        self._entries: list[Entry] = []
+        self._entries: list[AuditEntry] = []
         """The entries that are being sent; their ages are those at `_taken_ms`."""
         self._taken_ms = 0
         self._send_ms: int | None = 0
@@ -127,7 +127,7 @@ class Audit:
         partition.on_commit(index, lambda: exchange.reply([]), exchange.refuse)
 
 
-def _json(entry: Entry, now_ms: int) -> bytes:
+def _json(entry: AuditEntry, now_ms: int) -> bytes:
     at_ms = max(0, now_ms - min(entry.age_ms, AGE_MS_MAX))
     time = datetime.fromtimestamp(at_ms / 1_000, UTC).isoformat(timespec="milliseconds")
     return json.dumps({"time": time, **entry.event._asdict(), "times": entry.times}).encode()

@@ -194,18 +194,25 @@ class Coordinator(Generic[F]):
         return self.partition.append(batch, batch_header(batch), annotation, frees_space=frees)
 
     def answer_at(
-        self, index: LogIndex, exchange: Exchange, fields: Iterable[Any], *, own: bool = True
+        self,
+        index: LogIndex,
+        exchange: Exchange,
+        fields: Iterable[Any],
+        *,
+        is_proposer: bool = True,
     ) -> None:
         """Reply once this index is committed.
 
-        own: this request appended the entry.
+        is_proposer: this request appended the entry.
         """
-        self.partition.on_commit(index, partial(exchange.reply, fields), exchange.refuse, own=own)
+        self.partition.on_commit(
+            index, partial(exchange.reply, fields), exchange.refuse, is_proposer=is_proposer
+        )
 
     def refuse_at(self, index: LogIndex, exchange: Exchange, error: AegisError) -> None:
         """Refuse a request once this index is committed, because the refusal depends on it."""
         refuse = partial(exchange.refuse, error)
-        self.partition.on_commit(index, refuse, exchange.refuse, own=False)
+        self.partition.on_commit(index, refuse, exchange.refuse, is_proposer=False)
 
     def accepts(
         self, exchange: Exchange, producer: ProducerId, epoch: int, what: str, serial: int = 0
@@ -260,10 +267,10 @@ class CoordinatorAhead(Coordinator[G]):
             self.state_machine.appended(stamp.index, name, commands, stamp.time_ms)
 
     def answer(
-        self, name: str, exchange: Exchange, fields: Sequence[Any], *, own: bool = False
+        self, name: str, exchange: Exchange, fields: Sequence[Any], *, is_proposer: bool = False
     ) -> None:
         """Reply once all pending commands for this name are committed."""
-        self.answer_at(self.state_machine.index_of(name), exchange, fields, own=own)
+        self.answer_at(self.state_machine.index_of(name), exchange, fields, is_proposer=is_proposer)
 
     def refuse(self, name: str, exchange: Exchange, error: AegisError) -> None:
         """Refuse once all pending commands for this name are committed."""

@@ -88,7 +88,7 @@ class ShardContext:
     """The public keys of this node's gateways, the usual one first."""
     has_secret: bool = False
     has_gone_back: bool = False
-    """Whether its directory has become a new member, as an old copy; see `witness`."""
+    """Whether its directory has become a new member, as an old copy; see `disk_rollback`."""
     first_nodes: tuple[NodeInfo, ...] = ()
     """The initial members, as they were described then."""
     client_keys: Callable[[], tuple[KeyFile, ...]] = tuple

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import versions
-from aegis_cluster.broker.network.links import Call
+from aegis_cluster.broker.network.links import PeerCall
 from aegis_cluster.broker.network.transport import PeerKey
 from aegis_cluster.config import NodeAddress, peers_endpoint
 from aegis_cluster.errors import AegisError, NotLeader, Unavailable
@@ -173,7 +173,7 @@ class Environment:
             self.answer_here(api, fields, done, parts)
             return
         self.ensure_link(key)
-        call = Call(self.now_ms + wait_ms, done)
+        call = PeerCall(self.now_ms + wait_ms, done)
         self.links.call(key, api, fields, now_ms=self.now_ms, call=call, parts=parts)
 
     def _relay_to(self, key: PeerKey) -> PeerKey | None:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.broker.context import ShardContext
     from aegis_cluster.broker.network.sockets import Sockets
-    from aegis_cluster.broker.network.supervisor_line import SupervisorLine
+    from aegis_cluster.broker.network.supervisor_channel import SupervisorChannel
     from aegis_cluster.broker.network.transport import PeerKey
     from aegis_cluster.broker.network.workers import Workers
     from aegis_cluster.cluster.address_book import AddressBook
@@ -83,7 +83,7 @@ class ShardLoop:
         sockets: Sockets,
         workers: Workers,
         rng: random.Random,
-        supervisor: SupervisorLine | None = None,
+        supervisor: SupervisorChannel | None = None,
         compact: Callable[[ShardStore, CompactionJob], CompactionResult | None] = compact_here,
         note_release: Callable[[int], None],
         store_book: Callable[[AddressBook], None] = lambda _: None,
@@ -222,8 +222,8 @@ class ShardLoop:
         """Run the checks that are not needed in every turn."""
         self._follow_keys()
         self._sockets.look_around(now_ms)
-        for said in self._sockets.cut_off():
-            self.shard.violations.say("%s", said)
+        for message in self._sockets.cut_off():
+            self.shard.violations.say("%s", message)
         self._store.disk.trim()
         self._checkpoint(now_ms)
 
@@ -254,7 +254,7 @@ class ShardLoop:
             if until_ms is not None and monotonic_ms() >= until_ms:
                 return
 
-    def _hear_supervisor(self, supervisor: SupervisorLine) -> None:
+    def _hear_supervisor(self, supervisor: SupervisorChannel) -> None:
         if not self._sockets.is_ready(self._supervisor_fd):
             return
         supervisor.drain()

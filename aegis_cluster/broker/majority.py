@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from aegis_cluster.cluster.internal_logs import follows_size, is_left_out, keepers, metadata_members
+from aegis_cluster.cluster.internal_logs import (
+    follows_size,
+    is_left_out,
+    metadata_members,
+    replica_nodes,
+)
 from aegis_cluster.ids import METADATA_LOG, METADATA_VOTERS, NodeId
 
 if TYPE_CHECKING:
@@ -51,7 +56,7 @@ def _voters(env: Environment) -> list[NodeId]:
         if voters and partition.replica.log.last_index:
             return sorted({member.node for member in voters})
     if follows_size(table):
-        return keepers(table)
+        return replica_nodes(table)
     if env.context.book is not None and env.context.book.voters:
         return list(env.context.book.voters)
     return sorted(table.nodes or env.addresses)[:METADATA_VOTERS]

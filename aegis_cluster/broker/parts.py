@@ -33,7 +33,7 @@ class Authorizes(Protocol):
 
 
 @dataclass(slots=True)
-class _Job:
+class _PeriodicJob:
     every_ms: int
     run: Callable[[], None]
     due_ms: int
@@ -44,7 +44,7 @@ class Parts:
 
     def __init__(self, now_ms: int) -> None:
         self._started_ms = now_ms
-        self._jobs: list[_Job] = []
+        self._jobs: list[_PeriodicJob] = []
         self._reports: list[Callable[[], list[dict[str, Any]]]] = []
         self.handlers: dict[Api, Handler] = {}
         self.peer_handlers: dict[Api, Handler] = {}
@@ -88,8 +88,10 @@ class Parts:
             self.handlers[kind.api] = partial(self._admit, kind, method)
         _add(self.peer_handlers, peer_handlers or {})
         if tick is not None:
-            self._jobs.append(_Job(0, tick, self._started_ms))
-        self._jobs += [_Job(every_ms, job, self._started_ms + every_ms) for every_ms, job in jobs]
+            self._jobs.append(_PeriodicJob(0, tick, self._started_ms))
+        self._jobs += [
+            _PeriodicJob(every_ms, job, self._started_ms + every_ms) for every_ms, job in jobs
+        ]
         if report is not None:
             self._reports.insert(0, report)
         if on_metadata is not None:

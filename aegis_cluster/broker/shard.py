@@ -22,11 +22,12 @@ from aegis_cluster.broker.acl.requests import AclRequests
 from aegis_cluster.broker.api import supervisor as supervisor_requests
 from aegis_cluster.broker.api.gateway_watch import GatewayWatch
 from aegis_cluster.broker.api.listeners import ClientListeners, PeerListener
-from aegis_cluster.broker.api.status import Status
+from aegis_cluster.broker.api.status import StatusRequests
 from aegis_cluster.broker.audit import Audit
 from aegis_cluster.broker.delayed.arrivals import Arrivals
 from aegis_cluster.broker.delayed.clock import DelayStateMachine
 from aegis_cluster.broker.delayed.requests import DelayRequests
+from aegis_cluster.broker.disk_rollback import RollbackDetector
 from aegis_cluster.broker.environment import Environment
 from aegis_cluster.broker.events.maintenance import TableMaintenance
 from aegis_cluster.broker.events.requests import EventRequests
@@ -88,7 +89,6 @@ from aegis_cluster.broker.subscriptions.tasks.requests import TaskRequests
 from aegis_cluster.broker.transactions.admission import Admission
 from aegis_cluster.broker.transactions.requests import TransactionRequests
 from aegis_cluster.broker.transactions.table import TransactionStateMachine
-from aegis_cluster.broker.witness import Witness
 from aegis_cluster.errors import AegisError, StorageFailed
 from aegis_cluster.ids import (
     GROUPS_TOPIC,
@@ -110,7 +110,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.broker.context import ShardContext
     from aegis_cluster.broker.machine_clock import MachineClock
-    from aegis_cluster.broker.network.supervisor_line import SupervisorLine
+    from aegis_cluster.broker.network.supervisor_channel import SupervisorChannel
     from aegis_cluster.broker.network.transport import Listener, PeerKey, Transport
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.state_machine import StateMachine
@@ -170,7 +170,7 @@ class Shard:
         rng: random.Random,
         clock: MachineClock,
         now_ms: int,
-        supervisor: SupervisorLine | None = None,
+        supervisor: SupervisorChannel | None = None,
         note_release: Callable[[int], None] = lambda _: None,
         store_book: Callable[[AddressBook], None] = lambda _: None,
     ) -> None:
@@ -188,8 +188,8 @@ class Shard:
             on_refused=self._link_refused,
             on_large=lambda: self.liveness.become_busy(),
             memory_share=context.memory_share,
-            marks_of=lambda key: self.witness.show(key.node, key.shard),
-            on_marks=lambda key, marks: self.witness.check(key.node, marks),
+            marks_of=lambda key: self.rollback_detector.show(key.node, key.shard),
+            on_marks=lambda key, marks: self.rollback_detector.check(key.node, marks),
         )
         partitions: dict[LogId, Partition] = {}
         self.env = env = Environment(
@@ -238,9 +238,9 @@ class Shard:
         self.clients = clients = Clients(transport, context.memory_share)
         self.delays = Delays(env, clients)
         self.client_api = ClientListeners(env, self.violations, clients, self.delays)
-        self.witness = Witness(env)
+        self.rollback_detector = RollbackDetector(env)
         self.peer_api = PeerListener(
-            env, self.violations, lambda: self.finalizing.release, self.witness
+            env, self.violations, lambda: self.finalizing.release, self.rollback_detector
         )
 
         # Each of these registers its requests, jobs and report with `env.parts`.
@@ -300,7 +300,9 @@ class Shard:
         relay.register(env)
         self.leadership = Leadership(env, self.disks, self.liveness)
         moves.register(env, controller, finalizing, self.leadership, self.manager.pace)
-        Status(env, finalizing, self.violations, self.scrub, self.compaction, self.manager, gateway)
+        StatusRequests(
+            env, finalizing, self.violations, self.scrub, self.compaction, self.manager, gateway
+        )
         supervisor_requests.register(env, supervisor)
         self._start()
 
@@ -470,7 +472,7 @@ class Shard:
     def _link_up(self, key: PeerKey, member: Member) -> None:
         self.liveness.link_up(key, member)
         self.addresses.link_up(key)
-        self.witness.link_up(key)
+        self.rollback_detector.link_up(key)
 
     def _link_refused(self, key: PeerKey, error: AegisError) -> None:
         self.removal.refused(error)

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.concurrency.tasks import Tasks
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.security.acl.authorizer import Authorizer
-    from aegis_cluster.wire.messages.audit import Entry, Event
+    from aegis_cluster.wire.messages.audit import AuditEntry, Event
 
 EVERY_S: Final = 0.25
 ANSWER_S: Final = 5.0
@@ -43,14 +43,14 @@ class Auditor:
         return int(self._cluster.now() * 1_000)
 
     async def _send(self) -> None:
-        entries: list[Entry] = []
+        entries: list[AuditEntry] = []
         while entries or self._queue:
             entries = entries or self._queue.take(self._now_ms())
             if entries and await self._hand_over(entries):
                 entries = []
             await asyncio.sleep(EVERY_S)
 
-    async def _hand_over(self, entries: list[Entry]) -> bool:
+    async def _hand_over(self, entries: list[AuditEntry]) -> bool:
         try:
             await self._cluster.ask_any(RecordAudit(entries), self._cluster.now() + ANSWER_S)
         except UnsupportedVersion:

@@ -29,7 +29,7 @@ class Mark(NamedTuple):
     number: int
 
 
-class Seen(NamedTuple):
+class SeenMark(NamedTuple):
     """The last mark that a shard of another node has announced."""
 
     node: int
@@ -47,7 +47,7 @@ class Marks(msgspec.Struct, frozen=True):
 
     own: tuple[Mark, ...] = ()
     forgotten: int = 0
-    seen: tuple[Seen, ...] = ()
+    seen: tuple[SeenMark, ...] = ()
 
     def advanced(self, me: Member, run: str) -> "Marks":
         """Return these with a new mark of this run."""
@@ -83,5 +83,5 @@ class Marks(msgspec.Struct, frozen=True):
             return self
         kept = [*(earlier for earlier in known if earlier.incarnation != mark.incarnation), mark]
         others = (seen for seen in self.seen if (seen.node, seen.shard) != (node, shard))
-        theirs = (Seen(node, shard, kept_mark) for kept_mark in kept[-INCARNATIONS_KEPT:])
+        theirs = (SeenMark(node, shard, kept_mark) for kept_mark in kept[-INCARNATIONS_KEPT:])
         return replace(self, seen=(*others, *theirs))

@@ -46,7 +46,7 @@ def _widest(table: MetadataTable) -> int:
     return max(table.widths, default=0)
 
 
-def keepers(table: MetadataTable, first: Iterable[NodeId] = ()) -> list[NodeId]:
+def replica_nodes(table: MetadataTable, first: Iterable[NodeId] = ()) -> list[NodeId]:
     """Return the nodes that should vote on `__cluster` and on the cluster view: the oldest of each
     rack in turn.
 
@@ -65,7 +65,7 @@ def keepers(table: MetadataTable, first: Iterable[NodeId] = ()) -> list[NodeId]:
 def is_left_out(table: MetadataTable, node: NodeId) -> bool:
     """Whether the table knows the node, and wants no replica of `__cluster` on it."""
     is_known = node in table.nodes or node in table.removed
-    return is_known and follows_size(table) and node not in keepers(table)
+    return is_known and follows_size(table) and node not in replica_nodes(table)
 
 
 def metadata_members(now: Collection[Member], table: MetadataTable) -> list[Member]:
@@ -78,7 +78,7 @@ def metadata_members(now: Collection[Member], table: MetadataTable) -> list[Memb
     members = {member.node: member for member in now}
     nodes = sorted(members)
     if follows_size(table):
-        wanted = keepers(table, members)
+        wanted = replica_nodes(table, members)
     else:
         wanted = [*nodes, *sorted(table.nodes.keys() - members.keys())]
         wanted = wanted[: max(len(nodes), METADATA_VOTERS)]

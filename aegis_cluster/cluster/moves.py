@@ -32,7 +32,7 @@ from aegis_cluster.wire.messages.moves import ROWS_MAX, Refusal
 
 if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata_table import MetadataTable
-    from aegis_cluster.cluster.planner import Plan, Step
+    from aegis_cluster.cluster.planner import MovePlan, MoveStep
     from aegis_cluster.ids import LogId, Member, NodeId
     from aegis_cluster.wire.descriptions import NodeInfo
     from aegis_cluster.wire.messages.moves import Act, Assignment
@@ -151,7 +151,9 @@ def _check_others_lead(table: MetadataTable, drained: NodeInfo, *, force: bool) 
         )
 
 
-def check_can_leave(table: MetadataTable, node: NodeId, plan: Plan, up: Container[NodeId]) -> None:
+def check_can_leave(
+    table: MetadataTable, node: NodeId, plan: MovePlan, up: Container[NodeId]
+) -> None:
     """Raise `NotEnoughReplicas` if a replica cannot leave the node. A partition that merely elects
     its leader is no reason."""
     name = table.nodes[node].name
@@ -297,7 +299,7 @@ def _why_not_there(
 def advance(
     table: MetadataTable,
     settled: Mapping[LogId, Collection[Member]],
-    steps: Iterable[Step],
+    steps: Iterable[MoveStep],
     up: Container[NodeId],
 ) -> MoveReplicas | None:
     """End the moves that are done, and begin those planned ones that have their turn.

@@ -17,7 +17,7 @@ from functools import partial
 from itertools import compress, permutations
 from typing import TYPE_CHECKING, NamedTuple
 
-from aegis_cluster.cluster.evening import Shift, evening_path
+from aegis_cluster.cluster.leveling import Shift, leveling_path
 from aegis_cluster.errors import NotEnoughReplicas
 from aegis_cluster.ids import LogId
 from aegis_cluster.wire.descriptions import PartitionInfo
@@ -39,7 +39,7 @@ def new_partitions(
 
     Raises `NotEnoughReplicas` if fewer nodes are registered than replicas are requested.
     """
-    topic = _Topic(table, replicas, down)
+    topic = _PlacedTopic(table, replicas, down)
     for partition in existing:
         topic.keep(partition, partition.replicas)
     added = [
@@ -62,7 +62,7 @@ def resize(
     """
     if all(len(partition.replicas) == replicas for partition in topic.partitions):
         return ()
-    resized = _Topic(table, replicas, down)
+    resized = _PlacedTopic(table, replicas, down)
     leaderless = []
     for partition in topic.partitions:
         held = partition.replicas
@@ -137,7 +137,7 @@ class _Draft(NamedTuple):
         return [member for member in self.pool if member.node not in taken]
 
 
-class _Topic:
+class _PlacedTopic:
     """The partitions of one topic while they are placed."""
 
     def __init__(self, table: MetadataTable, replicas: int, down: Container[NodeId]) -> None:
@@ -148,7 +148,7 @@ class _Topic:
         self._ranks = {member: rank for rank, member in enumerate(self.members)}
         self._leads = _Tally(table, table.leads)
         self._holds = _Tally(table, table.holds)
-        self._heirs: Counter[tuple[Member, Member]] = Counter()
+        self._successors: Counter[tuple[Member, Member]] = Counter()
         """How often a follower is the first after a leader, and so takes over from it."""
         self._pairs: Counter[tuple[Member, Member]] = Counter()
         """How many partitions two nodes share. A node that leaves should have all as partners."""
@@ -172,7 +172,7 @@ class _Topic:
         for member in members:
             self._holds.add(partition, member)
         if len(members) > 1:
-            self._heirs[members[0], members[1]] += 1
+            self._successors[members[0], members[1]] += 1
 
     def choose_leader(self, partition: PartitionInfo, pool: Sequence[Member]) -> None:
         able = _least(pool, self._is_unfit, lambda member: not self._table.may_lead(member.node))
@@ -190,7 +190,7 @@ class _Topic:
         for partition in self.by_shard(partitions):
             self._fill(self._drafts[partition.log_id])
         nodes = {member.node: member for member in self.members if member in self.fit}
-        while path := evening_path(self._holds.nodes, nodes, self._shifts_from):
+        while path := leveling_path(self._holds.nodes, nodes, self._shifts_from):
             for log_id, source, target in path:
                 partition, replicas, *_ = self._drafts[log_id]
                 replicas[replicas.index(nodes[source])] = nodes[target]
@@ -204,11 +204,11 @@ class _Topic:
         leader = draft.replicas[0]
 
         while len(replicas) < self._replicas:
-            able = _least(draft.free(), self._is_unfit, self._crowd(replicas))
+            able = _least(draft.free(), self._is_unfit, self._rack_count(replicas))
             follower, *_ = _least(
                 self._holds.emptiest(partition, able),
                 lambda member: sum(self._pairs[other, member] for other in replicas),
-                lambda member: self._heirs[leader, member],
+                lambda member: self._successors[leader, member],
                 self._holds.cluster.__getitem__,
                 partial(self._turn, partition),
             )
@@ -218,24 +218,26 @@ class _Topic:
         if draft.fixed == 1 < len(replicas):
             replicas[1:] = sorted(
                 replicas[1:],
-                key=lambda m: (self._heirs[leader, m], self._turn(partition, m)),
+                key=lambda m: (self._successors[leader, m], self._turn(partition, m)),
             )
-            self._heirs[leader, replicas[1]] += 1
+            self._successors[leader, replicas[1]] += 1
 
     def _shifts_from(self, node: NodeId) -> Iterator[Shift]:
         """Yield where the chosen followers of a node could be instead, on no fewer racks."""
         for log_id, draft in self._drafts.items():
             for member in draft.replicas[draft.fixed :]:
                 if member.node == node and member in self.fit:
-                    crowd = self._crowd(other for other in draft.replicas if other != member)
+                    rack_count = self._rack_count(
+                        other for other in draft.replicas if other != member
+                    )
                     for free in draft.free():
-                        if free in self.fit and crowd(free) <= crowd(member):
+                        if free in self.fit and rack_count(free) <= rack_count(member):
                             yield Shift(log_id, node, free.node)
 
     def _is_unfit(self, member: Member) -> bool:
         return member not in self.fit
 
-    def _crowd(self, replicas: Iterable[Member]) -> Callable[[Member], int]:
+    def _rack_count(self, replicas: Iterable[Member]) -> Callable[[Member], int]:
         """Return what counts these replicas in the rack of a member."""
         racks = [rack_of(self._table, other.node) for other in replicas]
         return lambda member: racks.count(rack_of(self._table, member.node))

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.cluster.evening import Shift, evening_path
+from aegis_cluster.cluster.leveling import Shift, leveling_path
 from aegis_cluster.cluster.metadata import NodeState
 from aegis_cluster.cluster.placement import rack_of
 from aegis_cluster.limits import KIB
@@ -49,7 +49,7 @@ class DiskUsage(NamedTuple):
     free_bytes: Mapping[NodeId, int]
 
 
-class Step(NamedTuple):
+class MoveStep(NamedTuple):
     """The move of one partition."""
 
     log_id: LogId
@@ -62,21 +62,21 @@ class Step(NamedTuple):
         return [member.node for member in self.after if member not in self.before]
 
 
-class Plan(NamedTuple):
+class MovePlan(NamedTuple):
     """A plan of moves.
 
     blocked: the logs that have to leave a node and cannot, each with the reason.
     leaderless: those of them that lack a leader.
     """
 
-    steps: list[Step]
+    steps: list[MoveStep]
     blocked: dict[LogId, str]
     leaderless: set[LogId]
 
 
-def plan(table: MetadataTable, usage: DiskUsage) -> Plan:
+def plan(table: MetadataTable, usage: DiskUsage) -> MovePlan:
     """Return the moves that the states of the nodes, and a rebalance, ask for."""
-    steps: list[Step] = []
+    steps: list[MoveStep] = []
     blocked: dict[LogId, str] = {}
     free_bytes = dict(usage.free_bytes)
     # Apart, or a node could get its share from the cluster's own partitions alone.
@@ -88,14 +88,14 @@ def plan(table: MetadataTable, usage: DiskUsage) -> Plan:
         if table.is_rebalancing:
             layout.rebalance()
         steps += [
-            Step(log_id, before, after, usage.sizes.get(log_id, 0))
+            MoveStep(log_id, before, after, usage.sizes.get(log_id, 0))
             for log_id, before in logs.items()
             if (after := tuple(layout.replicas[log_id])) != before
         ]
-    return Plan(steps, blocked, blocked.keys() - usage.sizes.keys())
+    return MovePlan(steps, blocked, blocked.keys() - usage.sizes.keys())
 
 
-class _Topic(NamedTuple):
+class _TopicLoad(NamedTuple):
     """The logs of a topic, and how many of them each node holds and leads."""
 
     logs: list[LogId]
@@ -115,7 +115,7 @@ class _Layout:
     ) -> None:
         logs = {p.log_id: p.replicas for topic in topics for p in topic.partitions}
         self._topics = [
-            _Topic([partition.log_id for partition in topic.partitions], Counter(), Counter())
+            _TopicLoad([partition.log_id for partition in topic.partitions], Counter(), Counter())
             for topic in topics
         ]
         self._topic_of = {log_id: topic for topic in self._topics for log_id in topic.logs}
@@ -191,7 +191,7 @@ class _Layout:
             log_id not in self._held[node] and self._free_bytes.get(node, 0) > self._sizes[log_id]
         )
 
-    def _crowd(self, log_id: LogId, source: NodeId, node: NodeId) -> int:
+    def _rack_count(self, log_id: LogId, source: NodeId, node: NodeId) -> int:
         """Count the replicas in the rack of `node`, apart from the one on `source`."""
         racks = self._racks
         others = (other for other in self._nodes_of(log_id) if other != source)
@@ -201,7 +201,7 @@ class _Layout:
         return (
             log_id in self._held[source]
             and self._fits(log_id, target)
-            and self._crowd(log_id, source, target) <= self._crowd(log_id, source, source)
+            and self._rack_count(log_id, source, target) <= self._rack_count(log_id, source, source)
         )
 
     def _stays_spread(self, log_id: LogId, source: NodeId, target: NodeId) -> bool:
@@ -222,7 +222,7 @@ class _Layout:
         return min(
             (node for node in nodes if self._fits(log_id, node)),
             key=lambda node: (
-                self._crowd(log_id, source, node),
+                self._rack_count(log_id, source, node),
                 not self._table.may_lead(node),
                 node not in had_it,
                 self._topic_of[log_id].holds[node],
@@ -300,9 +300,9 @@ class _Layout:
     def _part_racks(self) -> None:
         for node in sorted(self._even, key=lambda node: -self._bytes[node]):
             for log_id in self._movable(node):
-                crowd = self._crowd(log_id, node, node)
-                target = self._best(log_id, node, self._even) if crowd else None
-                if target is not None and self._crowd(log_id, node, target) < crowd:
+                rack_count = self._rack_count(log_id, node, node)
+                target = self._best(log_id, node, self._even) if rack_count else None
+                if target is not None and self._rack_count(log_id, node, target) < rack_count:
                     self._move(log_id, node, target)
 
     def _level(
@@ -351,7 +351,7 @@ class _Layout:
         logs = [log_id for log_id in self._movable(node) if bool(self._weights[log_id]) == heavy]
         return self._by_weight(logs, node)
 
-    def _of_topic(self, topic: _Topic, node: NodeId) -> list[LogId]:
+    def _of_topic(self, topic: _TopicLoad, node: NodeId) -> list[LogId]:
         held = (log_id for log_id in topic.logs if log_id in self._held[node])
         return self._by_weight(self._with_leader(held), node)
 
@@ -419,10 +419,10 @@ class _Layout:
 
     # ---- leaders
 
-    def _spread_leaders(self, topic: _Topic, logs: list[LogId]) -> None:
+    def _spread_leaders(self, topic: _TopicLoad, logs: list[LogId]) -> None:
         """Even out the leaders of a topic, by changing those of these logs."""
         self._level(topic.leads, partial(self._led_by, logs), self._shift_leader, 1)
-        while path := evening_path(topic.leads, self._even, partial(self._other_leaders, logs)):
+        while path := leveling_path(topic.leads, self._even, partial(self._other_leaders, logs)):
             self._pass_on(path)
 
     def _led_by(self, logs: list[LogId], node: NodeId) -> list[LogId]:
@@ -455,13 +455,13 @@ class _Layout:
         def harmless(node: NodeId) -> Iterator[Shift]:
             return filter(self._may_prefer, self._other_leaders(logs, node))
 
-        if path := evening_path(self._leads, self._even, harmless, slack):
+        if path := leveling_path(self._leads, self._even, harmless, slack):
             return path
         for full, empty in self._uneven(self._leads, slack):
             for topic in self._topics:
                 if topic.leads[full] > topic.leads[empty]:
                     shifts = partial(self._other_leaders, self._with_leader(topic.logs))
-                    if path := evening_path(Counter({full: 1, empty: -1}), self._even, shifts):
+                    if path := leveling_path(Counter({full: 1, empty: -1}), self._even, shifts):
                         return path
         return []
 

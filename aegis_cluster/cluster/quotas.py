@@ -13,10 +13,10 @@ from aegis_cluster.wire.messages.quotas import Direction, Entity, Quota
 
 if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata_table import MetadataTable
-    from aegis_cluster.wire.messages.quotas import Change
+    from aegis_cluster.wire.messages.quotas import QuotaChange
 
 
-def change_quotas(table: MetadataTable, changes: Sequence[Change]) -> SetQuotas | None:
+def change_quotas(table: MetadataTable, changes: Sequence[QuotaChange]) -> SetQuotas | None:
     """Return the command that changes the quotas; None if nothing would change. Raises
     `Refused`."""
     if not versions.may_write(versions.QUOTAS, table.release):

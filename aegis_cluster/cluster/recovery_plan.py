@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.recovery import ReplicaInventory, ShardInventory
 
 
-class Held(NamedTuple):
+class NodeReplica(NamedTuple):
     """A replica, with its node."""
 
     member: Member
@@ -66,7 +66,7 @@ class Survivors:
         self.nodes: dict[Member, NodeInfo] = {}
         self.indexes: dict[Member, int] = {}
         """The index of the metadata in each node's first shard."""
-        self.logs: defaultdict[LogId, list[Held]] = defaultdict(list)
+        self.logs: defaultdict[LogId, list[NodeReplica]] = defaultdict(list)
         self.positions: defaultdict[LogId, int] = defaultdict(int)
         self.is_ready = True
         for info, shards in inventories:
@@ -75,11 +75,11 @@ class Survivors:
             for inventory in shards:
                 self.is_ready &= inventory.is_ready
                 for replica in inventory.replicas:
-                    self.logs[replica.log].append(Held(info.member, replica))
+                    self.logs[replica.log].append(NodeReplica(info.member, replica))
                 for log_id, offset in (row for rows in inventory.positions for row in rows):
                     self.positions[log_id] = max(offset, self.positions[log_id])
 
-    def best(self, log_id: LogId) -> Held | None:
+    def best(self, log_id: LogId) -> NodeReplica | None:
         """Return the most complete replica among the intact ones."""
         intact = (held for held in self.logs[log_id] if held.replica.is_intact)
         return max(intact, key=lambda held: held.rank, default=None)
@@ -141,7 +141,7 @@ class Survivors:
         return newest if newest and self.indexes[newest] else None
 
 
-class Step(NamedTuple):
+class RecoveryStep(NamedTuple):
     """How one partition goes on.
 
     end_offset, time_ms: of the chosen replica; see `ReplicaInventory`.
@@ -158,7 +158,7 @@ class Step(NamedTuple):
 
 
 @dataclass(slots=True)
-class Plan:
+class RecoveryPlan:
     """A plan of a recovery.
 
     source, start: for `__cluster`, if it has lost its majority.
@@ -170,7 +170,7 @@ class Plan:
     survivors: Survivors
     source: Member
     start: NewStart | None = None
-    steps: list[Step] = field(default_factory=list)
+    steps: list[RecoveryStep] = field(default_factory=list)
     left: list[tuple[TopicPartition, str]] = field(default_factory=list)
     forgotten: list[TopicPartition] = field(default_factory=list)
 
@@ -178,7 +178,7 @@ class Plan:
     def is_empty(self) -> bool:
         return self.start is None and not self.steps
 
-    def exceeds(self, agreed: Plan) -> bool:
+    def exceeds(self, agreed: RecoveryPlan) -> bool:
         """Whether it gives up anything that an operator has not agreed to with the other plan."""
         steps = {step.choice.log: step for step in agreed.steps}
         for step in self.steps:
@@ -207,12 +207,12 @@ class RecoveryOptions(NamedTuple):
 
 def make_plan(
     table: MetadataTable, survivors: Survivors, source: Member, wishes: RecoveryOptions
-) -> Plan:
+) -> RecoveryPlan:
     """Plan a recovery.
 
     table: that of `source`, the node with the newest one.
     """
-    plan = Plan(table, survivors, source)
+    plan = RecoveryPlan(table, survivors, source)
     if not survivors.has_majority(METADATA_LOG):
         answering = {member.node for member in survivors.nodes}
         plan.start = NewStart(
@@ -236,7 +236,7 @@ def make_plan(
 
 
 def _add(
-    plan: Plan, name: TopicPartition, partition: PartitionInfo, wishes: RecoveryOptions
+    plan: RecoveryPlan, name: TopicPartition, partition: PartitionInfo, wishes: RecoveryOptions
 ) -> None:
     table = plan.table
     survivors = plan.survivors
@@ -269,10 +269,10 @@ def _add(
     intact = {holder for holder, replica in held if replica.is_intact and replica.last_index}
     members = partition.replicas if best is None else best.replica.voters
     missing = tuple(other for other in members if other not in intact)
-    plan.steps.append(Step(name, choice, end, time_ms, is_empty, missing))
+    plan.steps.append(RecoveryStep(name, choice, end, time_ms, is_empty, missing))
 
 
-def _empty_member(plan: Plan, partition: PartitionInfo) -> Member | None:
+def _empty_member(plan: RecoveryPlan, partition: PartitionInfo) -> Member | None:
     """Choose a node to begin a log again. A damaged replica cannot."""
     damaged = plan.survivors.damaged(partition.log_id)
     registered = {info.member for info in plan.table.nodes.values()}

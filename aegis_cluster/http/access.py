@@ -157,7 +157,7 @@ class Gate:
     def _login_failed(self, name: str, host: str) -> None:
         who = f"as {name!r}" if name else "with a token"
         self._warning.warn("login", f"Authentication {who} from {host} has failed.")
-        self._auditor.record(audit.Event(audit.Kind.REFUSED, name, DOOR, host, "login"))
+        self._auditor.record(audit.Event(audit.AuditKind.REFUSED, name, DOOR, host, "login"))
 
     async def close(self) -> None:
         await self._tasks.close()

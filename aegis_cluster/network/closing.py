@@ -10,7 +10,7 @@ import zmq
 from zmq.utils.monitor import recv_monitor_message
 
 from aegis_cluster.host import system
-from aegis_cluster.network.tcp_info import IS_KNOWN, Connection
+from aegis_cluster.network.tcp_info import IS_KNOWN, TcpConnection
 from aegis_cluster.network.zeromq import has_input
 
 if TYPE_CHECKING:
@@ -20,16 +20,16 @@ END_S: Final = 0.1
 """The longest wait for libzmq's thread, which usually needs some microseconds."""
 
 
-def follow(connections: dict[int, Connection], event: int, descriptor: int) -> None:
+def follow(connections: dict[int, TcpConnection], event: int, descriptor: int) -> None:
     """Apply an event of a monitor to the open connections of its socket."""
     if event == zmq.EVENT_DISCONNECTED:
         connections.pop(descriptor, None)
     elif IS_KNOWN and event in (zmq.EVENT_CONNECTED, zmq.EVENT_ACCEPTED):
         with suppress(OSError):  # it is closed already
-            connections[descriptor] = Connection(descriptor)
+            connections[descriptor] = TcpConnection(descriptor)
 
 
-def end_connections(monitor: zmq.Socket[bytes], known: Mapping[int, Connection]) -> None:
+def end_connections(monitor: zmq.Socket[bytes], known: Mapping[int, TcpConnection]) -> None:
     """Return when libzmq has let go of all connections of a monitor's socket.
 
     known: those that were open at the last event that was read. Only their input is ended, so that
@@ -37,7 +37,7 @@ def end_connections(monitor: zmq.Socket[bytes], known: Mapping[int, Connection])
     """
     connections = dict(known)
     deadline = system.monotonic() + END_S
-    ending: set[Connection] = set()
+    ending: set[TcpConnection] = set()
     while True:
         # First, because the descriptor of a closed connection may belong to another one by now.
         while has_input(monitor):

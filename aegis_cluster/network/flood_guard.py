@@ -28,7 +28,7 @@ from aegis_cluster.limits import (
     READ_AHEAD_SHARE_MIN,
 )
 from aegis_cluster.network.closing import end_connections
-from aegis_cluster.network.tcp_info import Connection
+from aegis_cluster.network.tcp_info import TcpConnection
 from aegis_cluster.network.zeromq import has_input
 from aegis_cluster.network.zmtp import PART_OVERHEAD_BYTES
 
@@ -58,8 +58,8 @@ new identity, so a client that connects again is not affected."""
 
 
 @dataclass(slots=True)
-class _Connection:
-    handle: Connection
+class _GuardedConnection:
+    handle: TcpConnection
     looked_s: float
     heard_s: float
     """The time of the last check that found new bytes."""
@@ -105,7 +105,7 @@ class ReadAhead:
         self._router = router
         self._unused_s = unused_s
         self._frame_bytes = _CURVE_BYTES if encrypted else 0
-        self._connections: dict[int, _Connection] = {}
+        self._connections: dict[int, _GuardedConnection] = {}
         self._cut: dict[bytes, float] = {}
         """Senders whose messages are dropped, with the time at which this ends."""
         self._closed: list[tuple[int, bool]] = []
@@ -174,12 +174,14 @@ class ReadAhead:
     def _begin(self, descriptor: int) -> None:
         self._silent.discard(descriptor)
         try:
-            handle = Connection(descriptor)
+            handle = TcpConnection(descriptor)
         except OSError:
             return  # closed already
         if not self.serves():
             self.surplus[descriptor] = self._now_s + _SURPLUS_S
-        self._connections[descriptor] = _Connection(handle, self._now_s, self._now_s, self._now_s)
+        self._connections[descriptor] = _GuardedConnection(
+            handle, self._now_s, self._now_s, self._now_s
+        )
 
     def _forget(self, descriptor: int) -> None:
         self.surplus.pop(descriptor, None)
@@ -215,7 +217,7 @@ class ReadAhead:
         except zmq.ZMQError:
             return None
 
-    def _count(self, connection: _Connection, frames: Sequence[zmq.Frame]) -> None:
+    def _count(self, connection: _GuardedConnection, frames: Sequence[zmq.Frame]) -> None:
         connection.frame = frames[0]
         size = 0
         for frame in frames[1:]:
@@ -262,7 +264,7 @@ class ReadAhead:
             flooding = [max(self._connections.values(), key=lambda c: c.ahead)]
         return [said for connection in flooding if (said := self._shut(connection)) is not None]
 
-    def _measure(self, connection: _Connection, now_s: float) -> bool:
+    def _measure(self, connection: _GuardedConnection, now_s: float) -> bool:
         """Update the figures of a connection. Returns False if it is closed."""
         try:
             traffic = connection.handle.traffic()
@@ -291,7 +293,7 @@ class ReadAhead:
         connection.parts = connection.part_bytes = 0
         return True
 
-    def _shut(self, connection: _Connection) -> str | None:
+    def _shut(self, connection: _GuardedConnection) -> str | None:
         ahead = connection.ahead
         connection.ahead = 0
         if not connection.handle.shut():

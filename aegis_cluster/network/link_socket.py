@@ -12,7 +12,7 @@ from aegis_cluster.limits import LINK_TIMEOUT_MS_DEFAULT
 from aegis_cluster.network import closing
 from aegis_cluster.network.dialer import CONNECTED, LOST
 from aegis_cluster.network.link_limits import HANDSHAKE_MS, HEARTBEAT_MS, PART_BYTES_MAX
-from aegis_cluster.network.tcp_info import Connection, Pulse
+from aegis_cluster.network.tcp_info import Pulse, TcpConnection
 from aegis_cluster.network.zeromq import has_input, new_socket
 from aegis_cluster.security.handshakes import (
     FAILED_EVENTS,
@@ -73,7 +73,7 @@ class LinkSocket:
         """Detects a dead connection; None while there is no connection."""
         self.due = 0.0
         """The time at which `events` checks the pulse."""
-        self._connections: dict[int, Connection] = {}
+        self._connections: dict[int, TcpConnection] = {}
         self._shaking_since = 0.0
         """When the handshake has begun."""
         self.socket.connect(address)

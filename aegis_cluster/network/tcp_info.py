@@ -24,7 +24,7 @@ class Traffic(NamedTuple):
     """The number of received bytes."""
 
 
-class Connection:
+class TcpConnection:
     """A TCP connection that ZeroMQ owns and may close at any time. Another connection may then get
     its descriptor.
 
@@ -93,10 +93,10 @@ class Pulse:
     """
 
     def __init__(self, descriptor: int) -> None:
-        self._connection: Connection | None = None
+        self._connection: TcpConnection | None = None
         if IS_KNOWN:
             with suppress(OSError):
-                self._connection = Connection(descriptor)
+                self._connection = TcpConnection(descriptor)
 
     def left_ms(self, limit_ms: int) -> int:
         """Milliseconds until the other end counts as dead if no byte arrives; 0: it is dead."""

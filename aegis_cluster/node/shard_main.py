@@ -23,14 +23,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.context import ShardContext, Timeouts
+from aegis_cluster.broker.disk_rollback import DiskWentBack
 from aegis_cluster.broker.loop import CHECKPOINT, COMPACT, READ, SYNC, ShardLoop, monotonic_ms
 from aegis_cluster.broker.metadata.removal import NodeRemoved
 from aegis_cluster.broker.network.plain_sockets import PlainSockets
-from aegis_cluster.broker.network.supervisor_line import SupervisorLine
+from aegis_cluster.broker.network.supervisor_channel import SupervisorChannel
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.workers import Workers
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
-from aegis_cluster.broker.witness import DiskWentBack
 from aegis_cluster.config import control_endpoint, data_endpoint, peers_endpoint
 from aegis_cluster.errors import AegisError, ConfigError, Refused, StorageFailed
 from aegis_cluster.host import system
@@ -91,7 +91,7 @@ def open_shard(
     boot_id: str,
     sockets: Sockets,
     *,
-    supervisor: SupervisorLine | None = None,
+    supervisor: SupervisorChannel | None = None,
     embedded: bool = False,
     clients_remain: bool = True,
     leases: Callable[[AskView | LeaseAction], Sequence[Any]] | None = None,
@@ -183,7 +183,7 @@ def run(
     config: NodeConfig,
     shard: ShardId,
     boot_id: str,
-    supervisor: SupervisorLine | None,
+    supervisor: SupervisorChannel | None,
     operator: PublicKey | None = None,
     board: ShardBoard | None = None,
 ) -> None:
@@ -254,7 +254,7 @@ def main(arguments: list[str] | None = None) -> int:
             config,
             ShardId(options.shard),
             options.boot_id,
-            None if inherited is None else SupervisorLine(socket.socket(fileno=inherited)),
+            None if inherited is None else SupervisorChannel(socket.socket(fileno=inherited)),
             options.operator and PublicKey(options.operator),
             board,
         )

@@ -31,7 +31,7 @@ from aegis_cluster.config import NodeAddress, view_endpoint
 from aegis_cluster.errors import AegisError, InvariantBroken, NotReady, PeerViolation
 from aegis_cluster.host.child_log import log_to_parent
 from aegis_cluster.ids import METADATA_VOTERS
-from aegis_cluster.network.packet_line import PacketLine
+from aegis_cluster.network.packet_channel import PacketChannel
 from aegis_cluster.network.shard_board import ShardBoard, Started
 from aegis_cluster.node.directory.address_file import read_book
 from aegis_cluster.node.directory.identity import identified, read_identity
@@ -74,7 +74,7 @@ class ViewHost:
     """
 
     def __init__(
-        self, who: HostedNode, line: PacketLine, board: ShardBoard, *, log: Callable[[str], None]
+        self, who: HostedNode, line: PacketChannel, board: ShardBoard, *, log: Callable[[str], None]
     ) -> None:
         self._config = config = who.config
         self._node = who.node
@@ -276,7 +276,7 @@ def main() -> None:
     config = identified(replace(own_node_config(given.config), id=given.node))
     host = ViewHost(
         HostedNode(config, given.node, given.cluster_id, given.boot_id, given.since_ms),
-        PacketLine(socket.socket(fileno=given.line)),
+        PacketChannel(socket.socket(fileno=given.line)),
         ShardBoard(given.board_fd),
         log=partial(logging.getLogger(__name__).info, "%s"),
     )

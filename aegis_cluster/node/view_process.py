@@ -21,7 +21,7 @@ from typing import Final
 from aegis_cluster.errors import NotReady, PeerViolation
 from aegis_cluster.host import children, system
 from aegis_cluster.host.inbox import Inbox
-from aegis_cluster.network.packet_line import PacketLine
+from aegis_cluster.network.packet_channel import PacketChannel
 from aegis_cluster.node.side_process import SideProcess
 from aegis_cluster.node.view_lines import answer_to, numbered, split
 from aegis_cluster.wire.protocol import decode_request
@@ -50,7 +50,7 @@ class ViewProcess(SideProcess):
         """Calls to be made in the thread."""
         self._relay = threading.Thread(target=self._pass_on, daemon=True, name="view-lines")
         # Only that thread uses these:
-        self._lines: dict[int, PacketLine] = {}
+        self._lines: dict[int, PacketChannel] = {}
         self._is_passing = True
 
     def start(self, give_up: Callable[[str], None]) -> None:
@@ -71,7 +71,7 @@ class ViewProcess(SideProcess):
 
     def _open(self, number: int) -> socket.socket:
         ours, theirs = socket.socketpair()
-        self._inbox.put(partial(self._opened, number, PacketLine(ours)))
+        self._inbox.put(partial(self._opened, number, PacketChannel(ours)))
         return theirs
 
     def _spawn(self) -> children.Process:
@@ -103,7 +103,7 @@ class ViewProcess(SideProcess):
             poll.register(line.fileno(), system.READABLE | system.WRITABLE * line.has_unsent)
         poll.poll()
 
-    def _opened(self, number: int, line: PacketLine) -> None:
+    def _opened(self, number: int, line: PacketChannel) -> None:
         if number in self._lines:
             self._lines[number].close()
         self._lines[number] = line

@@ -247,7 +247,7 @@ _MISSING: Final = ("missing",)
 """The signature of a list that does not exist."""
 
 
-class Reading(NamedTuple):
+class KeyListContents(NamedTuple):
     """The contents of a list at one moment."""
 
     signature: tuple[object, ...]
@@ -272,7 +272,7 @@ class KeyList:
 
     def __init__(self, path: Path | None) -> None:
         self.path = path
-        self._reading = Reading(_MISSING, {}, ())
+        self._reading = KeyListContents(_MISSING, {}, ())
         if path is None:
             return
         if not path.exists():
@@ -296,11 +296,11 @@ class KeyList:
     def files(self) -> tuple[KeyFile, ...]:
         return self._reading.files
 
-    def read(self) -> Reading | None:
+    def read(self) -> KeyListContents | None:
         """Read the list from disk. Returns None if it has not changed or cannot be read."""
         return self._read(self._reading.signature)
 
-    def take(self, reading: Reading) -> bool:
+    def take(self, reading: KeyListContents) -> bool:
         """Use this reading from now on. Returns whether a key was withdrawn."""
         withdrawn = set(self._reading.names) - set(reading.names)
         self._reading = reading
@@ -317,7 +317,7 @@ class KeyList:
         if reading is not None:
             self.take(reading)
 
-    def _read(self, known: tuple[object, ...] | None) -> Reading | None:
+    def _read(self, known: tuple[object, ...] | None) -> KeyListContents | None:
         if self.path is None:
             return None
         try:
@@ -326,7 +326,7 @@ class KeyList:
         except FileNotFoundError:
             # A removed list accepts no key. If only a file was removed, the next call sees that.
             is_news = not self.path.exists() and known != _MISSING
-            return Reading(_MISSING, {}, ()) if is_news else None
+            return KeyListContents(_MISSING, {}, ()) if is_news else None
         except OSError:
             return None
         signature = tuple((str(file), s.st_mtime_ns, s.st_size, s.st_ino) for file, s in stats)
@@ -334,7 +334,7 @@ class KeyList:
             return None
         return self._parse(signature, files)
 
-    def _parse(self, signature: tuple[object, ...], files: list[Path]) -> Reading:
+    def _parse(self, signature: tuple[object, ...], files: list[Path]) -> KeyListContents:
         names: dict[PublicKey, str] = {}
         problems = []
         valid = []
@@ -350,7 +350,7 @@ class KeyList:
                 f"{self.path} has {len(files)} keys, and only {KEYS_PER_LIST_MAX} can be used."
                 f" Remove keys that nobody needs. The first one too many is {left[0].name}."
             )
-        return Reading(signature, names, tuple(problems), tuple(valid))
+        return KeyListContents(signature, names, tuple(problems), tuple(valid))
 
 
 def _files_at(path: Path) -> list[Path]:

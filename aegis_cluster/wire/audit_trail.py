@@ -18,9 +18,9 @@ from aegis_cluster.wire.messages.audit import (
     DETAIL_CHARS_MAX,
     ENTRIES_MAX,
     TEXT_CHARS_MAX,
-    Entry,
+    AuditEntry,
+    AuditKind,
     Event,
-    Kind,
 )
 
 REPEAT_MS: Final = 10_000
@@ -35,7 +35,7 @@ USER_SHARE: Final = 4
 
 
 @dataclass(slots=True)
-class _Seen:
+class _RepeatedEvent:
     """A repeated event.
 
     times: since the last entry.
@@ -47,9 +47,9 @@ class _Seen:
     due_ms: int
 
 
-class _Queue:
+class _LimitedQueue:
     def __init__(self, per_s: int, most: int, repeat_ms: int) -> None:
-        self.seen: dict[Event, _Seen] = {}
+        self.seen: dict[Event, _RepeatedEvent] = {}
         self._per_s = per_s
         self._most = most
         self._repeat_ms = repeat_ms
@@ -63,19 +63,19 @@ class _Queue:
             is_full = len(self.seen) >= self._most
             if is_full or self._by_user[event.user] >= self._most // USER_SHARE:
                 return False
-            seen = self.seen[event] = _Seen(0, at_ms, at_ms)
+            seen = self.seen[event] = _RepeatedEvent(0, at_ms, at_ms)
             self._by_user[event.user] += 1
         if not seen.times:
             seen.first_ms = at_ms
         seen.times += times
         return True
 
-    def take(self, most: int, now_ms: int) -> list[Entry]:
+    def take(self, most: int, now_ms: int) -> list[AuditEntry]:
         if now_ms // 1_000 != self._second:
             self._second = now_ms // 1_000
             self._taken = 0
         most = min(most, self._per_s - self._taken)
-        entries: list[Entry] = []
+        entries: list[AuditEntry] = []
         if most > 0:
             for event, seen in list(self.seen.items()):
                 if seen.due_ms > now_ms:
@@ -84,9 +84,9 @@ class _Queue:
                     break
                 del self.seen[event]
                 if seen.times:
-                    entries.append(Entry(event, seen.times, max(0, now_ms - seen.first_ms)))
+                    entries.append(AuditEntry(event, seen.times, max(0, now_ms - seen.first_ms)))
                 if seen.times and self._repeat_ms:
-                    self.seen[event] = _Seen(0, now_ms, now_ms + self._repeat_ms)
+                    self.seen[event] = _RepeatedEvent(0, now_ms, now_ms + self._repeat_ms)
                 elif (count := self._by_user.pop(event.user)) > 1:
                     self._by_user[event.user] = count - 1
         self._taken += len(entries)
@@ -97,9 +97,9 @@ class AuditQueue:
     """The events that wait for the audit topic."""
 
     def __init__(self) -> None:
-        self._changes = _Queue(CHANGES_PER_S, CHANGES_MAX, 0)
-        self._refusals = _Queue(REFUSALS_PER_S, REFUSALS_MAX, REPEAT_MS)
-        self._left_out = _Queue(len(Kind), 100, REPEAT_MS)
+        self._changes = _LimitedQueue(CHANGES_PER_S, CHANGES_MAX, 0)
+        self._refusals = _LimitedQueue(REFUSALS_PER_S, REFUSALS_MAX, REPEAT_MS)
+        self._left_out = _LimitedQueue(len(AuditKind), 100, REPEAT_MS)
 
     def __bool__(self) -> bool:
         return bool(self._changes.seen or self._refusals.seen or self._left_out.seen)
@@ -107,14 +107,16 @@ class AuditQueue:
     def record(self, event: Event, now_ms: int, times: int = 1) -> None:
         texts = (_cut(text, TEXT_CHARS_MAX) for text in event[1:-1])
         event = Event(event.kind, *texts, _cut(event.detail, DETAIL_CHARS_MAX))  # type: ignore[call-arg]
-        is_single = event.kind is Kind.CHANGE and event.request not in ROUTINE
+        is_single = event.kind is AuditKind.CHANGE and event.request not in ROUTINE
         queue = self._changes if is_single else self._refusals
-        if event.kind is Kind.LEFT_OUT:
+        if event.kind is AuditKind.LEFT_OUT:
             self._left_out.add(event, times, now_ms)
         elif not queue.add(event, times, now_ms):
-            self._left_out.add(Event(Kind.LEFT_OUT, "", "", detail=event.kind.value), times, now_ms)
+            self._left_out.add(
+                Event(AuditKind.LEFT_OUT, "", "", detail=event.kind.value), times, now_ms
+            )
 
-    def take(self, now_ms: int) -> list[Entry]:
+    def take(self, now_ms: int) -> list[AuditEntry]:
         """Return the entries that are due, as many as fit one request."""
         entries = self._left_out.take(ENTRIES_MAX, now_ms)
         entries += self._refusals.take(ENTRIES_MAX - len(entries), now_ms)
@@ -123,7 +125,9 @@ class AuditQueue:
 
 def event_of(event: AuditEvent, listener: str) -> Event:
     """The event for what an authorizer has reported."""
-    kind = Kind.CHANGE if event.outcome is AccessResult.DONE else Kind(event.outcome.value)
+    kind = (
+        AuditKind.CHANGE if event.outcome is AccessResult.DONE else AuditKind(event.outcome.value)
+    )
     (user, host, _) = event.caller
     need = event.need
     detail = event.detail or (f"by the ACL: {event.rule}" if event.rule else "")

@@ -93,7 +93,7 @@ def _inner_schemas(schema: dict[str, Any]) -> Iterator[tuple[str | None, Any]]:
             yield None, schema[key]
 
 
-class Column(NamedTuple):
+class FeedColumn(NamedTuple):
     """A column of a feed.
 
     type: a name of the table, "integer", "float" or "json".
@@ -123,13 +123,13 @@ _IN_DATABASES: Final = {
 _TAGS: Final = (TYPES.keys() | {"float", "json"}) - {"unchanged"}
 
 
-def of_change(envelope: Any) -> dict[str, Column]:
+def of_change(envelope: Any) -> dict[str, FeedColumn]:
     """The columns of a feed's change, except those whose JSON shows their type. Other values have
     none."""
     try:
         names = _IN_DATABASES.get(envelope["source"]["connector"], {})
         tagged = {
-            name: Column(tag, depth=_depth(envelope[half].get(name)))
+            name: FeedColumn(tag, depth=_depth(envelope[half].get(name)))
             for half, tags in envelope.get("types", {}).items()
             for name, tag in tags.items()
             if tag in _TAGS
@@ -142,7 +142,7 @@ def of_change(envelope: Any) -> dict[str, Column]:
         return {}
 
 
-def of_type(connector: str, declared: str) -> Column | None:
+def of_type(connector: str, declared: str) -> FeedColumn | None:
     """A column by its type in a database; None if JSON shows the type, or it has none."""
     return _column(declared, _IN_DATABASES.get(connector, {}))
 
@@ -151,9 +151,11 @@ def _depth(value: Any) -> int:
     return 1 + max(map(_depth, value), default=0) if isinstance(value, list) else 0
 
 
-def _column(declared: str, names: dict[str, str]) -> Column | None:
+def _column(declared: str, names: dict[str, str]) -> FeedColumn | None:
     name = names.get(re.sub(r"\([-\d,]*\)|\[\]| unsigned| zerofill", "", declared))
     if name is None:
         return None
     digits = re.search(r"\((\d{1,4}),(\d{1,4})\)", declared) if name == "decimal" else None
-    return Column(name, (int(digits[1]), int(digits[2])) if digits else None, declared.count("[]"))
+    return FeedColumn(
+        name, (int(digits[1]), int(digits[2])) if digits else None, declared.count("[]")
+    )

@@ -2,7 +2,8 @@
 
 The idea: a number that a float would round or spell differently, such as 19.90, is read as a
 `Number`. That is a float to all other code, and is written as the text from which it was read.
-Likewise a `Declared` value is plain JSON, and is written with the types that its record declared.
+Likewise a `DeclaredValue` value is plain JSON, and is written with the types that its record
+declared.
 """
 
 from __future__ import annotations
@@ -45,26 +46,26 @@ def decimal_of(value: float | Decimal) -> Decimal:
         return Decimal(value)
 
 
-class Declared:
+class DeclaredValue:
     """A dict, list or text with the `Declaration` of its record, as JSON."""
 
     types: dict[str, Any]
 
 
-class _Object(Declared, dict[str, Any]):
+class _Object(DeclaredValue, dict[str, Any]):
     pass
 
 
-class _Array(Declared, list[Any]):
+class _Array(DeclaredValue, list[Any]):
     pass
 
 
-class _Text(Declared, str):
+class _Text(DeclaredValue, str):
     pass
 
 
 def with_types(value: Any, types: dict[str, Any] | None) -> Any:
-    """The value as `Declared`, if it is one that can have such types."""
+    """The value as `DeclaredValue`, if it is one that can have such types."""
     if not types or not isinstance(value, dict | list | str):
         return value
     kind: Any = _Object if isinstance(value, dict) else _Array if isinstance(value, list) else _Text
@@ -74,11 +75,11 @@ def with_types(value: Any, types: dict[str, Any] | None) -> Any:
 
 
 def types_in(value: Any) -> dict[str, Any] | None:
-    return value.types if isinstance(value, Declared) else None
+    return value.types if isinstance(value, DeclaredValue) else None
 
 
 def typed(value: Any) -> Any:
-    """A copy of a `Declared` value that has its types; any other value itself."""
+    """A copy of a `DeclaredValue` value that has its types; any other value itself."""
     declaration = types_in(value) or {}
     types = declaration.get("model") or declaration.get("values")
     return restored(read(write(value)), types) if types else value
@@ -117,7 +118,8 @@ READ_STORED: Final[ContextVar[Callable[[bytes], Any]]] = ContextVar(
 
 @contextmanager
 def keeping_digits() -> Iterator[None]:
-    """Payloads and events are read with `Number` and `Declared` in this block, and by its tasks."""
+    """Payloads and events are read with `Number` and `DeclaredValue` in this block, and by its
+    tasks."""
     token = READ_STORED.set(read)
     try:
         yield

@@ -29,7 +29,13 @@ from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.basics.text.suggestions import json_instead
 from aegis_cluster.errors import CorruptRecord, MessageTooLarge, UnsupportedPayload
 from aegis_cluster.wire.codec import codec
-from aegis_cluster.wire.exact_json import READ_STORED, Declared, Number, keeps_digits, with_types
+from aegis_cluster.wire.exact_json import (
+    READ_STORED,
+    DeclaredValue,
+    Number,
+    keeps_digits,
+    with_types,
+)
 from aegis_cluster.wire.json_batches import read_all
 from aegis_cluster.wire.models.kinds import is_model
 from aegis_cluster.wire.models.writing import encode_model
@@ -145,7 +151,7 @@ def encode_payload(value: Any) -> tuple[bytes | None, list[Header]]:
         if value.error is not None:
             raise value.error
         return value.value, list(value.headers)
-    if kind is not dict and isinstance(value, str | bytes) and not isinstance(value, Declared):
+    if kind is not dict and isinstance(value, str | bytes) and not isinstance(value, DeclaredValue):
         base = base_value(value)
         if base is not value:
             return encode_payload(base)
@@ -266,7 +272,7 @@ def _of_values(value: Any, kinds: set[type[Any]], name: str) -> tuple[bytes, byt
     kinds: the classes in it that are not JSON's own.
     """
     data = _WRITE(_base_values(value, name))
-    if isinstance(value, Declared):
+    if isinstance(value, DeclaredValue):
         return data, to_json(value.types, "types")
     kinds = {kind for kind in kinds if not issubclass(kind, _JSON_BASES)}
     if not kinds:

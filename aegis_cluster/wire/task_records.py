@@ -235,7 +235,7 @@ class Counter(TaskRecord, gc=False):
         return row
 
 
-class Member(TaskRecord, gc=False):
+class CounterMember(TaskRecord, gc=False):
     """The number that a member has got from one generation of a counter."""
 
     number: int
@@ -253,7 +253,7 @@ class ValueRecords(msgspec.Struct):
 
     value: Value | None = None
     counter: Counter | None = None
-    member: Member | None = None
+    member: CounterMember | None = None
 
     @classmethod
     def decode(cls, rows: Iterable[TaskRow]) -> ValueRecords:
@@ -265,7 +265,7 @@ class ValueRecords(msgspec.Struct):
             elif row.slot == Slot.COUNTER:
                 records.counter = Counter(*common, row.attempt, row.started_ms)
             elif row.slot == Slot.MEMBER:
-                records.member = Member(*common, row.attempt, row.started_ms)
+                records.member = CounterMember(*common, row.attempt, row.started_ms)
         return records
 
 

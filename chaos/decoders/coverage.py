@@ -33,7 +33,7 @@ NOT_FUZZED: Final = {
     "http/data/publishing.py": "makes a number of a hash",
     "http/sql/process.py": "lengths between a node's own processes",
     "http/sql/worker.py": "lengths between a node's own processes",
-    "network/packet_line.py": "lengths between a node's own processes",
+    "network/packet_channel.py": "lengths between a node's own processes",
     "node/local_cluster/kafka_probe.py": "one number from the node's own gateway",
     "node/view/table.py": "`--live` reaches it",
     "query/statement.py": "only calls DuckDB's parser",

@@ -396,7 +396,7 @@ DECODERS: Final[dict[str, Decoder]] = {
         [encode_batch(to_rows("s", [Event("Paid", {"a": 1}, metadata={"by": "x"})]))],
     ),
     "packed change of members": Decoder(
-        hosted.Change.unpacked, WIRE, [], lambda rng: spoil(rng, _packed_change(rng))
+        hosted.MembersChange.unpacked, WIRE, [], lambda rng: spoil(rng, _packed_change(rng))
     ),
     "entry of the view": Decoder(
         MsgpackForPickle.loads,

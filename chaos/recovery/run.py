@@ -38,7 +38,7 @@ from chaos.recovery.clients import KEYS, ORDERS, PARTITIONS, SHRINKING, TRANSFER
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from aegis_cluster.cluster.recovery_plan import Plan
+    from aegis_cluster.cluster.recovery_plan import RecoveryPlan
     from aegis_cluster.testing.simulator.node import SimulatedNode
     from aegis_cluster.testing.world import World
 
@@ -105,7 +105,7 @@ class _Run:
         self.rng = rng
         self.clients = Clients(world)
         self.problems: list[str] = []
-        self.plans: list[Plan] = []
+        self.plans: list[RecoveryPlan] = []
         """Those that an operator has agreed to."""
         self.first: list[int] = []
         """The nodes of the first partition before any move."""
@@ -233,7 +233,7 @@ class _Run:
 
     # ---- the recovery
 
-    async def command(self, *, acts: bool = True) -> Plan:
+    async def command(self, *, acts: bool = True) -> RecoveryPlan:
         addresses = addresses_of(self.world.bootstrap)
         cluster = ClusterClient(addresses, stale_ok=True)
         try:

@@ -15,11 +15,11 @@ from aegis_cluster.broker.subscriptions.commands import (
     HandOut,
     Key,
     Later,
+    OffsetRun,
     Park,
     Replay,
     Reset,
     Rules,
-    Run,
     Settle,
     SettleOnCommit,
 )
@@ -41,7 +41,12 @@ KEY = Key("orders", "billing")
 RULES = Rules(1_000, 3, "dead", PINNED, True)
 LOG = LogId(300)
 ORDERS = Participant("orders", 200, LogId(2**33))
-SETTLED = ((Run(LOG, 1, 2),), (Later(LOG, 2, 9, 1),), (Park(LOG, 5, "why"),), (Run(LOG, 7, 8),))
+SETTLED = (
+    (OffsetRun(LOG, 1, 2),),
+    (Later(LOG, 2, 9, 1),),
+    (Park(LOG, 5, "why"),),
+    (OffsetRun(LOG, 7, 8),),
+)
 KEY_HEX = "92a66f7264657273a762696c6c696e67"
 RULES_HEX = "95cd03e803a464656164a670696e6e6564c3"
 TRANSACTIONS = {
@@ -86,8 +91,8 @@ MEMBER = groups.GroupMember(
     frozenset({TopicPartition("z", 300)}),
 )
 POSITIONS = (
-    groups.Position("orders", 1, LOG, RecordOffset(2**40)),
-    groups.Position("b", 0, LogId(7), RecordOffset(0)),
+    groups.OffsetToCommit("orders", 1, LOG, RecordOffset(2**40)),
+    groups.OffsetToCommit("b", 0, LogId(7), RecordOffset(0)),
 )
 POSITIONS_HEX = "9294a66f726465727301cd012ccf000001000000000094a162000700"
 GROUPS = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
-from aegis_cluster.broker.network.links import Call, Links
+from aegis_cluster.broker.network.links import Links, PeerCall
 from aegis_cluster.broker.network.transport import PeerKey
 from aegis_cluster.errors import NotReady
 from aegis_cluster.ids import NodeId, ShardId
@@ -61,7 +61,7 @@ def test_a_late_refusal_of_an_expired_call_breaks_no_link() -> None:
     line = Line()
     line.links.received(KEY, GREETING)
     heard: list[object] = []
-    line.links.call(KEY, Api.FETCH, [], now_ms=0, call=Call(100, heard.append))
+    line.links.call(KEY, Api.FETCH, [], now_ms=0, call=PeerCall(100, heard.append))
     line.links.expire(101)
     assert len(heard) == 1, "the call has expired"
     line.links.received(KEY, encode_reply(Api.FETCH, FIELDS, correlation=1, code=CODE))

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster.broker.replica.producers import SEQUENCES, Decision, ProducerTable
+from aegis_cluster.broker.replica.producers import SEQUENCES, BatchDecision, ProducerTable
 from aegis_cluster.errors import (
     InvariantBroken,
     OutOfOrderSequence,
@@ -42,9 +42,9 @@ class Leader:
         self.offset = 0
         self.log: list[tuple[BatchHeader, int, int]] = []
 
-    def produce(self, header: BatchHeader) -> Decision:
+    def produce(self, header: BatchHeader) -> BatchDecision:
         decision = self.table.decide(header)
-        if decision == Decision():
+        if decision == BatchDecision():
             self.index += 1
             self.table.appended(
                 header, index=LogIndex(self.index), offset=RecordOffset(self.offset), time_ms=1
@@ -62,8 +62,8 @@ class Leader:
 def test_batches_without_a_producer_id_are_always_appended() -> None:
     leader = Leader()
     plain = batch_header(encode_batch([(0, None, b"v", [])]))
-    assert leader.produce(plain) == Decision()
-    assert leader.produce(plain) == Decision()
+    assert leader.produce(plain) == BatchDecision()
+    assert leader.produce(plain) == BatchDecision()
 
 
 def test_a_repeat_gets_the_offset_of_the_first_batch() -> None:
@@ -105,7 +105,7 @@ def test_a_refusal_that_depends_on_an_uncommitted_batch_waits_for_it() -> None:
 def test_an_unknown_producer_must_begin_at_sequence_zero() -> None:
     leader = Leader()
     assert isinstance(leader.produce(batch(4)).error, UnknownProducer)
-    assert leader.produce(batch(0)) == Decision()
+    assert leader.produce(batch(0)) == BatchDecision()
 
 
 def test_an_older_epoch_is_fenced_and_a_newer_one_begins_at_zero() -> None:
@@ -114,7 +114,7 @@ def test_an_older_epoch_is_fenced_and_a_newer_one_begins_at_zero() -> None:
     leader.commit_all()
     assert isinstance(leader.produce(batch(1, epoch=2)).error, ProducerFenced)
     assert isinstance(leader.produce(batch(1, epoch=4)).error, OutOfOrderSequence)
-    assert leader.produce(batch(0, epoch=4)) == Decision()
+    assert leader.produce(batch(0, epoch=4)) == BatchDecision()
 
 
 def test_a_repeat_older_than_the_window_is_refused_not_appended() -> None:
@@ -133,7 +133,7 @@ def test_sequences_wrap_to_zero() -> None:
     state.clear()
     state.add([[7, 0, [[SEQUENCES - 2, SEQUENCES - 1, 50, 9, 1]]]])
     leader.index = 9
-    assert leader.produce(batch(0)) == Decision()
+    assert leader.produce(batch(0)) == BatchDecision()
 
 
 def test_uncommitted_batches_are_forgotten_with_the_leadership() -> None:
@@ -142,7 +142,7 @@ def test_uncommitted_batches_are_forgotten_with_the_leadership() -> None:
     leader.commit_all()
     leader.produce(batch(1))
     leader.table.drop_overlay()
-    assert leader.table.decide(batch(1)) == Decision()
+    assert leader.table.decide(batch(1)) == BatchDecision()
 
 
 def test_producers_beyond_the_limit_are_forgotten_oldest_first() -> None:
@@ -151,7 +151,7 @@ def test_producers_beyond_the_limit_are_forgotten_oldest_first() -> None:
         header = batch(0, producer=number)
         table.apply(header, index=LogIndex(number), offset=RecordOffset(0), time_ms=1)
     assert isinstance(table.decide(batch(1, producer=1)).error, UnknownProducer)
-    assert table.decide(batch(1, producer=3)) == Decision()
+    assert table.decide(batch(1, producer=3)) == BatchDecision()
 
 
 def test_applying_an_older_epoch_breaks_an_invariant() -> None:
@@ -170,7 +170,7 @@ def test_each_sequence_is_stored_once_and_in_order(seed: int) -> None:
     for _ in range(60):
         sequence = max(0, len(stored) + rng.choice([-3, -2, -1, 0, 0, 0, 1]))
         decision = leader.produce(batch(sequence))
-        if decision == Decision():
+        if decision == BatchDecision():
             assert sequence == len(stored), f"seed {seed}"
             stored.append(sequence)
         elif decision.known is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from aegis_cluster.broker.witness import Witness
+from aegis_cluster.broker.disk_rollback import RollbackDetector
 from aegis_cluster.client.admin import readiness
 from aegis_cluster.cluster.disk_marks import Marks
 from aegis_cluster.config import control_endpoint
@@ -59,13 +59,13 @@ def the_first_peer_founds_again_on_a_new_disk(patch):
 
 
 def an_old_disk_is_trusted(patch):
-    patch.setattr(Witness, "check", lambda *_: None)
+    patch.setattr(RollbackDetector, "check", lambda *_: None)
 
 
 def a_witness_forgets_at_its_restart(patch):
     """The marks of others are only in memory."""
-    read = Witness._read
-    patch.setattr(Witness, "_read", lambda self: Marks(read(self).own))
+    read = RollbackDetector._read
+    patch.setattr(RollbackDetector, "_read", lambda self: Marks(read(self).own))
 
 
 def ready_means_only_that_a_node_answers(patch):

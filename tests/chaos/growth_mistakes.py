@@ -8,7 +8,7 @@ from aegis_cluster.cluster import internal_logs
 
 
 def the_metadata_stays_on_three_nodes(patch):
-    patch.setattr(internal_logs, "keepers", lambda table, first=(): [1, 2, 3])
+    patch.setattr(internal_logs, "replica_nodes", lambda table, first=(): [1, 2, 3])
 
 
 def own_topics_keep_their_replicas(patch):

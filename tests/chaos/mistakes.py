@@ -476,7 +476,9 @@ def unknown_is_reported_as_refused(patch: pytest.MonkeyPatch) -> None:
 def acknowledged_before_the_commit(patch: pytest.MonkeyPatch) -> None:
     """The leader acknowledges a write as soon as it has appended it, as with Kafka's acks=1."""
 
-    patch.setattr(Partition, "on_commit", lambda self, index, then, otherwise, *, own=True: then())
+    patch.setattr(
+        Partition, "on_commit", lambda self, index, then, otherwise, *, is_proposer=True: then()
+    )
 
 
 def readers_see_what_is_not_committed(patch: pytest.MonkeyPatch) -> None:

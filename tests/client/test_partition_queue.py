@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster.broker.replica.producers import Decision, ProducerTable
+from aegis_cluster.broker.replica.producers import BatchDecision, ProducerTable
 from aegis_cluster.client.publish.partition_queue import (
     EPOCH_MAX,
     SEQUENCES,
@@ -227,7 +227,7 @@ def serve(
                 continue
             header = batch_header(batch.data)
             decision = table.decide(header)
-            if decision == Decision():
+            if decision == BatchDecision():
                 index += 1
                 place = {"index": LogIndex(index), "offset": RecordOffset(len(log))}
                 table.apply(header, **place, time_ms=1)  # type: ignore[arg-type]

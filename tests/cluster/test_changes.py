@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 import pytest
 
 from aegis_cluster.basics.changes import KEPT_MIN, Changes, Follower
-from aegis_cluster.broker.groups.decisions import Topic, Topics
+from aegis_cluster.broker.groups.decisions import SubscribedTopic, Topics
 from aegis_cluster.broker.metadata.requests import to_list
 from aegis_cluster.client.connection.metadata import Metadata
 from aegis_cluster.cluster import controller
@@ -168,7 +168,7 @@ def test_a_reply_has_only_the_topics_that_have_changed():
 def test_the_matches_of_patterns_follow_the_topics():
     rng, topics, pattern = random.Random(1), Topics({}, LogId(0)), Pattern("t1.*")
     for _ in range(STEPS):
-        topics.put(rng.choice(NAMES), rng.choice([None, Topic(LogId(1), 1)]))
+        topics.put(rng.choice(NAMES), rng.choice([None, SubscribedTopic(LogId(1), 1)]))
         wanted = {name for name in topics.known if fnmatchcase(name, "t1*")}
         assert topics.matching("t1*") == wanted
         assert pattern.among(topics.known) == sorted(wanted)

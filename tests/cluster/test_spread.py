@@ -146,8 +146,8 @@ def test_the_partitions_of_a_drained_or_dead_leader_go_to_all_others(rng):
     cluster = lopsided(rng, nodes=rng.randint(3, 5))
     create(cluster, rng.randint(1, 40), len(cluster.free_bytes))
     for node in cluster.free_bytes:
-        heirs = [nodes[1] for nodes in cluster.nodes() if nodes[0] == node]
-        assert difference(heirs, cluster.free_bytes.keys() - {node}) <= 1
+        successors = [nodes[1] for nodes in cluster.nodes() if nodes[0] == node]
+        assert difference(successors, cluster.free_bytes.keys() - {node}) <= 1
 
 
 @for_seeds

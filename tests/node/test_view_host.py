@@ -11,7 +11,7 @@ import pytest
 
 from aegis_cluster.errors import NotReady, invariant
 from aegis_cluster.ids import NodeId
-from aegis_cluster.network.packet_line import PacketLine
+from aegis_cluster.network.packet_channel import PacketChannel
 from aegis_cluster.network.shard_board import ShardBoard
 from aegis_cluster.node.local_cluster.node_files import ClusterOptions, ensure_nodes
 from aegis_cluster.node.view_host import HostedNode, ViewHost
@@ -31,7 +31,7 @@ def hosted(directory, reported):
     ours, theirs = socket.socketpair()
     with ours, theirs, closing(ShardBoard.create(1)) as board:
         who = HostedNode(node.config, NodeId(1), "cluster", "boot", 0)
-        host = ViewHost(who, PacketLine(theirs), board, log=reported.append)
+        host = ViewHost(who, PacketChannel(theirs), board, log=reported.append)
         thread = threading.Thread(target=host.run)
         thread.start()
         try:
@@ -42,7 +42,7 @@ def hosted(directory, reported):
 
 
 def asked(line, packet):
-    packets = PacketLine(line)
+    packets = PacketChannel(line)
     line.settimeout(WAIT_MAX_S)
     packets.send(packet)
     (answer,) = packets.receive()
@@ -83,7 +83,7 @@ def test_requests_are_answered_with_an_error_while_the_view_has_no_process(tmp_p
 
 HALF_AN_ANSWER = """
 import os, socket, sys
-from aegis_cluster.network.packet_line import PacketLine
+from aegis_cluster.network.packet_channel import PacketLine
 
 handle = socket.socket(fileno=int(sys.argv[2]))
 line = PacketLine(handle)
@@ -107,7 +107,7 @@ def test_a_view_that_dies_within_an_answer_does_not_spoil_the_line_of_a_shard(tm
     try:
         with view.open_line() as line:
             wait_until(lambda: "listens\n" in reported, "the first one listens")
-            PacketLine(line).send(b"first")
+            PacketChannel(line).send(b"first")
             wait_until(lambda: reported.count("listens\n") == 2, "the second one listens")
             assert asked(line, b"second") == b"second"
     finally:

@@ -23,7 +23,7 @@ SENT: list[tuple[Message, list[Any]]] = [
         ["g", "m", "s", False, ["t"], 9_000, "c", 2, {"t": [0, 1]}, 3, 8],
     ),
     (
-        groups.CommitOffsets("g", "m", "s", 4, 5, (groups.Position("t", 0, LOG, 9),)),
+        groups.CommitOffsets("g", "m", "s", 4, 5, (groups.PartitionOffset("t", 0, LOG, 9),)),
         ["g", "m", "s", 4, 5, [["t", 0, 7, 9]]],
     ),
     (
@@ -113,7 +113,7 @@ def test_fields_that_a_newer_release_adds_are_ignored() -> None:
 def test_fields_that_release_0_1_does_not_send_have_defaults() -> None:
     rules = [30_000, 5, "dead", "pinned", False]
     polled = read(subscriptions.Polled, [[0], [[7, 1, 3, 2]], [[7, 4, 6]], "era", rules])
-    assert polled.runs == (subscriptions.Run(LOG, 1, 3, 2, deliveries=2),)
+    assert polled.runs == (subscriptions.DeliveredRun(LOG, 1, 3, 2, deliveries=2),)
     assert polled.dead_letters == (subscriptions.DeadLetter(LOG, 4, 6, deliveries=6),)
     assert read(records.Fetch, [500, [[7, 5, 100]]]).items[0].fingerprint == 0
     assert read(subscriptions.Settled, [[]]).crowded == ()

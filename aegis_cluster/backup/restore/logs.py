@@ -15,7 +15,7 @@ from aegis_cluster.backup.restore.replay import Replay
 from aegis_cluster.backup.restore.replicas import NewReplica
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine
-from aegis_cluster.cluster.internal_logs import keepers
+from aegis_cluster.cluster.internal_logs import replica_nodes
 from aegis_cluster.errors import CorruptLog
 from aegis_cluster.ids import METADATA_LOG, TRANSACTIONS_TOPIC, is_internal_topic, is_table_topic
 from aegis_cluster.raft.voters import Membership
@@ -148,7 +148,7 @@ class NewCluster:
             replica.finish(snapshot)
 
     def _write_metadata(self) -> None:
-        members = tuple(self._table.nodes[node].member for node in keepers(self._table))
+        members = tuple(self._table.nodes[node].member for node in replica_nodes(self._table))
         log = self._saved.replay(METADATA_LOG).run()
         log.begin_term(Membership.of(members))
         self._table.index = log.end.index

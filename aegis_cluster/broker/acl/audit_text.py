@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.base import Request
 
 
-class Change(NamedTuple):
+class AuditedChange(NamedTuple):
     """The permission that a change has used.
 
     resource: a name, or a log for its topic.
@@ -35,11 +35,11 @@ class Change(NamedTuple):
     detail: str
 
 
-def changes_of(request: Request[Any], reply: list[Any]) -> list[Change]:
+def changes_of(request: Request[Any], reply: list[Any]) -> list[AuditedChange]:
     """Return the entries for a request that was answered with these fields."""
     if isinstance(request, AppendEvents):
         return [
-            Change(
+            AuditedChange(
                 Operation.DELETE,
                 Kind.TOPIC,
                 append.log,
@@ -55,7 +55,7 @@ def changes_of(request: Request[Any], reply: list[Any]) -> list[Change]:
         (on, name) for on in DECLARED[type(request)].needs for name in on.names(request)
     )
     operation = Operation.DELETE if isinstance(request, CancelLater) else on.operation
-    return [Change(operation, on.kind, name, detail) for detail in _details(request)]
+    return [AuditedChange(operation, on.kind, name, detail) for detail in _details(request)]
 
 
 def _details(request: Request[Any]) -> list[str]:

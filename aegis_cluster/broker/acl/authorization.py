@@ -18,7 +18,7 @@ import msgspec
 from aegis_cluster import versions
 from aegis_cluster.basics.names import is_pattern
 from aegis_cluster.broker.acl.audit_text import changes_of
-from aegis_cluster.broker.acl.permissions import DECLARED, OPERATING, Declared, On
+from aegis_cluster.broker.acl.permissions import DECLARED, OPERATING, On, RequestNeeds
 from aegis_cluster.broker.acl.producer_owners import Owners
 from aegis_cluster.broker.acl.reply_filters import Visibility
 from aegis_cluster.broker.delayed.checks import read_batch
@@ -64,7 +64,7 @@ _WRITE: Final = _READ._replace(operation=Operation.WRITE)
 _DELETE: Final = _READ._replace(operation=Operation.DELETE)
 _CONNECT: Final = Need(Operation.ALL, Kind.CLUSTER)
 _AS_GATEWAY: Final = Need(Operation.CLUSTER_ACTION, Kind.CLUSTER)
-_UNDECLARED: Final = Declared(for_gateways=True)
+_UNDECLARED: Final = RequestNeeds(for_gateways=True)
 
 
 class Authorization:
@@ -165,7 +165,7 @@ class Authorization:
         self._follow(exchange, request, declared)
         return True
 
-    def _check_request(self, client: Client, request: Request[Any], declared: Declared) -> None:
+    def _check_request(self, client: Client, request: Request[Any], declared: RequestNeeds) -> None:
         """Raise unless the needs of the request as a whole are met."""
         caller = client.caller
         table = self._env.table
@@ -289,7 +289,9 @@ class Authorization:
         partition = self._env.partitions.get(log_id)
         return None if partition is None else partition.name.topic
 
-    def _admit_items(self, exchange: Exchange, request: Request[Any], declared: Declared) -> bool:
+    def _admit_items(
+        self, exchange: Exchange, request: Request[Any], declared: RequestNeeds
+    ) -> bool:
         """Take the refused items out of a request, and put their errors into its reply."""
         items = getattr(request, declared.items)
         refused: dict[int, list[Any]] = {}
@@ -318,7 +320,7 @@ class Authorization:
 
     # ---- replies
 
-    def _follow(self, exchange: Exchange, request: Request[Any], declared: Declared) -> None:
+    def _follow(self, exchange: Exchange, request: Request[Any], declared: RequestNeeds) -> None:
         caller = exchange.client.caller
         is_enforced = self._env.table.acls.mode is Mode.ENFORCE
         if isinstance(request, Beat):

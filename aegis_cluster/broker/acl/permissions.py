@@ -63,7 +63,7 @@ class On(NamedTuple):
     for_any: bool = False
 
 
-class Declared(NamedTuple):
+class RequestNeeds(NamedTuple):
     """The needs of one type of request.
 
     items: the field with a list whose items are refused one by one; each: what an item needs.
@@ -176,18 +176,18 @@ def _consumer(on_own: Operation, on_read: Operation, on_written: Operation) -> t
 
 OPERATING: Final = (_cluster(WRITE),)
 _ADMINISTER: Final = (_cluster(ALTER),)
-_ADMIN_CHANGE: Final = Declared(_ADMINISTER, is_audited=True)
+_ADMIN_CHANGE: Final = RequestNeeds(_ADMINISTER, is_audited=True)
 _NODE_CHANGE: Final = _ADMIN_CHANGE._replace(operates=True)
-_AS_CLUSTER: Final = Declared((_cluster(Operation.CLUSTER_ACTION),))
+_AS_CLUSTER: Final = RequestNeeds((_cluster(Operation.CLUSTER_ACTION),))
 """The permission for what only gateways and backups ask."""
-_SEE_QUOTAS: Final = Declared((_cluster(Operation.DESCRIBE_CONFIGS),))
-_CONSUME: Final = Declared(_queue(READ))
+_SEE_QUOTAS: Final = RequestNeeds((_cluster(Operation.DESCRIBE_CONFIGS),))
+_CONSUME: Final = RequestNeeds(_queue(READ))
 
-DECLARED: Final[dict[type[Request[Any]], Declared]] = {
+DECLARED: Final[dict[type[Request[Any]], RequestNeeds]] = {
     # ---- topics
-    records.AskMetadata: Declared(repairs=True),  # its handler leaves out what is hidden
-    records.HaveInternalTopic: Declared(),
-    records.CreateTopic: Declared(
+    records.AskMetadata: RequestNeeds(repairs=True),  # its handler leaves out what is hidden
+    records.HaveInternalTopic: RequestNeeds(),
+    records.CreateTopic: RequestNeeds(
         (
             _topic(Operation.CREATE, "name")._replace(
                 instead=(Need(Operation.CREATE, Kind.CLUSTER),)
@@ -195,17 +195,17 @@ DECLARED: Final[dict[type[Request[Any]], Declared]] = {
         ),
         is_audited=True,
     ),
-    records.AlterTopic: Declared(
+    records.AlterTopic: RequestNeeds(
         (
             On(ALTER, Kind.TOPIC, _reshaped),
             On(Operation.ALTER_CONFIGS, Kind.TOPIC, lambda r: [r.name] if r.settings else []),
         ),
         is_audited=True,
     ),
-    records.DeleteTopic: Declared((_topic(DELETE, "name"),), is_audited=True),
-    records.ChangeTopics: Declared(),  # each change is authorized as a request of its own
+    records.DeleteTopic: RequestNeeds((_topic(DELETE, "name"),), is_audited=True),
+    records.ChangeTopics: RequestNeeds(),  # each change is authorized as a request of its own
     # ---- records
-    records.InitProducer: Declared(
+    records.InitProducer: RequestNeeds(
         (
             On(
                 WRITE,
@@ -216,63 +216,63 @@ DECLARED: Final[dict[type[Request[Any]], Declared]] = {
             ),
         )
     ),
-    records.Produce: Declared((_id(WRITE),), "batches", (_topic(WRITE, "log_id"),)),
-    records.Fetch: Declared(),  # it asks `Authorization.check_read` at each look at a partition
-    records.ListOffsets: Declared((), "logs", (On(DESCRIBE, Kind.TOPIC, lambda log: [log]),)),
-    records.DeleteRecords: Declared((_topic(DELETE, "log"),), is_audited=True),
-    records.RestoreBatches: Declared((_topic(WRITE, "log"),)),
-    records.DescribeProducers: Declared((_topic(READ, "log"),)),
-    records.ReadFeed: Declared((_topic(READ, "log"),)),
-    records.FenceFeed: Declared((_topic(WRITE, "log"),)),
-    records.AppendToFeed: Declared((_topic(WRITE, "log"),)),
-    events.AppendEvents: Declared(
+    records.Produce: RequestNeeds((_id(WRITE),), "batches", (_topic(WRITE, "log_id"),)),
+    records.Fetch: RequestNeeds(),  # it asks `Authorization.check_read` at each look at a partition
+    records.ListOffsets: RequestNeeds((), "logs", (On(DESCRIBE, Kind.TOPIC, lambda log: [log]),)),
+    records.DeleteRecords: RequestNeeds((_topic(DELETE, "log"),), is_audited=True),
+    records.RestoreBatches: RequestNeeds((_topic(WRITE, "log"),)),
+    records.DescribeProducers: RequestNeeds((_topic(READ, "log"),)),
+    records.ReadFeed: RequestNeeds((_topic(READ, "log"),)),
+    records.FenceFeed: RequestNeeds((_topic(WRITE, "log"),)),
+    records.AppendToFeed: RequestNeeds((_topic(WRITE, "log"),)),
+    events.AppendEvents: RequestNeeds(
         (),
         "appends",
         (_topic(WRITE, "log"), _id(WRITE), On(DELETE, Kind.TOPIC, _hiding)),
         audits=lambda r: any(map(_hiding, r.appends)),
     ),
-    events.ReadStream: Declared((_topic(READ, "log"),)),
-    events.ReadStreams: Declared((On(READ, Kind.TOPIC, _logs_of_items),)),
-    events.ReadPrefix: Declared((_topic(READ, "log"),)),
-    events.ListStreams: Declared((_topic(READ, "log"),)),
-    events.AskStamps: Declared(
+    events.ReadStream: RequestNeeds((_topic(READ, "log"),)),
+    events.ReadStreams: RequestNeeds((On(READ, Kind.TOPIC, _logs_of_items),)),
+    events.ReadPrefix: RequestNeeds((_topic(READ, "log"),)),
+    events.ListStreams: RequestNeeds((_topic(READ, "log"),)),
+    events.AskStamps: RequestNeeds(
         (On(READ, Kind.TOPIC, _sealed), On(DESCRIBE, Kind.TOPIC, _logs_of_items))
     ),
-    events.ReserveStamps: Declared((On(WRITE, Kind.TOPIC, _logs_of_items),)),
+    events.ReserveStamps: RequestNeeds((On(WRITE, Kind.TOPIC, _logs_of_items),)),
     # Its handler asks for `delete` if the message is another user's.
-    delayed.CancelLater: Declared((_topic(WRITE, "topic"),), is_audited=True),
-    delayed.ListLater: Declared((_topic(READ, "topic"),)),
-    delayed.CountLater: Declared(reply_filter=reply_filters.waiting),
+    delayed.CancelLater: RequestNeeds((_topic(WRITE, "topic"),), is_audited=True),
+    delayed.ListLater: RequestNeeds((_topic(READ, "topic"),)),
+    delayed.CountLater: RequestNeeds(reply_filter=reply_filters.waiting),
     # ---- groups and leases
-    groups.Beat: Declared((_group(READ), On(READ, Kind.TOPIC, _named_topics)), waits=True),
-    groups.LeaveGroup: Declared((_group(READ),)),
-    groups.CommitOffsets: Declared(
+    groups.Beat: RequestNeeds((_group(READ), On(READ, Kind.TOPIC, _named_topics)), waits=True),
+    groups.LeaveGroup: RequestNeeds((_group(READ),)),
+    groups.CommitOffsets: RequestNeeds(
         (_group(READ), On(READ, Kind.TOPIC, _positioned)),
         producer=lambda r: r.producer_id,
         audits=lambda r: not r.member,
     ),
-    groups.AskOffsets: Declared(
+    groups.AskOffsets: RequestNeeds(
         (
             _group(DESCRIBE),
             On(DESCRIBE, Kind.TOPIC, lambda r: [row.topic for row in r.partitions or ()]),
         ),
         reply_filter=reply_filters.positions,
     ),
-    groups.DescribeGroup: Declared((_group(DESCRIBE),), reply_filter=reply_filters.group),
-    groups.DescribeGroups: Declared(reply_filter=reply_filters.described_groups),
-    groups.DeleteGroup: Declared((_group(DELETE),), is_audited=True),
-    groups.ListGroups: Declared(reply_filter=reply_filters.groups),
-    hosted.AskConfigs: Declared((_group(Operation.DESCRIBE_CONFIGS),)),
-    hosted.ChangeConfigs: Declared((_group(Operation.ALTER_CONFIGS),), is_audited=True),
+    groups.DescribeGroup: RequestNeeds((_group(DESCRIBE),), reply_filter=reply_filters.group),
+    groups.DescribeGroups: RequestNeeds(reply_filter=reply_filters.described_groups),
+    groups.DeleteGroup: RequestNeeds((_group(DELETE),), is_audited=True),
+    groups.ListGroups: RequestNeeds(reply_filter=reply_filters.groups),
+    hosted.AskConfigs: RequestNeeds((_group(Operation.DESCRIBE_CONFIGS),)),
+    hosted.ChangeConfigs: RequestNeeds((_group(Operation.ALTER_CONFIGS),), is_audited=True),
     hosted.AskMembers: _AS_CLUSTER,
     hosted.KeepMembers: _AS_CLUSTER,
     hosted.CommitHosted: _AS_CLUSTER,
-    reports.SendReport: Declared(_consumer(READ, READ, WRITE)),
-    reports.ForgetReports: Declared(_consumer(DELETE, ALTER, ALTER), is_audited=True),
-    reports.ListReports: Declared(reply_filter=reply_filters.reports),
-    records.LeaseAction: Declared((_on(READ, Kind.GROUP, "name"),)),
+    reports.SendReport: RequestNeeds(_consumer(READ, READ, WRITE)),
+    reports.ForgetReports: RequestNeeds(_consumer(DELETE, ALTER, ALTER), is_audited=True),
+    reports.ListReports: RequestNeeds(reply_filter=reply_filters.reports),
+    records.LeaseAction: RequestNeeds((_on(READ, Kind.GROUP, "name"),)),
     # ---- queues
-    subscriptions.OpenSubscription: Declared(
+    subscriptions.OpenSubscription: RequestNeeds(
         (
             *_queue(READ),
             On(ALTER, Kind.QUEUE, lambda r: [r.name] if r.mode == "update" else []),
@@ -281,23 +281,25 @@ DECLARED: Final[dict[type[Request[Any]], Declared]] = {
         audits=lambda r: r.mode == "update",
         reply_filter=reply_filters.dead_letter,
     ),
-    subscriptions.PollSubscription: Declared(
+    subscriptions.PollSubscription: RequestNeeds(
         _queue(READ), reply_filter=reply_filters.dead_letter, waits=True
     ),
     subscriptions.ReportMessages: _CONSUME,
     subscriptions.SettleMessages: _CONSUME,
-    subscriptions.SettleDeadLetters: Declared(_queue(READ), producer=lambda r: r.producer),
+    subscriptions.SettleDeadLetters: RequestNeeds(_queue(READ), producer=lambda r: r.producer),
     subscriptions.LeaveSubscription: _CONSUME,
     subscriptions.ListParked: _CONSUME,
-    subscriptions.ReplayParked: Declared(_queue(READ), is_audited=True),
-    subscriptions.ReplayLetters: Declared(
+    subscriptions.ReplayParked: RequestNeeds(_queue(READ), is_audited=True),
+    subscriptions.ReplayLetters: RequestNeeds(
         (*_queue(READ), _topic(READ, "log")), is_audited=True, producer=_republisher
     ),
-    subscriptions.DismissParked: Declared(_queue(READ), is_audited=True),
-    subscriptions.DismissLetters: Declared((*_queue(READ), _topic(READ, "log")), is_audited=True),
-    subscriptions.PurgeSubscription: Declared(_queue(READ), is_audited=True),
-    subscriptions.ResetSubscription: Declared(_queue(READ), is_audited=True),
-    subscriptions.DescribeSubscription: Declared(
+    subscriptions.DismissParked: RequestNeeds(_queue(READ), is_audited=True),
+    subscriptions.DismissLetters: RequestNeeds(
+        (*_queue(READ), _topic(READ, "log")), is_audited=True
+    ),
+    subscriptions.PurgeSubscription: RequestNeeds(_queue(READ), is_audited=True),
+    subscriptions.ResetSubscription: RequestNeeds(_queue(READ), is_audited=True),
+    subscriptions.DescribeSubscription: RequestNeeds(
         (
             On(DESCRIBE, Kind.QUEUE, lambda r: [] if r.of_group is True else [r.name]),
             On(DESCRIBE, Kind.GROUP, lambda r: [r.name] if r.of_group is True else []),
@@ -305,50 +307,54 @@ DECLARED: Final[dict[type[Request[Any]], Declared]] = {
         ),
         reply_filter=reply_filters.dead_letter,
     ),
-    subscriptions.DeleteSubscription: Declared(_queue(DELETE, DESCRIBE), is_audited=True),
-    subscriptions.ListSubscriptions: Declared(reply_filter=reply_filters.queues),
+    subscriptions.DeleteSubscription: RequestNeeds(_queue(DELETE, DESCRIBE), is_audited=True),
+    subscriptions.ListSubscriptions: RequestNeeds(reply_filter=reply_filters.queues),
     # ---- tasks; their handlers refuse a log that is not the first of the topic
-    tasks.UseTasks: Declared((_topic(WRITE, "topic"),)),
-    tasks.EnqueueTasks: Declared((_topic(WRITE, "topic"),)),
-    tasks.ChangeValues: Declared((_topic(WRITE, "topic"),)),
-    tasks.BindTasks: Declared((_on(READ, Kind.QUEUE, "queue"), _topic(READ, "topic"))),
-    tasks.AskTasks: Declared((_topic(READ, "topic"),)),
-    tasks.WatchTasks: Declared((_topic(READ, "topic"),), waits=True),
-    tasks.EndTask: Declared(
+    tasks.UseTasks: RequestNeeds((_topic(WRITE, "topic"),)),
+    tasks.EnqueueTasks: RequestNeeds((_topic(WRITE, "topic"),)),
+    tasks.ChangeValues: RequestNeeds((_topic(WRITE, "topic"),)),
+    tasks.BindTasks: RequestNeeds((_on(READ, Kind.QUEUE, "queue"), _topic(READ, "topic"))),
+    tasks.AskTasks: RequestNeeds((_topic(READ, "topic"),)),
+    tasks.WatchTasks: RequestNeeds((_topic(READ, "topic"),), waits=True),
+    tasks.EndTask: RequestNeeds(
         (_topic(WRITE, "topic"), _topic(READ, "topic")), audits=lambda r: r.state == "cancelled"
     ),
-    tasks.CancelTasks: Declared((_topic(WRITE, "topic"), _topic(READ, "topic")), is_audited=True),
-    tasks.ResolveTask: Declared((_topic(WRITE, "topic"), _topic(READ, "topic")), is_audited=True),
-    tasks.ListTasks: Declared((_topic(READ, "topic"),)),
-    tasks.ListOutcomes: Declared((_topic(READ, "topic"),)),
-    tasks.ListRemoved: Declared((_topic(READ, "topic"),)),
+    tasks.CancelTasks: RequestNeeds(
+        (_topic(WRITE, "topic"), _topic(READ, "topic")), is_audited=True
+    ),
+    tasks.ResolveTask: RequestNeeds(
+        (_topic(WRITE, "topic"), _topic(READ, "topic")), is_audited=True
+    ),
+    tasks.ListTasks: RequestNeeds((_topic(READ, "topic"),)),
+    tasks.ListOutcomes: RequestNeeds((_topic(READ, "topic"),)),
+    tasks.ListRemoved: RequestNeeds((_topic(READ, "topic"),)),
     tasks.NoteProgress: _CONSUME,
     # ---- transactions
-    transactions.BeginProducer: Declared((_id(WRITE),)),
-    transactions.JoinTransaction: Declared((_id(WRITE), On(WRITE, Kind.TOPIC, _joined))),
-    transactions.EndTransaction: Declared((_id(WRITE),)),
-    transactions.ReleaseProducer: Declared((_id(WRITE),)),
-    transactions.AbortTransaction: Declared((_id(WRITE),), is_audited=True),
-    transactions.DescribeTransaction: Declared(
+    transactions.BeginProducer: RequestNeeds((_id(WRITE),)),
+    transactions.JoinTransaction: RequestNeeds((_id(WRITE), On(WRITE, Kind.TOPIC, _joined))),
+    transactions.EndTransaction: RequestNeeds((_id(WRITE),)),
+    transactions.ReleaseProducer: RequestNeeds((_id(WRITE),)),
+    transactions.AbortTransaction: RequestNeeds((_id(WRITE),), is_audited=True),
+    transactions.DescribeTransaction: RequestNeeds(
         (_id(DESCRIBE),), reply_filter=reply_filters.transaction
     ),
-    transactions.ListTransactions: Declared(),  # its handler makes pages of what is not hidden
+    transactions.ListTransactions: RequestNeeds(),  # its handler makes pages of what is not hidden
     # ---- the cluster
-    records.AskStatus: Declared(reply_filter=reply_filters.status, repairs=True),
-    records.AskNodeState: Declared(repairs=True),
-    records.AskView: Declared(reply_filter=reply_filters.view, repairs=True),
+    records.AskStatus: RequestNeeds(reply_filter=reply_filters.status, repairs=True),
+    records.AskNodeState: RequestNeeds(repairs=True),
+    records.AskView: RequestNeeds(reply_filter=reply_filters.view, repairs=True),
     records.StepDown: _NODE_CHANGE._replace(repairs=True),
     records.Finalize: _NODE_CHANGE,
     joining.AddNode: _NODE_CHANGE,
-    bootstrap.AskBootstrapStatus: Declared((_cluster(DESCRIBE),), repairs=True),
-    bootstrap.BootstrapCluster: Declared(_ADMINISTER, repairs=True),
-    moves.AskMoves: Declared((_cluster(DESCRIBE),), reply_filter=reply_filters.moves),
+    bootstrap.AskBootstrapStatus: RequestNeeds((_cluster(DESCRIBE),), repairs=True),
+    bootstrap.BootstrapCluster: RequestNeeds(_ADMINISTER, repairs=True),
+    moves.AskMoves: RequestNeeds((_cluster(DESCRIBE),), reply_filter=reply_filters.moves),
     moves.ChangeNode: _NODE_CHANGE,
     moves.Rebalance: _NODE_CHANGE,
     moves.Reassign: _NODE_CHANGE,
     moves.LimitMoves: _NODE_CHANGE,
     moves.ElectPreferred: _NODE_CHANGE,
-    recovery.AskInventory: Declared(_ADMINISTER, repairs=True),
+    recovery.AskInventory: RequestNeeds(_ADMINISTER, repairs=True),
     recovery.RecoverLogs: _ADMIN_CHANGE._replace(repairs=True),
     backups.PinLogs: _AS_CLUSTER,
     backups.HoldLogs: _AS_CLUSTER,
@@ -359,22 +365,22 @@ DECLARED: Final[dict[type[Request[Any]], Declared]] = {
     # ---- users and rules
     users.SetUser: _ADMIN_CHANGE,
     users.RemoveUser: _ADMIN_CHANGE,
-    users.AskUsers: Declared((_cluster(DESCRIBE),), reply_filter=reply_filters.users),
-    users.AskKeys: Declared((_cluster(DESCRIBE),)),
+    users.AskUsers: RequestNeeds((_cluster(DESCRIBE),), reply_filter=reply_filters.users),
+    users.AskKeys: RequestNeeds((_cluster(DESCRIBE),)),
     users.IssueKey: _ADMIN_CHANGE,
     users.RevokeKeys: _ADMIN_CHANGE,
     tokens.AddToken: _ADMIN_CHANGE,
     tokens.RemoveToken: _ADMIN_CHANGE,
-    tokens.AskTokens: Declared(_ADMINISTER),
+    tokens.AskTokens: RequestNeeds(_ADMINISTER),
     acls.ChangeRules: _ADMIN_CHANGE,
     acls.SetMode: _ADMIN_CHANGE,
-    acls.AskAcls: Declared((_cluster(DESCRIBE),)),
-    acls.CheckAcls: Declared(),
-    acls.ChangeGrants: Declared(_ADMINISTER),
-    acls.AskGrants: Declared((_cluster(DESCRIBE),)),
-    quotas.ChangeQuotas: Declared((_cluster(Operation.ALTER_CONFIGS),), is_audited=True),
+    acls.AskAcls: RequestNeeds((_cluster(DESCRIBE),)),
+    acls.CheckAcls: RequestNeeds(),
+    acls.ChangeGrants: RequestNeeds(_ADMINISTER),
+    acls.AskGrants: RequestNeeds((_cluster(DESCRIBE),)),
+    quotas.ChangeQuotas: RequestNeeds((_cluster(Operation.ALTER_CONFIGS),), is_audited=True),
     quotas.AskQuotas: _SEE_QUOTAS,
     quotas.AskUsages: _SEE_QUOTAS,
-    quotas.BookBytes: Declared(for_gateways=True),
-    audit.RecordAudit: Declared(for_gateways=True),
+    quotas.BookBytes: RequestNeeds(for_gateways=True),
+    audit.RecordAudit: RequestNeeds(for_gateways=True),
 }

@@ -26,12 +26,12 @@ from aegis_cluster.wire.hello import Hello, agree, marks_in, named_in
 from aegis_cluster.wire.protocol import API_VERSION, Api, Request, check_version, decode_request
 
 if TYPE_CHECKING:
+    from aegis_cluster.broker.disk_rollback import RollbackDetector
     from aegis_cluster.broker.environment import Done, Environment
     from aegis_cluster.broker.network.clients import Clients
     from aegis_cluster.broker.network.exchange import Handler
     from aegis_cluster.broker.network.violations import ViolationLog
     from aegis_cluster.broker.quotas.delays import Delays
-    from aegis_cluster.broker.witness import Witness
     from aegis_cluster.security.acl.model import Caller
     from aegis_cluster.wire.protocol import Part
 
@@ -177,10 +177,10 @@ class PeerListener(_Listeners):
         env: Environment,
         violations: ViolationLog,
         release: Callable[[], int],
-        witness: Witness,
+        rollback_detector: RollbackDetector,
     ) -> None:
         super().__init__(env, env.parts.peer_handlers, violations)
-        self._witness = witness
+        self._rollback_detector = rollback_detector
         self._release = release
         self._peers: OrderedDict[bytes, Client] = OrderedDict()
 
@@ -221,8 +221,8 @@ class PeerListener(_Listeners):
             self._peers.popitem(last=False)
 
     def _swap_marks(self, hello: Hello, fields: Sequence[Any]) -> list[Any]:
-        self._witness.check(hello.node, marks_in(fields))
-        return [self._witness.show(hello.node, hello.shard)]
+        self._rollback_detector.check(hello.node, marks_in(fields))
+        return [self._rollback_detector.show(hello.node, hello.shard)]
 
     def answer_here(self, api: Api, fields: list[Any], done: Done, parts: Sequence[Part]) -> None:
         """Handle a call of this shard to itself; see `Environment.call`."""

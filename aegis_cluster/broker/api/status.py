@@ -35,7 +35,7 @@ TAIL_BYTES_MAX: Final = 32 * MIB
 
 
 @dataclass(slots=True, eq=False)
-class Status:
+class StatusRequests:
     """Answers status requests."""
 
     env: Environment

@@ -10,10 +10,10 @@ from aegis_cluster.wire.messages.records import AskView, LeaseAction
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.exchange import Exchange
-    from aegis_cluster.broker.network.supervisor_line import SupervisorLine
+    from aegis_cluster.broker.network.supervisor_channel import SupervisorChannel
 
 
-def register(env: Environment, line: SupervisorLine | None) -> None:
+def register(env: Environment, line: SupervisorChannel | None) -> None:
     def pass_on(exchange: Exchange, request: AskView | LeaseAction) -> None:
         if env.context.leases is not None:
             exchange.reply(list(env.context.leases(request)))

@@ -77,7 +77,7 @@ class Cancel(Command, frozen=True, tag="cancel"):
     messages: list[int]
 
 
-class Entry(NamedTuple):
+class TimetableEntry(NamedTuple):
     """A message as the timetable has it.
 
     state: see `timetable`.
@@ -105,7 +105,7 @@ class Entry(NamedTuple):
 class Keep(Command, frozen=True, tag="keep"):
     """A copy of a message, so that the log before this frame can be deleted."""
 
-    entry: Entry
+    entry: TimetableEntry
 
 
 Decision = Send | Sent | Cancel | Keep

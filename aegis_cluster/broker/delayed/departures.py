@@ -19,7 +19,7 @@ from aegis_cluster.wire.task_header import header_in
 from aegis_cluster.wire.task_records import Departure
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.delayed.commands import Entry, Moment
+    from aegis_cluster.broker.delayed.commands import Moment, TimetableEntry
     from aegis_cluster.broker.delayed.timetable import Timetable
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -41,7 +41,9 @@ class Leaving(NamedTuple):
     known_until_ms: int
 
 
-def leaving(timetable: Timetable, messages: Iterable[tuple[Entry, Headers]]) -> list[Leaving]:
+def leaving(
+    timetable: Timetable, messages: Iterable[tuple[TimetableEntry, Headers]]
+) -> list[Leaving]:
     """Return those of the messages that are named tasks."""
     named = []
     for place, (entry, headers) in enumerate(messages):

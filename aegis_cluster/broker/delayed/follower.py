@@ -16,7 +16,7 @@ from aegis_cluster.errors import AegisError, Corruption, NotReady
 from aegis_cluster.ids import LogId, LogIndex
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.delayed.timetable import Target, Timetable
+    from aegis_cluster.broker.delayed.timetable import TargetTopic, Timetable
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.replica.partition import Partition
 
@@ -39,7 +39,7 @@ class Follower:
         """The last frame that the timetable is known to have."""
         self.problem = ""
         """Why the timetable cannot be used now."""
-        self.dropped: list[Target] | None = None
+        self.dropped: list[TargetTopic] | None = None
         """The deleted topics that a leader's timetable was discarded for, until that is logged."""
         self._env = env
         self._checked_index = 0

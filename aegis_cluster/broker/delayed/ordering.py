@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     import sqlite3
 
-    from aegis_cluster.broker.delayed.commands import Entry
+    from aegis_cluster.broker.delayed.commands import TimetableEntry
     from aegis_cluster.wire.messages.delayed import Schedule
 
 TOPIC_REACH_MS: Final = 1_000
@@ -50,7 +50,7 @@ def create_lines(db: sqlite3.Connection, waiting: int) -> None:
         db.execute(f"CREATE {statement}")
 
 
-def put_in_order(db: sqlite3.Connection, entry: Entry, schedule: Schedule) -> set[int]:
+def put_in_order(db: sqlite3.Connection, entry: TimetableEntry, schedule: Schedule) -> set[int]:
     """Add a stored message to its lines. Returns the partitions of others that were put off."""
     spread = _NO_KEY if schedule.key is None else entry.spread
     own_reach_ms = TOPIC_REACH_MS if schedule.key is None else KEY_REACH_MS

@@ -19,8 +19,8 @@ from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages.delayed import SCHEDULE
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.delayed.commands import Decision, Entry, Moment
-    from aegis_cluster.broker.delayed.timetable import Target, Timetable
+    from aegis_cluster.broker.delayed.commands import Decision, Moment, TimetableEntry
+    from aegis_cluster.broker.delayed.timetable import TargetTopic, Timetable
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.messages.delayed import CancelLater
@@ -77,13 +77,13 @@ class DueBatch(NamedTuple):
     tasks: those of its messages that are named tasks.
     """
 
-    first: Entry
+    first: TimetableEntry
     batch: bytes
     tasks: Sequence[Leaving] = ()
 
 
 @dataclass(slots=True)
-class Plan:
+class RoundPlan:
     """The decisions of one round.
 
     commands: for one frame.
@@ -93,7 +93,7 @@ class Plan:
     needed_from: the first offset that the log needs.
     """
 
-    targets: dict[LogId, Target]
+    targets: dict[LogId, TargetTopic]
     needed_from: int
     commands: list[Decision] = field(default_factory=list)
     in_time: list[bool] = field(default_factory=list)
@@ -104,13 +104,13 @@ class Plan:
     """The cancellations of `RoundInputs.only_own` that name another user's message."""
     cancelled_tasks: dict[LogId, list[Leaving]] = field(default_factory=dict)
     """By target, the named tasks whose messages the commands cancel."""
-    staged: list[list[Entry]] = field(default_factory=list)
+    staged: list[list[TimetableEntry]] = field(default_factory=list)
     """The tasks to forward now, by topic."""
 
 
-def plan_round(timetable: Timetable, inputs: RoundInputs) -> Plan:
+def plan_round(timetable: Timetable, inputs: RoundInputs) -> RoundPlan:
     """The timetable must have all earlier decisions. Raises its errors."""
-    plan = Plan(timetable.targets(), timetable.needed_from())
+    plan = RoundPlan(timetable.targets(), timetable.needed_from())
     for target, known in plan.targets.items():
         route = inputs.routes.get(target)
         if route is not None and route.logs and len(route.logs) != known.partitions:
@@ -126,7 +126,7 @@ def plan_round(timetable: Timetable, inputs: RoundInputs) -> Plan:
     return plan
 
 
-def _forward_staged(timetable: Timetable, inputs: RoundInputs, plan: Plan) -> None:
+def _forward_staged(timetable: Timetable, inputs: RoundInputs, plan: RoundPlan) -> None:
     if inputs.forwarded:
         plan.commands.append(Cancel(sorted(inputs.forwarded)))
     for target, route in inputs.routes.items():
@@ -140,7 +140,7 @@ def _forward_staged(timetable: Timetable, inputs: RoundInputs, plan: Plan) -> No
             plan.staged.append(entries)
 
 
-def _cancel(timetable: Timetable, inputs: RoundInputs, plan: Plan) -> set[int]:
+def _cancel(timetable: Timetable, inputs: RoundInputs, plan: RoundPlan) -> set[int]:
     cancelled = set()
     for place, request in enumerate(inputs.cancels):
         entry = timetable.get(request.offset)
@@ -168,7 +168,7 @@ def _cancel(timetable: Timetable, inputs: RoundInputs, plan: Plan) -> set[int]:
     return cancelled
 
 
-def _ship(timetable: Timetable, inputs: RoundInputs, plan: Plan) -> set[LogId]:
+def _ship(timetable: Timetable, inputs: RoundInputs, plan: RoundPlan) -> set[LogId]:
     """End the outbox batches that have arrived, and read those to send. Returns the logs with
     one."""
     busy = set()
@@ -197,14 +197,18 @@ def _ship(timetable: Timetable, inputs: RoundInputs, plan: Plan) -> set[LogId]:
     return busy
 
 
-def _row_of(entry: Entry, now: Moment) -> Row:
+def _row_of(entry: TimetableEntry, now: Moment) -> Row:
     schedule = SCHEDULE.decode(entry.schedule)
     timestamp_ms = max(0, now.wall_ms) if schedule.timestamp_ms is None else schedule.timestamp_ms
     return timestamp_ms, schedule.key, schedule.value, schedule.headers
 
 
 def _send_due(
-    timetable: Timetable, inputs: RoundInputs, plan: Plan, busy: set[LogId], cancelled: set[int]
+    timetable: Timetable,
+    inputs: RoundInputs,
+    plan: RoundPlan,
+    busy: set[LogId],
+    cancelled: set[int],
 ) -> None:
     left = ROUND_MESSAGES
     now_ms = inputs.now.lived_ms
@@ -244,7 +248,7 @@ def _fitting(due: list[tuple[int, int]]) -> list[int]:
     return messages
 
 
-def _drop(plan: Plan, messages: list[int]) -> None:
+def _drop(plan: RoundPlan, messages: list[int]) -> None:
     if messages:
         plan.commands.append(Cancel(messages))
         plan.dropped += len(messages)

@@ -204,7 +204,9 @@ class DelayRequests(Coordinators[Scheduler]):
                 target = topic.identity
                 after = request.after or (-1, -1)
                 entries = timetable.page(target, after, request.count, PAGE_BYTES)
-            rows = [messages.Waiting(e.id, e.stored_ms, e.due_ms, e.schedule) for e in entries]
+            rows = [
+                messages.WaitingMessage(e.id, e.stored_ms, e.due_ms, e.schedule) for e in entries
+            ]
             return messages.WaitingPage(rows, now.lived_ms, now.wall_ms)
 
         _answer(scheduler, exchange, page)

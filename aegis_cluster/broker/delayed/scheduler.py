@@ -31,7 +31,7 @@ from aegis_cluster.broker.delayed.staged import Forwarder
 from aegis_cluster.errors import AegisError, Refused, Throttled
 from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.security.acl.model import Kind, Mode, Need, Operation
-from aegis_cluster.security.acl.rules import Decision, decide
+from aegis_cluster.security.acl.rules import AclDecision, decide
 from aegis_cluster.wire.batch import batch_header, encode_batch
 from aegis_cluster.wire.messages.delayed import Ship, Shipped
 
@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.delayed.arrivals import Shipper
     from aegis_cluster.broker.delayed.departures import Leaving
     from aegis_cluster.broker.delayed.follower import Follower
-    from aegis_cluster.broker.delayed.planning import DueBatch, Plan
-    from aegis_cluster.broker.delayed.timetable import Target
+    from aegis_cluster.broker.delayed.planning import DueBatch, RoundPlan
+    from aegis_cluster.broker.delayed.timetable import TargetTopic
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.machine_clock import MachineClock
     from aegis_cluster.broker.network.exchange import Exchange
@@ -87,7 +87,7 @@ class Scheduler(Coordinator[Any]):
         self._shipper = shipper
         self._space = Space(partition)
         self._forwarder = Forwarder(env, self.hurry)
-        self._targets: dict[LogId, Target] = {}
+        self._targets: dict[LogId, TargetTopic] = {}
         self._gone: set[LogId] = set()
         self._unread: deque[tuple[LogIndex, int]] = deque()
         """The index and the number of messages of new frames."""
@@ -129,10 +129,10 @@ class Scheduler(Coordinator[Any]):
             self._env.authorizer.require(exchange.client.caller, request.api.name, _need(request))
         self.partition.on_read(confirmed, exchange.refuse)
 
-    def _may_delete(self, exchange: Exchange, request: CancelLater) -> Decision:
+    def _may_delete(self, exchange: Exchange, request: CancelLater) -> AclDecision:
         acls = self._env.table.acls
         if acls.mode is Mode.OFF:
-            return Decision(True)
+            return AclDecision(True)
         return decide(acls.rules, exchange.client.caller, _need(request))
 
     def _deny(self, exchange: Exchange, request: CancelLater, *, is_enforced: bool) -> None:
@@ -179,7 +179,7 @@ class Scheduler(Coordinator[Any]):
         self._planned = None
         self._begin_round()
 
-    def _count_dropped(self, targets: list[Target]) -> None:
+    def _count_dropped(self, targets: list[TargetTopic]) -> None:
         """Count the messages that have gone with a timetable, and look at the log's space anew."""
         self._planned = None
         self._look_ms = 0
@@ -241,7 +241,7 @@ class Scheduler(Coordinator[Any]):
         return Route(logs, topic.settings.compression)
 
     def _carry_out(
-        self, inputs: RoundInputs, exchanges: list[Exchange], plan: Plan | AegisError
+        self, inputs: RoundInputs, exchanges: list[Exchange], plan: RoundPlan | AegisError
     ) -> None:
         def committed(answers: list[bool]) -> None:
             self._arrived -= set(inputs.arrived)
@@ -286,7 +286,7 @@ class Scheduler(Coordinator[Any]):
             return
         self.partition.on_commit(stamp.index, partial(committed, plan.in_time), failed)
 
-    def _learn(self, inputs: RoundInputs, plan: Plan) -> None:
+    def _learn(self, inputs: RoundInputs, plan: RoundPlan) -> None:
         if plan.targets.keys() - self._targets.keys():
             self._planned = None  # they had no routes
         self._targets = plan.targets
@@ -354,7 +354,7 @@ def _need(request: CancelLater) -> Need:
     return Need(Operation.DELETE, Kind.TOPIC, request.topic)
 
 
-def _warn_of_drop(target: Target) -> None:
+def _warn_of_drop(target: TargetTopic) -> None:
     if target.waiting:
         said = "%s delayed messages are dropped, because their topic %s was deleted."
         log.warning(said, target.waiting, target.topic)

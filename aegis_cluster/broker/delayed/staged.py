@@ -23,7 +23,7 @@ from aegis_cluster.wire.messages.tasks import EnqueueTasks, NamedTask, in_chunks
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
-    from aegis_cluster.broker.delayed.commands import Entry
+    from aegis_cluster.broker.delayed.commands import TimetableEntry
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.protocol import Reply
@@ -75,7 +75,7 @@ class Forwarder:
                 del known[target]
         return self._in_flight | self._retry_ms.keys()
 
-    def forward(self, entries: Sequence[Entry]) -> None:
+    def forward(self, entries: Sequence[TimetableEntry]) -> None:
         """Try once to have the coordinator store these tasks of one topic."""
         target = entries[0].target
         schedules = [SCHEDULE.decode(entry.schedule) for entry in entries]
@@ -107,7 +107,7 @@ class Forwarder:
         self._in_flight.add(target)
         self._env.call(leader, request, answered, wait_ms=CALL_MS, parts=parts)
 
-    def _failed(self, first: Entry, error: AegisError) -> None:
+    def _failed(self, first: TimetableEntry, error: AegisError) -> None:
         now_ms = self._env.now_ms
         self._retry_ms[first.target] = now_ms + RETRY_MS
         if now_ms - self._failing_since_ms.setdefault(first.target, now_ms) >= WARN_AFTER_MS:

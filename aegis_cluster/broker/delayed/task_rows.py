@@ -30,7 +30,7 @@ from aegis_cluster.wire.task_records import Slot, TaskRecords
 if TYPE_CHECKING:
     import sqlite3
 
-    from aegis_cluster.broker.delayed.commands import Entry
+    from aegis_cluster.broker.delayed.commands import TimetableEntry
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.tasks import ListOutcomes
 
@@ -63,7 +63,7 @@ def rows_in(schedule: bytes) -> list[TaskRow]:
     return TASK_ROWS.decode(SCHEDULE.decode(schedule).value)
 
 
-def index(db: sqlite3.Connection, entry: Entry) -> None:
+def index(db: sqlite3.Connection, entry: TimetableEntry) -> None:
     """Add the rows of a message, unless it is a copy of a known one."""
     row = entry.id, entry.target, entry.due_ms
     is_current = False
@@ -93,7 +93,7 @@ def take_replaced(db: sqlite3.Connection) -> list[int]:
     return messages
 
 
-def without_replaced(db: sqlite3.Connection, entry: Entry) -> bytes | None:
+def without_replaced(db: sqlite3.Connection, entry: TimetableEntry) -> bytes | None:
     """Return the schedule of a message with its current rows, each in its place; None if the
     message has no current row."""
     query = "SELECT message, place FROM facts WHERE target = ? AND key = ? AND slot = ?"
@@ -119,7 +119,7 @@ def _listed_as(row: TaskRow) -> tuple[str, int, int] | tuple[None, None, None]:
     return None, None, None
 
 
-def forget(db: sqlite3.Connection, entries: Iterable[Entry]) -> None:
+def forget(db: sqlite3.Connection, entries: Iterable[TimetableEntry]) -> None:
     for entry in entries:
         db.execute("DELETE FROM filed WHERE message = ?", (entry.id,))
         db.executemany(

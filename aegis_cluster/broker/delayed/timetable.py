@@ -28,10 +28,10 @@ from aegis_cluster.broker.delayed import clock, ordering, task_rows
 from aegis_cluster.broker.delayed.commands import (
     CODEC,
     Cancel,
-    Entry,
     Keep,
     Send,
     Sent,
+    TimetableEntry,
     decode_note,
 )
 from aegis_cluster.broker.index_file import IndexDamaged, IndexFile, IndexUnavailable
@@ -113,13 +113,13 @@ CREATE TRIGGER changed AFTER UPDATE OF state ON messages
 _STAGED_INDEX: Final = (
     f"CREATE INDEX IF NOT EXISTS staged ON messages (target) WHERE state = {STAGED}"
 )
-"""The table is created with the first staged task."""
+"""The index is created with the first staged task."""
 _ENTRIES: Final = """SELECT id, stored, target, topic, due, spread, state, schedule, log, term,
     frame, doubted, least, crc FROM messages JOIN targets USING (target) WHERE"""
 _WAITING_FOR: Final = f"state = {WAITING} AND target = ? AND partition = ?"
 
 
-class Target(NamedTuple):
+class TargetTopic(NamedTuple):
     """A topic with delayed messages.
 
     partitions: the number by which its messages are sorted.
@@ -144,7 +144,7 @@ class ReadPosition(NamedTuple):
 class HoldsDeleted(IndexDamaged):
     """The file may have messages for deleted topics, and is to be built again without them."""
 
-    def __init__(self, targets: list[Target]) -> None:
+    def __init__(self, targets: list[TargetTopic]) -> None:
         super().__init__("the disk is full, and messages for deleted topics need no room")
         self.targets = targets
 
@@ -266,7 +266,9 @@ class Timetable:
             schedule = SCHEDULE.decode(value)
             due, doubted, least = clock.due_of(schedule, moment)
             spread = offset if schedule.key is None else partition_for(schedule.key, SPREAD)
-            entry = Entry(offset, header.time_ms, target, note.topic, due, spread, state, value)
+            entry = TimetableEntry(
+                offset, header.time_ms, target, note.topic, due, spread, state, value
+            )
             if schedule.staged_task:
                 staged = entry._replace(due_ms=moment.lived_ms, spread=STAGED_SPREAD)
                 entries.append((offset, staged if state == OPEN else staged._replace(state=STAGED)))
@@ -279,7 +281,9 @@ class Timetable:
         self._insert(db, entries, head.producer_id)
         self._put_in_order(db, timed)
 
-    def _put_in_order(self, db: sqlite3.Connection, timed: list[tuple[Entry, Schedule]]) -> None:
+    def _put_in_order(
+        self, db: sqlite3.Connection, timed: list[tuple[TimetableEntry, Schedule]]
+    ) -> None:
         if timed:
             ordering.create_lines(db, WAITING)
         for entry, schedule in timed:
@@ -287,7 +291,10 @@ class Timetable:
             self._touched.update((entry.target, partition) for partition in moved)
 
     def _insert(
-        self, db: sqlite3.Connection, entries: list[tuple[int, Entry]], producer: int | None
+        self,
+        db: sqlite3.Connection,
+        entries: list[tuple[int, TimetableEntry]],
+        producer: int | None,
     ) -> None:
         """Add waiting messages to the timetable.
 
@@ -404,7 +411,7 @@ class Timetable:
                         (schedule, _crc(entry._replace(schedule=schedule)), message),
                     )
 
-    def _filed(self, messages: list[int]) -> Iterator[Entry]:
+    def _filed(self, messages: list[int]) -> Iterator[TimetableEntry]:
         return self._entries(f"state = {FILED} AND id IN ({','.join(map(str, messages))})")
 
     def _touch(self, db: sqlite3.Connection, messages: list[int]) -> None:
@@ -427,11 +434,12 @@ class Timetable:
 
     # ---- queries
 
-    def targets(self) -> dict[LogId, Target]:
+    def targets(self) -> dict[LogId, TargetTopic]:
         with self.file.opened() as db:
             columns = "target, topic, partitions, size, waiting, waiting_size"
             return {
-                row[0]: Target(*row[1:]) for row in db.execute(f"SELECT {columns} FROM targets")
+                row[0]: TargetTopic(*row[1:])
+                for row in db.execute(f"SELECT {columns} FROM targets")
             }
 
     def heads(self) -> Iterator[tuple[LogId, int, int]]:
@@ -443,7 +451,7 @@ class Timetable:
 
     def waiting(
         self, target: LogId, partition: int, after: tuple[int, int] = (-1, -1)
-    ) -> Iterator[Entry]:
+    ) -> Iterator[TimetableEntry]:
         """Yield the messages for a partition in their order, behind this time and id."""
         later = f"{_WAITING_FOR} AND (due, id) > (?, ?) ORDER BY due, id"
         return self._entries(later, target, partition, *after)
@@ -459,7 +467,7 @@ class Timetable:
                 (target, partition, until_ms, count),
             ).fetchall()
 
-    def due_batches(self) -> Iterator[Entry]:
+    def due_batches(self) -> Iterator[TimetableEntry]:
         """Yield the first message of each outbox batch."""
         first = f"state = {SENDING} AND log > ? ORDER BY log, due LIMIT 1"
         log: int | None = -1
@@ -467,26 +475,28 @@ class Timetable:
             yield entries[0]
             log = entries[0].log
 
-    def due_batch(self, log: LogId) -> Iterator[Entry]:
+    def due_batch(self, log: LogId) -> Iterator[TimetableEntry]:
         return self._entries(f"state = {SENDING} AND log = ? ORDER BY due, id", log)
 
-    def page(self, target: LogId, after: tuple[int, int], count: int, size: int) -> list[Entry]:
+    def page(
+        self, target: LogId, after: tuple[int, int], count: int, size: int
+    ) -> list[TimetableEntry]:
         """Return the next messages to arrive in a topic, behind this time and id."""
         sent = (first.log for first in self.due_batches() if first.target == target)
-        runs: list[Iterable[Entry]] = [
+        runs: list[Iterable[TimetableEntry]] = [
             *((e for e in self.due_batch(log) if _order(e) > after) for log in sent if log),
             *(self.waiting(of, number, after) for of, number, _ in self.heads() if of == target),
         ]
         return within(islice(heapq.merge(*runs, key=_order), count), size)
 
-    def staged(self, target: LogId) -> Iterator[Entry]:
+    def staged(self, target: LogId) -> Iterator[TimetableEntry]:
         """Yield the tasks of committed transactions, in their order."""
         with self.file.opened() as db:
             if not db.execute("SELECT 1 FROM sqlite_master WHERE name = 'staged'").fetchone():
                 return iter(())
         return self._entries(f"state = {STAGED} AND target = ? ORDER BY id", target)
 
-    def get(self, message: int) -> Entry | None:
+    def get(self, message: int) -> TimetableEntry | None:
         return next(self._entries("id = ?", message), None)
 
     def rows_of(
@@ -515,7 +525,7 @@ class Timetable:
         with self.file.opened() as db:
             return task_rows.of_target(db, target)
 
-    def before(self, position: int) -> Iterator[Entry]:
+    def before(self, position: int) -> Iterator[TimetableEntry]:
         """Yield the messages that need the log before an offset, unless their transaction is open:
         its marker would not find a copy."""
         return self._entries(f"position < ? AND +state != {OPEN} ORDER BY position", position)
@@ -526,18 +536,18 @@ class Timetable:
             (position,) = db.execute("SELECT min(position) FROM messages").fetchone()
         return self.progress().offset if position is None else int(position)
 
-    def _entries(self, condition: str, *values: int | None) -> Iterator[Entry]:
+    def _entries(self, condition: str, *values: int | None) -> Iterator[TimetableEntry]:
         with self.file.opened() as db:
             for *fields, crc in db.execute(f"{_ENTRIES} {condition}", values):
-                entry = Entry(*fields)
+                entry = TimetableEntry(*fields)
                 if entry.state != CANCELLED and crc != _crc(entry):
                     raise IndexDamaged(f"message {entry.id} fails its checksum")
                 yield entry
 
 
-def within(entries: Iterable[Entry], size: int) -> list[Entry]:
+def within(entries: Iterable[TimetableEntry], size: int) -> list[TimetableEntry]:
     """Return the first entries that fit into this size, and at least one."""
-    taken: list[Entry] = []
+    taken: list[TimetableEntry] = []
     for entry in entries:
         size -= len(entry.schedule) + ENTRY_BYTES
         if size < 0 and taken:
@@ -546,9 +556,9 @@ def within(entries: Iterable[Entry], size: int) -> list[Entry]:
     return taken
 
 
-def _order(entry: Entry) -> tuple[int, int]:
+def _order(entry: TimetableEntry) -> tuple[int, int]:
     return entry.due_ms, entry.id
 
 
-def _crc(entry: Entry) -> int:
+def _crc(entry: TimetableEntry) -> int:
     return crc32c(entry.schedule) ^ entry.target << 32

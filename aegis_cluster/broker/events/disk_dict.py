@@ -23,7 +23,7 @@ from aegis_cluster.storage.files.runs import RANKS_END, find
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.events.backing import Backing
-    from aegis_cluster.storage.files.runs import Run, RunWriter
+    from aegis_cluster.storage.files.runs import RunWriter, SortedRun
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -39,7 +39,7 @@ MERGE_WEIGHT: Final = 8
 class _Merge:
     """Neighbouring runs on their way into one. The ranks below `rank` are done."""
 
-    def __init__(self, runs: list[Run], writer: RunWriter, rank: int) -> None:
+    def __init__(self, runs: list[SortedRun], writer: RunWriter, rank: int) -> None:
         self.runs = runs
         self.writer = writer
         self.rank = rank
@@ -78,7 +78,7 @@ class DiskDict(Generic[K, V]):
     ) -> None:
         self.changed: dict[K, V] = {}
         """The rows that are newer than all runs."""
-        self.runs: list[Run] = []
+        self.runs: list[SortedRun] = []
         """The oldest comes first."""
         self.lowest_rank = 0
         """Rows with lower ranks have expired."""
@@ -145,7 +145,7 @@ class DiskDict(Generic[K, V]):
         return self._read(list(self.runs), self.lowest_rank, at_once)
 
     def _read(
-        self, runs: list[Run], lowest_rank: int, at_once: int
+        self, runs: list[SortedRun], lowest_rank: int, at_once: int
     ) -> Iterator[list[tuple[bytes, Any]]]:
         for run in runs:
             low = lowest_rank
@@ -156,7 +156,7 @@ class DiskDict(Generic[K, V]):
                     yield [(key, msgspec.msgpack.decode(value)) for key, value in rows.items()]
                 low = high
 
-    def _between(self, run: Run, low: int, high: int) -> dict[bytes, msgspec.Raw]:
+    def _between(self, run: SortedRun, low: int, high: int) -> dict[bytes, msgspec.Raw]:
         assert self._backing is not None
         try:
             return run.between(low, high)
@@ -246,7 +246,7 @@ class DiskDict(Generic[K, V]):
         if not self._merges:
             self.runs = [run for run in self.runs if run.last_rank >= self.lowest_rank]
         first_free = self.runs.index(self._merges[-1].runs[-1]) + 1 if self._merges else 0
-        chosen: list[Run] = []
+        chosen: list[SortedRun] = []
         newer_rows = 0
         for number in range(len(self.runs) - 1, first_free - 1, -1):
             rows = self.runs[number].ref.rows

@@ -56,7 +56,7 @@ REBUILDS_MAX: Final = 2
 log_ = logging.getLogger(__name__)
 
 
-class Wanted(NamedTuple):
+class VersionRange(NamedTuple):
     """A request for versions low … high (inclusive) of a stream that are not older than a time."""
 
     stream: str
@@ -401,12 +401,12 @@ def frames_of_prefix(
     return count, b"".join(found.taken.values())
 
 
-def find_all(frames: Frames, reads: list[Wanted], index: StreamIndex) -> list[StreamFrames]:
+def find_all(frames: Frames, reads: list[VersionRange], index: StreamIndex) -> list[StreamFrames]:
     """Read the frames that the index names. Raises `IndexDamaged` if they do not match it."""
     return [_find(index, frames, wanted) for wanted in reads]
 
 
-def _find(index: StreamIndex, frames: Frames, wanted: Wanted) -> StreamFrames:
+def _find(index: StreamIndex, frames: Frames, wanted: VersionRange) -> StreamFrames:
     spans: list[Span] = []
     log = frames.log
     log_id = frames.log.log_id
@@ -436,7 +436,9 @@ def _find(index: StreamIndex, frames: Frames, wanted: Wanted) -> StreamFrames:
     return StreamFrames(spans, complete)
 
 
-def _without_old(index: StreamIndex, log: PartitionLog, log_id: LogId, wanted: Wanted) -> Wanted:
+def _without_old(
+    index: StreamIndex, log: PartitionLog, log_id: LogId, wanted: VersionRange
+) -> VersionRange:
     """Start at the first version that is not too old.
 
     Times only rise within a log, so a binary search finds it.
@@ -467,7 +469,7 @@ def _is_old(log: PartitionLog, span: Span, not_before_ms: int) -> bool:
     return frame is None or decode_header(frame).time_ms < not_before_ms
 
 
-def _check_next(spans: list[Span], span: Span, wanted: Wanted) -> None:
+def _check_next(spans: list[Span], span: Span, wanted: VersionRange) -> None:
     """Raise `IndexDamaged` if versions are missing between two spans."""
     if spans:
         gap = spans[-1].first - span.last if wanted.backwards else span.first - spans[-1].last
@@ -475,7 +477,9 @@ def _check_next(spans: list[Span], span: Span, wanted: Wanted) -> None:
             raise IndexDamaged(f"versions of {wanted.stream!r} at {span.first} are missing")
 
 
-def _check_ends(spans: list[Span], log: PartitionLog, wanted: Wanted, *, complete: bool) -> None:
+def _check_ends(
+    spans: list[Span], log: PartitionLog, wanted: VersionRange, *, complete: bool
+) -> None:
     """Raise `IndexDamaged` if versions are missing at either end.
 
     Versions may be missing if the log has deleted them, if they are too old, or if the next answer

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.broker.events.indexer import Frames, Wanted, find_all, frames_of_prefix
+from aegis_cluster.broker.events.indexer import Frames, VersionRange, find_all, frames_of_prefix
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.index_file import IndexDamaged
 from aegis_cluster.broker.network.exchange import refusal
@@ -46,7 +46,7 @@ class Reads:
         self._recent = recent
         self._answer = answer
         self._results: list[list[Any]] = []
-        self._missed: list[tuple[Wanted, list[Any]]] = []
+        self._missed: list[tuple[VersionRange, list[Any]]] = []
         """The reads that need the index, with their results so far."""
         self._index = 0
         """The last frame that they need."""
@@ -95,7 +95,7 @@ class Reads:
         if settings.max_age_ms is not None:
             oldest = max(0, self._partition.time.ago(settings.max_age_ms))
         gaps_to = self._partition.snapshot.state_index if has_settings else 0
-        wanted = Wanted(name, low, high, asked.backwards, oldest, gaps_to)
+        wanted = VersionRange(name, low, high, asked.backwards, oldest, gaps_to)
         found = None if self._recent is None else self._recent.find(self._frames, wanted)
         if found is None:
             self._missed.append((wanted, result))
@@ -112,7 +112,7 @@ class Reads:
         self._answer(self._results, b"".join(self._frames.taken.values()))
 
 
-def _fill(result: list[Any], wanted: Wanted, found: StreamFrames, kept_from: int) -> None:
+def _fill(result: list[Any], wanted: VersionRange, found: StreamFrames, kept_from: int) -> None:
     spans = found.spans
     result[_SPANS] = [
         [span.first, span.count, span.offset] for span in spans if span.offset >= kept_from

@@ -15,7 +15,7 @@ from aegis_cluster.ids import LogIndex
 from aegis_cluster.wire.event_frames import EVENT_ID_BYTES
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.events.indexer import Frames, Wanted
+    from aegis_cluster.broker.events.indexer import Frames, VersionRange
     from aegis_cluster.wire.event_frames import StreamEvents
 
 SPANS_PER_READ: Final = 256
@@ -43,7 +43,7 @@ class RecentSpans:
         for span in spans[:SPANS_PER_READ]:
             self._spans[span.stream, span.first] = span
 
-    def find(self, frames: Frames, wanted: Wanted) -> StreamFrames | None:
+    def find(self, frames: Frames, wanted: VersionRange) -> StreamFrames | None:
         """Return all wanted versions; None unless their spans and frames are in memory."""
         spans: list[Span] = []
         version = wanted.low

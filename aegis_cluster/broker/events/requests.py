@@ -66,7 +66,7 @@ from aegis_cluster.wire.messages.events import (
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
-    from aegis_cluster.broker.events.table import Decision
+    from aegis_cluster.broker.events.table import AppendDecision
     from aegis_cluster.broker.network.clients import Clients
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.records.produce import Admit
@@ -256,14 +256,14 @@ class EventRequests:
         header = append.header
         sequence_check = partition.state.producers.decide(header)
         if sequence_check.error is not None:
-            append.answer(refusal(sequence_check.error), sequence_check.wait_for, own=False)
+            append.answer(refusal(sequence_check.error), sequence_check.wait_for, is_proposer=False)
             return
         producer = ProducerId(header.producer_id)
         prepared = partition.state.of(EventStateMachine).prepared_by(producer)
         if sequence_check.known is None and header.base_sequence == 0:
             self._decide(append, led, stamp, producer)
         elif sequence_check.known is not None and prepared is not None:
-            append.answer(_result(prepared, stamp), prepared.index, own=False)
+            append.answer(_result(prepared, stamp), prepared.index, is_proposer=False)
         else:
             raise InvalidBatch("A transaction appends once in a partition, and sends nothing else.")
 
@@ -282,7 +282,7 @@ class EventRequests:
         if isinstance(decision.error, StreamHeld):
             raise decision.error
         if decision.error is not None or decision.known:
-            append.answer(_answer_of(decision, stamp), decision.wait_for, own=False)
+            append.answer(_answer_of(decision, stamp), decision.wait_for, is_proposer=False)
             return
         led.sequencer.check_open(stamp)
         annotation = encode_annotation(decision.numbered, stamp, item.ranks)
@@ -304,7 +304,7 @@ class EventRequests:
             decision.numbered, index=index, offset=offset, time_ms=time_ms, producer=producer
         )
         result = _result(Prepared(decision.numbered, index, offset, time_ms), stamp)
-        append.answer(result, index, own=True)
+        append.answer(result, index, is_proposer=True)
 
     # ---- reads
 
@@ -378,13 +378,15 @@ class _Appending(NamedTuple):
     batch: bytes
     header: BatchHeader
 
-    def answer(self, result: list[Any], wait_for: LogIndex, *, own: bool) -> None:
+    def answer(self, result: list[Any], wait_for: LogIndex, *, is_proposer: bool) -> None:
         """Set the result once `wait_for` is committed."""
         settle = partial(self.call.settle, self.slot, result)
-        self.partition.on_commit(wait_for, settle, partial(self.call.refuse, self.slot), own=own)
+        self.partition.on_commit(
+            wait_for, settle, partial(self.call.refuse, self.slot), is_proposer=is_proposer
+        )
 
 
-def _answer_of(decision: Decision, stamp: int) -> list[Any]:
+def _answer_of(decision: AppendDecision, stamp: int) -> list[Any]:
     """Return the result for a repeated or refused append."""
     if decision.error is not None:
         return refusal(decision.error)

@@ -167,4 +167,4 @@ class Sequencer:
         if stamp > self._written + LEAD:
             self.written(stamp, self.partition.append_position(encode_seal(stamp)))
         self._closed = max(self._closed, stamp)
-        self.partition.on_commit(self._written_at, answer, refuse, own=False)
+        self.partition.on_commit(self._written_at, answer, refuse, is_proposer=False)

@@ -80,7 +80,7 @@ class _Event(NamedTuple):
         return self.known.first + self.number
 
 
-class Decision(NamedTuple):
+class AppendDecision(NamedTuple):
     """The decision on an append.
 
     numbered: append these events.
@@ -193,7 +193,9 @@ class EventStateMachine:
 
     # ---- on the leader
 
-    def decide(self, appends: Sequence[StreamAppend], *, transaction: bool = False) -> Decision:
+    def decide(
+        self, appends: Sequence[StreamAppend], *, transaction: bool = False
+    ) -> AppendDecision:
         """Decide on an append, by the committed and uncommitted state. It succeeds or fails as a
         whole.
 
@@ -202,16 +204,16 @@ class EventStateMachine:
         """
         names = [append.stream for append in appends]
         if len(set(names)) != len(names):
-            return Decision(error=InvalidBatch("An append names a stream twice."))
+            return AppendDecision(error=InvalidBatch("An append names a stream twice."))
         known = self._all_known(appends)
         if known:
-            return Decision(known=known, wait_for=max(events.index for events in known))
+            return AppendDecision(known=known, wait_for=max(events.index for events in known))
         for append in appends:
             decision = self._check(append)
             if decision is not None:
                 return decision
         wanted = (append for append in appends if append.ids or transaction)
-        return Decision(numbered=tuple(map(self._numbered, wanted)))
+        return AppendDecision(numbered=tuple(map(self._numbered, wanted)))
 
     def obstacles(self, appends: Sequence[StreamAppend]) -> list[int]:
         """Return the numbers of those appends that would not be stored if they came alone."""
@@ -260,14 +262,14 @@ class EventStateMachine:
         known = self._ahead_known.get(key) or self._table.known.find(key)
         return None if known is None else (_event_of(event_id, known), known.index)
 
-    def _check(self, append: StreamAppend) -> Decision | None:
+    def _check(self, append: StreamAppend) -> AppendDecision | None:
         """Return the refusal of an append, or None if it is allowed."""
         name = append.stream
         state = self._state(name)
         settings = self._settings_ahead(name)
         error: Refused | None = None
         if name in self._table.held or name in self._ahead_held:
-            return Decision(error=_held(name))
+            return AppendDecision(error=_held(name))
         if settings.tombstone and append.ids:
             error = StreamDeleted(
                 f"Stream {name!r} was deleted permanently and takes no more events. Use another"
@@ -285,7 +287,9 @@ class EventStateMachine:
             )
         else:
             error = self._repeated_id(append, state)
-        return None if error is None else Decision(error=error, wait_for=self._depends_on(name))
+        return (
+            None if error is None else AppendDecision(error=error, wait_for=self._depends_on(name))
+        )
 
     def _hides_events(self, append: StreamAppend) -> bool:
         """Whether an append deletes or limits a stream that exists."""

@@ -60,7 +60,7 @@ class FeedRequests:
             feed.ahead_index,
             lambda: exchange.reply([*feed.committed, feed.moved_in != partition.replica.term]),
             exchange.refuse,
-            own=point is not None,
+            is_proposer=point is not None,
         )
 
     def _append(self, exchange: Exchange, request: AppendToFeed) -> None:
@@ -91,4 +91,4 @@ class FeedRequests:
 def _refuse(partition: Partition, feed: FeedTable, exchange: Exchange, refusal: Refused) -> None:
     """Refuse once the state that the refusal depends on is committed."""
     refuse = partial(exchange.refuse, refusal)
-    partition.on_commit(feed.ahead_index, refuse, exchange.refuse, own=False)
+    partition.on_commit(feed.ahead_index, refuse, exchange.refuse, is_proposer=False)

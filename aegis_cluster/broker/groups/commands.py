@@ -15,7 +15,7 @@ from aegis_cluster import versions
 from aegis_cluster.ids import LogId, ProducerId, RecordOffset, TopicPartition
 from aegis_cluster.wire.commands import Command, CommandCodec
 from aegis_cluster.wire.messages.groups import numbers_by_topic, partitions_from
-from aegis_cluster.wire.messages.hosted import Change
+from aegis_cluster.wire.messages.hosted import MembersChange
 from aegis_cluster.wire.messages.reports import Fault, Report, Subject
 
 PARTITIONS_SHARED: Final = 65_536
@@ -58,7 +58,7 @@ class GroupMember(msgspec.Struct, frozen=True, array_like=True):
         return self.assigned | self.revoking
 
 
-class Position(NamedTuple):
+class OffsetToCommit(NamedTuple):
     """An offset to commit in one partition, whose Raft log is `log`."""
 
     topic: str
@@ -121,7 +121,7 @@ class CommitOffsets(Command, frozen=True, tag="commit_offsets"):
     group: str
     session: str
     number: int
-    positions: tuple[Position, ...]
+    positions: tuple[OffsetToCommit, ...]
     notes: tuple[Note, ...] = ()
     omits_empty_end = True
 
@@ -134,7 +134,7 @@ class PendOffsets(Command, frozen=True, tag="pend_offsets"):
     number: int
     producer: ProducerId
     epoch: int
-    positions: tuple[Position, ...]
+    positions: tuple[OffsetToCommit, ...]
     notes: tuple[Note, ...] = ()
     omits_empty_end = True
 
@@ -152,7 +152,7 @@ class ChangeMembers(Command, frozen=True, tag="change_roster"):
 
     group: str
     host: str
-    change: Change
+    change: MembersChange
 
     @property
     def frees_space(self) -> bool:

@@ -17,14 +17,14 @@ from aegis_cluster.broker.groups.commands import (
     CommitOffsets,
     DropGroup,
     Note,
+    OffsetToCommit,
     PendOffsets,
-    Position,
 )
-from aegis_cluster.broker.groups.decisions import Seen, Topics
+from aegis_cluster.broker.groups.decisions import SeenState, Topics
 from aegis_cluster.broker.groups.expiry import Expiry
 from aegis_cluster.broker.groups.forgetting import Forgetting
 from aegis_cluster.broker.groups.reports import Reports
-from aegis_cluster.broker.groups.sessions import Session, Sessions, deadline_of
+from aegis_cluster.broker.groups.sessions import MemberSession, Sessions, deadline_of
 from aegis_cluster.broker.groups.table import GroupStateMachine
 from aegis_cluster.errors import GroupNotEmpty, GroupNotFound, NotReady, PeerViolation, Refused
 from aegis_cluster.ids import LogId, ProducerId, RecordOffset
@@ -34,8 +34,8 @@ from aegis_cluster.wire.messages.hosted import PACKING
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.groups.commands import GroupMember
-    from aegis_cluster.broker.groups.decisions import Decision
-    from aegis_cluster.broker.groups.table import Group
+    from aegis_cluster.broker.groups.decisions import GroupDecision
+    from aegis_cluster.broker.groups.table import StoredGroup
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import LogIndex
@@ -87,7 +87,7 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
         """
         now_ms = self._now_ms
         beat.topics = tuple(sorted(set(beat.topics)))
-        seen = Seen(beat.version, partitions_from(beat.owned))
+        seen = SeenState(beat.version, partitions_from(beat.owned))
         try:
             decision = decisions.beat(
                 self.state_machine.get(beat.group),
@@ -101,7 +101,7 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
             return
         self._carry_out(decision)
         before = self.sessions.get(beat.group, beat.member)
-        session = Session(
+        session = MemberSession(
             beat.session,
             beat.session_timeout_ms,
             deadline_of(now_ms, beat.session_timeout_ms),
@@ -149,7 +149,7 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
         member names the logs, which may be too new for this node.
         Refused with `MemberFenced`, `GroupNotEmpty`, `ProducerFenced`. Raises `NotLeader`.
         """
-        positions = tuple(Position(*row) for row in request.positions)
+        positions = tuple(OffsetToCommit(*row) for row in request.positions)
         command = CommitOffsets(request.group, request.session, request.number, positions)
         self._commit(exchange, _within(request, command), partial(_check_commit, request))
 
@@ -157,7 +157,7 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
         """Commit offsets for a gateway's client; see `commit`."""
         rows = request.positions
         positions = tuple(
-            Position(*row.topic_partition, row.log, RecordOffset(row.offset)) for row in rows
+            OffsetToCommit(*row.topic_partition, row.log, RecordOffset(row.offset)) for row in rows
         )
         notes = tuple(Note(row.leader_epoch, row.note) for row in rows)
         session = request.host if request.member else ""
@@ -169,7 +169,7 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
         self,
         exchange: Exchange,
         command: CommitOffsets | PendOffsets,
-        check: Callable[[Group], None],
+        check: Callable[[StoredGroup], None],
         serial: int = 0,
     ) -> None:
         if isinstance(command, PendOffsets):
@@ -220,7 +220,7 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
         if request.change is None:
             self.read(exchange, lambda: [node])
         else:
-            self.answer(name, exchange, [node], own=True)
+            self.answer(name, exchange, [node], is_proposer=True)
 
     # ---- events
 
@@ -299,7 +299,7 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
     def _is_alive(self, group: str) -> Callable[[GroupMember], bool]:
         return lambda member: self.sessions.is_alive(group, member.name, self._now_ms)
 
-    def _revokes_too_slowly(self, group: str, name: str, session: Session) -> bool:
+    def _revokes_too_slowly(self, group: str, name: str, session: MemberSession) -> bool:
         """Whether a member has taken too long to give up partitions."""
         member = self.state_machine.get(group).members.get(name)
         if member is None or not member.revoking:
@@ -321,7 +321,7 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
                 self.refuse(group, session.exchange, decisions.fenced(group, name))
         self._answer_changed(group)
 
-    def _carry_out(self, decision: Decision) -> None:
+    def _carry_out(self, decision: GroupDecision) -> None:
         if decision.commands:
             self.append(decision.group.name, decision.commands)
 
@@ -335,7 +335,7 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
             if member is None or member.version != session.seen.version:
                 self._reply_state(group, name, session)
 
-    def _reply_state(self, group: str, name: str, session: Session) -> None:
+    def _reply_state(self, group: str, name: str, session: MemberSession) -> None:
         exchange = session.exchange
         session.exchange = None
         state = self.state_machine.get(group)
@@ -350,14 +350,14 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
         self.answer(group, exchange, [member.epoch, member.version, assigned, logs])
 
 
-def _check_commit(request: messages.CommitOffsets, group: Group) -> None:
+def _check_commit(request: messages.CommitOffsets, group: StoredGroup) -> None:
     if request.member:
         decisions.check_commit(group, request)
     elif group.size:
         raise _not_empty(group.name, group.size)
 
 
-def _check_hosted(request: CommitHosted, group: Group) -> None:
+def _check_hosted(request: CommitHosted, group: StoredGroup) -> None:
     # Before KIP-447, a transaction names no member. Its producer's epoch is its only fence.
     is_anonymous = isinstance(request.producer_id, int) and not group.members
     if request.host:

@@ -24,7 +24,7 @@ from aegis_cluster.limits import GROUP_MEMBERS_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.groups.commands import Partitions
-    from aegis_cluster.broker.groups.table import Group
+    from aegis_cluster.broker.groups.table import StoredGroup
     from aegis_cluster.ids import LogId, TopicPartition
     from aegis_cluster.security.acl.model import Caller
     from aegis_cluster.wire.messages.groups import Beat, CommitOffsets
@@ -36,7 +36,7 @@ JOINING = 0
 """The version that a joining member reports, which has not seen any state yet."""
 
 
-class Topic(NamedTuple):
+class SubscribedTopic(NamedTuple):
     """A topic with its number of partitions.
 
     log: the Raft log of its first partition, which is higher if the topic is deleted and created
@@ -55,13 +55,13 @@ class Topics:
         that an earlier coordinator knew.
     """
 
-    known: dict[str, Topic]
+    known: dict[str, SubscribedTopic]
     next_log: LogId
     may_read: Callable[[Caller, str], bool] = lambda _reader, _topic: True
     _matches: dict[str, set[str]] = field(default_factory=dict)
     """The topics of each pattern in use, so that no heartbeat looks at all names."""
 
-    def put(self, name: str, topic: Topic | None) -> None:
+    def put(self, name: str, topic: SubscribedTopic | None) -> None:
         """Add or replace a topic; None: it does not exist."""
         if topic is None:
             self.known.pop(name, None)
@@ -82,17 +82,17 @@ class Topics:
         return self._matches[pattern]
 
 
-class Seen(NamedTuple):
+class SeenState(NamedTuple):
     """A member's report: which version of its state it has seen, and what it reads now."""
 
     version: int
     owned: Partitions
 
 
-class Decision:
+class GroupDecision:
     """The commands of one decision, and the group after them."""
 
-    def __init__(self, group: Group) -> None:
+    def __init__(self, group: StoredGroup) -> None:
         self.group = group.copy()
         self.commands: list[MembershipCommand] = []
         self._holders: dict[TopicPartition, str] | None = None
@@ -102,7 +102,7 @@ class Decision:
         self.group.apply(command)
         self._holders = None
 
-    def step(self, name: str, seen: Seen) -> None:
+    def step(self, name: str, seen: SeenState) -> None:
         """Advance one member as far as possible now."""
         if self._holders is None:
             self._holders = self.group.holders()
@@ -131,12 +131,12 @@ class Decision:
 
 
 def beat(
-    group: Group,
+    group: StoredGroup,
     beat: Beat,
     topics: Topics,
     is_alive: Callable[[GroupMember], bool],
-    seen: Mapping[str, Seen],
-) -> Decision:
+    seen: Mapping[str, SeenState],
+) -> GroupDecision:
     """Decide on a heartbeat.
 
     is_alive: returns whether the process of a member is still alive.
@@ -148,7 +148,7 @@ def beat(
     # one that starts at the end would skip what is published next.
     if beat.version == JOINING and beat.next_log > topics.next_log:
         raise NotReady(f"The coordinator of group {beat.group} does not know its topics yet.")
-    decision = Decision(group)
+    decision = GroupDecision(group)
     known = decision.group.members.get(beat.member)
     if known is None or known.session != beat.session:
         known = _admit(decision, beat, known, is_alive)
@@ -162,10 +162,10 @@ def beat(
 
 
 def leave(
-    group: Group, names: Iterable[str], topics: Topics, waiting: Mapping[str, Seen]
-) -> Decision:
+    group: StoredGroup, names: Iterable[str], topics: Topics, waiting: Mapping[str, SeenState]
+) -> GroupDecision:
     """Remove members. The other members can take their partitions at once."""
-    decision = Decision(group)
+    decision = GroupDecision(group)
     for name in sorted(names):
         if name in decision.group.members:
             decision.add(DropMember(group.name, name))
@@ -175,16 +175,18 @@ def leave(
     return decision
 
 
-def topics_changed(group: Group, topics: Topics, waiting: Mapping[str, Seen]) -> Decision:
+def topics_changed(
+    group: StoredGroup, topics: Topics, waiting: Mapping[str, SeenState]
+) -> GroupDecision:
     """Update the assignment if topics of the group were created, deleted or changed."""
-    decision = Decision(group)
+    decision = GroupDecision(group)
     if group.members and _is_outdated(group, topics):
         _retarget(decision, topics)
         _move_on(decision, waiting)
     return decision
 
 
-def check_commit(group: Group, request: CommitOffsets) -> None:
+def check_commit(group: StoredGroup, request: CommitOffsets) -> None:
     """Raise `MemberFenced` unless this process holds all of these partitions at this epoch."""
     name = request.member
     member = group.members.get(name)
@@ -218,7 +220,7 @@ def fenced(group: str, name: str) -> MemberFenced:
 
 
 def _admit(
-    decision: Decision,
+    decision: GroupDecision,
     beat: Beat,
     known: GroupMember | None,
     is_alive: Callable[[GroupMember], bool],
@@ -265,13 +267,13 @@ def _member_of(beat: Beat, *, version: int) -> GroupMember:
     )
 
 
-def follows(group: Group, topics: Collection[str]) -> bool:
+def follows(group: StoredGroup, topics: Collection[str]) -> bool:
     """Whether one of these topics is assigned in the group, or wanted by a member."""
     wanted = {topic for member in group.members.values() for topic in member.topics}
     return bool(_matching(wanted | group.partitions.keys(), topics))
 
 
-def _is_outdated(group: Group, topics: Topics, *, changed: bool = False) -> bool:
+def _is_outdated(group: StoredGroup, topics: Topics, *, changed: bool = False) -> bool:
     if changed or _followed(group, topics) != _present_topics(group):
         return True
     return any(
@@ -283,7 +285,7 @@ def _is_outdated(group: Group, topics: Topics, *, changed: bool = False) -> bool
 
 
 def _retarget(
-    decision: Decision, topics: Topics, newly_subscribed: frozenset[str] = frozenset()
+    decision: GroupDecision, topics: Topics, newly_subscribed: frozenset[str] = frozenset()
 ) -> None:
     """Compute a new assignment."""
     group = decision.group
@@ -311,7 +313,7 @@ def _retarget(
     decision.add(SetTarget(group.name, epoch, target, partitions, first_seen, logs))
 
 
-def _take_back(decision: Decision, topics: set[str]) -> None:
+def _take_back(decision: GroupDecision, topics: set[str]) -> None:
     """Make members give up the partitions of a topic that was deleted and created again."""
     for _, member in sorted(decision.group.members.items()):
         old = frozenset(held for held in member.assigned if held.topic in topics)
@@ -322,12 +324,12 @@ def _take_back(decision: Decision, topics: set[str]) -> None:
             decision.add(PutMember(decision.group.name, step))
 
 
-def _present(group: Group) -> dict[str, Partitions]:
+def _present(group: StoredGroup) -> dict[str, Partitions]:
     """Return the current assignment: each member's target or, without one, what it holds."""
     return {name: group.target.get(name, member.assigned) for name, member in group.members.items()}
 
 
-def _move_on(decision: Decision, seen: Mapping[str, Seen]) -> None:
+def _move_on(decision: GroupDecision, seen: Mapping[str, SeenState]) -> None:
     """Advance all members. Partitions that one gives up can go to another in the same decision."""
     done = -1
     while done < len(decision.commands):
@@ -337,7 +339,7 @@ def _move_on(decision: Decision, seen: Mapping[str, Seen]) -> None:
                 decision.step(name, seen[name])
 
 
-def _followed(group: Group, topics: Topics) -> dict[str, Topic]:
+def _followed(group: StoredGroup, topics: Topics) -> dict[str, SubscribedTopic]:
     """Return the topics that any member follows, even if this node does not know them yet."""
     news = {n: topic for n, topic in _present_topics(group).items() if _is_news(n, topic, topics)}
     known = ChainMap(news, topics.known)
@@ -359,12 +361,15 @@ def _readable(wanted: tuple[str, ...], names: frozenset[str], topics: Topics) ->
     return frozenset(name for name in names if topics.may_read(reader, name))
 
 
-def _present_topics(group: Group) -> dict[str, Topic]:
+def _present_topics(group: StoredGroup) -> dict[str, SubscribedTopic]:
     """Return the topics as they were when the group's target was computed."""
-    return {name: Topic(group.logs.get(name), count) for name, count in group.partitions.items()}
+    return {
+        name: SubscribedTopic(group.logs.get(name), count)
+        for name, count in group.partitions.items()
+    }
 
 
-def _is_news(name: str, topic: Topic, topics: Topics) -> bool:
+def _is_news(name: str, topic: SubscribedTopic, topics: Topics) -> bool:
     """Whether this node does not know the topic yet, or not all of its partitions."""
     if topic.log is None:
         return False

@@ -19,7 +19,7 @@ from aegis_cluster.errors import Refused
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.command_log import CoordinatorAhead
-    from aegis_cluster.broker.groups.table import Group, GroupStateMachine
+    from aegis_cluster.broker.groups.table import GroupStateMachine, StoredGroup
     from aegis_cluster.ids import LogId
 
 EVERY_MS: Final = 3_600_000
@@ -81,7 +81,7 @@ class Forgetting:
 
 
 def to_forget(
-    group: Group, logs: Iterable[LogId], is_gone: Callable[[LogId], bool]
+    group: StoredGroup, logs: Iterable[LogId], is_gone: Callable[[LogId], bool]
 ) -> ForgetTopics | None:
     """Return what a group no longer needs.
 

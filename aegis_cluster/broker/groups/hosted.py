@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.errors import MemberFenced, Throttled
 from aegis_cluster.limits import GROUP_MEMBERS_MAX
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.messages.hosted import Change, Heading, HostedMember
+from aegis_cluster.wire.messages.hosted import Heading, HostedMember, MembersChange
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.messages.hosted import CommitHosted, KeepMembers
@@ -42,15 +42,15 @@ class HostedMembers(NamedTuple):
     def state_bytes(self) -> int:
         return sum(len(member.state) for member in self.members.values())
 
-    def after(self, host: str, change: Change) -> HostedMembers:
+    def after(self, host: str, change: MembersChange) -> HostedMembers:
         members = {**self.members, **{member.name: member for member in change.put}}
         for name in change.dropped:
             members.pop(name, None)
         return HostedMembers(host, self.revision + 1, change.heading, members)
 
-    def expiry(self) -> Change:
+    def expiry(self) -> MembersChange:
         """Return the change that removes all members."""
-        return Change(self.heading, (), tuple(self.members))
+        return MembersChange(self.heading, (), tuple(self.members))
 
     def to_fields(self) -> list[Any]:
         """Return the members as snapshots hold them."""
@@ -69,7 +69,7 @@ class HostedMembers(NamedTuple):
 NONE_HOSTED: Final = HostedMembers("", 0, Heading(), {})
 
 
-def change_to_store(stored: HostedMembers, request: KeepMembers) -> Change | None:
+def change_to_store(stored: HostedMembers, request: KeepMembers) -> MembersChange | None:
     """Return the request's change, or None if it has none or is a repeat.
 
     Raises `MemberFenced`, `Throttled`.

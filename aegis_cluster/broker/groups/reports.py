@@ -54,7 +54,7 @@ class _Process(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Consumer:
+class _ReportingConsumer:
     """One consumer, and the processes that report on it.
 
     last: the newest report.
@@ -80,10 +80,10 @@ class Reports:
     ) -> None:
         self._time = time
         self._began_ms = time.now()
-        self._consumers: dict[Subject, _Consumer] = {}
+        self._consumers: dict[Subject, _ReportingConsumer] = {}
         for subject, kept in stored.items():
             last = None if kept.report is None else _Process(kept.report, *kept.times[:2])
-            self._consumers[subject] = _Consumer(
+            self._consumers[subject] = _ReportingConsumer(
                 last, kept.fault, kept.times[2], kept, 0, not clients_are_gone, kept.outputs
             )
         self._anchors = Counter(subject.anchor for subject in stored)
@@ -105,7 +105,7 @@ class Reports:
             self._check_capacity(subject)
             self._anchors[subject.anchor] += 1
         self._active[subject] = None
-        consumer = self._consumers.setdefault(subject, _Consumer())
+        consumer = self._consumers.setdefault(subject, _ReportingConsumer())
         now_ms = self._time.now()
         if outputs:
             consumer.outputs = (*dict.fromkeys((*consumer.outputs, *outputs)),)[-REPORT_NAMES_MAX:]
@@ -238,7 +238,7 @@ class Reports:
         still_ms = max(0, age(shown.moved_ms))
         return Reported(subject, shown.report, count, silent_ms, still_ms, *rest)
 
-    def _alive(self, consumer: _Consumer) -> list[_Process]:
+    def _alive(self, consumer: _ReportingConsumer) -> list[_Process]:
         age = self._time.age
         for origin in [
             o for o, process in consumer.processes.items() if age(process.heard_ms) > DEAD_MS
@@ -248,7 +248,7 @@ class Reports:
             process for process in consumer.processes.values() if age(process.heard_ms) <= SILENT_MS
         ]
 
-    def _shown(self, consumer: _Consumer) -> _Process | None:
+    def _shown(self, consumer: _ReportingConsumer) -> _Process | None:
         if alive := self._alive(consumer):
             return min(alive, key=lambda process: process.rank)
         if (last := consumer.last) is None or last.report.state in ENDED:

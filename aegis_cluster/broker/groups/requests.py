@@ -17,7 +17,7 @@ from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.groups.commands import NO_NOTE, Configure
 from aegis_cluster.broker.groups.coordinator import GroupCoordinator
-from aegis_cluster.broker.groups.decisions import Topic, Topics
+from aegis_cluster.broker.groups.decisions import SubscribedTopic, Topics
 from aegis_cluster.broker.groups.readers import without_reader
 from aegis_cluster.broker.groups.report_requests import ReportRequests
 from aegis_cluster.errors import ConfigError, GroupNotFound, NotReady
@@ -32,7 +32,7 @@ from aegis_cluster.wire.protocol import take_part
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.groups.positions import Committed
-    from aegis_cluster.broker.groups.table import Group, GroupStateMachine
+    from aegis_cluster.broker.groups.table import GroupStateMachine, StoredGroup
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.security.acl.model import Caller
@@ -78,7 +78,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         has_lost = False
         for name in sorted({*topics.known, *table.topics}) if names is None else names:
             info = None if is_internal_topic(name) else table.topics.get(name)
-            topic = None if info is None else Topic(info.identity, len(info.partitions))
+            topic = None if info is None else SubscribedTopic(info.identity, len(info.partitions))
             has_lost |= topics.known.get(name, topic) != topic
             topics.put(name, topic)
         topics.next_log = table.next_log_id
@@ -128,7 +128,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
     def _keep_members(self, exchange: Exchange, request: hosted.KeepMembers) -> None:
         coordinator = self.of(request)
         if request.is_packed is True:
-            request.change = hosted.Change.unpacked(take_part(exchange.parts, 0, "change"))
+            request.change = hosted.MembersChange.unpacked(take_part(exchange.parts, 0, "change"))
         coordinator.keep_members(exchange, request, self._node)
 
     def _configure(self, exchange: Exchange, request: hosted.ChangeConfigs) -> None:
@@ -201,7 +201,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
     def _position_in(
         self,
         committed: Mapping[TopicPartition, Committed],
-        group: Group | None,
+        group: StoredGroup | None,
         partition: TopicPartition,
     ) -> tuple[int, int]:
         known = committed.get(partition)
@@ -274,7 +274,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         return [rows, self._node]
 
     def _member(
-        self, coordinator: GroupCoordinator, group: Group, name: str
+        self, coordinator: GroupCoordinator, group: StoredGroup, name: str
     ) -> messages.MemberState:
         member = group.members[name]
         session = coordinator.sessions.get(group.name, name)
@@ -295,7 +295,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         )
 
 
-def _share_topics(group: Group) -> tuple[str, ...] | None:
+def _share_topics(group: StoredGroup) -> tuple[str, ...] | None:
     try:
         summary = hosted.ShareSummary.read(group.hosted.heading.state)
     except (DecodeError, ValueError, RecursionError):  # the coordinator stores any state

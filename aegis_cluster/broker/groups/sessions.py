@@ -16,7 +16,7 @@ from aegis_cluster.errors import NotReady
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.groups.commands import GroupMember
-    from aegis_cluster.broker.groups.decisions import Seen
+    from aegis_cluster.broker.groups.decisions import SeenState
     from aegis_cluster.broker.network.exchange import Exchange
 
 GONE_GRACE_MS: Final = 300
@@ -29,7 +29,7 @@ NOTICE_MS_MAX: Final = 500
 
 
 @dataclass(slots=True)
-class Session:
+class MemberSession:
     """The last known state of one member's process.
 
     deadline_ms: the process counts as dead if it is silent until then.
@@ -42,7 +42,7 @@ class Session:
     session: str
     timeout_ms: int
     deadline_ms: int
-    seen: Seen | None = None
+    seen: SeenState | None = None
     origin: object = None
     exchange: Exchange | None = None
     wait_ms: int = 0
@@ -77,7 +77,7 @@ class Sessions:
     """The sessions by group and member."""
 
     def __init__(self) -> None:
-        self._groups: defaultdict[str, dict[str, Session]] = defaultdict(dict)
+        self._groups: defaultdict[str, dict[str, MemberSession]] = defaultdict(dict)
         self._last_ms: int | None = None
         self.last: dict[str, Left] = {}
         """The last member that left each group, if it had not acknowledged any message."""
@@ -91,15 +91,15 @@ class Sessions:
         """
         timeout_ms = member.session_timeout_ms
         deadline_ms = now_ms if is_dead else deadline_of(now_ms, timeout_ms)
-        self._groups[group][member.name] = Session(member.session, timeout_ms, deadline_ms)
+        self._groups[group][member.name] = MemberSession(member.session, timeout_ms, deadline_ms)
 
-    def get(self, group: str, name: str) -> Session | None:
+    def get(self, group: str, name: str) -> MemberSession | None:
         return self._groups[group].get(name) if group in self._groups else None
 
-    def put(self, group: str, name: str, session: Session) -> None:
+    def put(self, group: str, name: str, session: MemberSession) -> None:
         self._groups[group][name] = session
 
-    def drop(self, group: str, name: str) -> Session | None:
+    def drop(self, group: str, name: str) -> MemberSession | None:
         sessions = self._groups.get(group)
         if sessions is None:
             return None
@@ -115,7 +115,7 @@ class Sessions:
         """Return the groups that have members of their own."""
         return list(self._groups)
 
-    def of(self, group: str) -> dict[str, Session]:
+    def of(self, group: str) -> dict[str, MemberSession]:
         return self._groups.get(group, {})
 
     def is_alive(self, group: str, name: str, now_ms: int) -> bool:
@@ -129,7 +129,7 @@ class Sessions:
             raise NotReady(f"This coordinator is new, and {name} of {group} may be alive.")
         return False
 
-    def waiting(self, group: str) -> dict[str, Seen]:
+    def waiting(self, group: str) -> dict[str, SeenState]:
         """Return the last reports of the members whose heartbeat is waiting."""
         return {
             name: session.seen
@@ -164,7 +164,7 @@ class Sessions:
                 if session.revoking_since_ms is not None:
                     session.revoking_since_ms += slept_ms
 
-    def __iter__(self) -> Iterator[tuple[str, str, Session]]:
+    def __iter__(self) -> Iterator[tuple[str, str, MemberSession]]:
         for group, members in self._groups.items():
             for name, session in members.items():
                 yield group, name, session

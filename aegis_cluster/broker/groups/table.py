@@ -31,9 +31,9 @@ from aegis_cluster.broker.groups.commands import (
     KeepReport,
     Note,
     NoteUnused,
+    OffsetToCommit,
     Partitions,
     PendOffsets,
-    Position,
     PutMember,
     SetTarget,
     member_from_fields,
@@ -72,7 +72,7 @@ class Pending:
 
 
 @dataclass(slots=True)
-class Group:
+class StoredGroup:
     """One consumer group without its committed offsets.
 
     epoch: increases with every change of members, subscriptions or followed topics.
@@ -97,8 +97,8 @@ class Group:
     hosted: HostedMembers = NONE_HOSTED
     unused_ms: int = 0
 
-    def copy(self) -> Group:
-        return Group(
+    def copy(self) -> StoredGroup:
+        return StoredGroup(
             self.name,
             self.epoch,
             dict(self.members),
@@ -171,7 +171,7 @@ class GroupTable:
     """The groups of one partition, by name."""
 
     def __init__(self) -> None:
-        self.groups: dict[str, Group] = {}
+        self.groups: dict[str, StoredGroup] = {}
         self._positions: dict[str, Positions] = {}
         self.pending: dict[ProducerId, Pending] = {}
         self.configs: dict[str, dict[str, str]] = {}
@@ -179,11 +179,13 @@ class GroupTable:
         group's."""
         self.reports: dict[Subject, KeepReport] = {}
 
-    def get(self, name: str) -> Group:
+    def get(self, name: str) -> StoredGroup:
         """Return the group without its offsets, or an empty one."""
-        return self.groups.get(name) or Group(name)
+        return self.groups.get(name) or StoredGroup(name)
 
-    def after(self, state: Group, commands: Sequence[GroupCommand], time_ms: int) -> Group:
+    def after(
+        self, state: StoredGroup, commands: Sequence[GroupCommand], time_ms: int
+    ) -> StoredGroup:
         """Return the group after these commands, without offsets, which no decision needs."""
         others = (CommitOffsets, PendOffsets, NoteUnused, Configure)
         changes = [each for each in commands if not isinstance(each, others)]
@@ -191,7 +193,7 @@ class GroupTable:
             state = state.copy()
         for command in changes:
             if isinstance(command, DropGroup):
-                state = Group(command.group)
+                state = StoredGroup(command.group)
             else:
                 state.apply(command)
         return state
@@ -225,11 +227,11 @@ class GroupTable:
             case PutMember() | DropMember() | SetTarget() | ChangeMembers():
                 self.group(command.group).apply(command)
 
-    def group(self, name: str) -> Group:
+    def group(self, name: str) -> StoredGroup:
         """Return the group for a command that uses it, and create it if necessary."""
         group = self.groups.get(name)
         if group is None:
-            group = self.groups[name] = Group(name)
+            group = self.groups[name] = StoredGroup(name)
         group.unused_ms = 0
         return group
 
@@ -384,7 +386,7 @@ class GroupStateMachine(StateMachineAhead[GroupTable]):
 
 
 def _slices(
-    groups: list[Group],
+    groups: list[StoredGroup],
     positions: list[tuple[str, Callable[[], bytes]]],
     pending: list[tuple[ProducerId, int, list[tuple[tuple[str, TopicPartition], Committed]]]],
 ) -> Iterator[list[Any]]:
@@ -414,7 +416,7 @@ def _cut(rows: Iterable[T], count: int, size_of: Callable[[T], int]) -> Iterator
         yield part
 
 
-def _noted(command: CommitOffsets | PendOffsets) -> Iterator[tuple[Position, Note]]:
+def _noted(command: CommitOffsets | PendOffsets) -> Iterator[tuple[OffsetToCommit, Note]]:
     return zip(command.positions, command.notes or repeat(NO_NOTE), strict=False)
 
 
@@ -434,7 +436,7 @@ def _is_late(before: Committed, command: CommitOffsets | PendOffsets) -> bool:
     return same and command.number <= before.number
 
 
-def _group_to_fields(group: Group) -> list[Any]:
+def _group_to_fields(group: StoredGroup) -> list[Any]:
     return [
         group.name,
         group.epoch,
@@ -448,10 +450,10 @@ def _group_to_fields(group: Group) -> list[Any]:
     ]
 
 
-def _group_from_fields(fields: list[Any]) -> Group:
+def _group_from_fields(fields: list[Any]) -> StoredGroup:
     name, epoch, members, target, partitions, first_seen, *later = fields
     stored = map(member_from_fields, members)
-    return Group(
+    return StoredGroup(
         name,
         epoch,
         {member.name: member for member in stored},

@@ -58,7 +58,7 @@ CHUNK_BYTES: Final = MIB // 8
 
 
 @dataclass(slots=True)
-class _State:
+class _CapturedState:
     """A captured state, and the last chunk of it that was sent."""
 
     package: Package
@@ -95,7 +95,7 @@ class _Pin:
     cuts_until_ms: int = 0
     cut: int = 0
     held_until_ms: int | None = None
-    states: dict[LogId, _State] = field(default_factory=dict)
+    states: dict[LogId, _CapturedState] = field(default_factory=dict)
     trusted: dict[LogId, tuple[Partition, int, LogIndex]] = field(default_factory=dict)
 
 
@@ -213,7 +213,7 @@ class Backups:
             if partition.serving:
                 try:
                     cut.led.append(_cut_of(partition, is_settled=are_alike))
-                    pin.states[log_id] = _State(*partition.capture())
+                    pin.states[log_id] = _CapturedState(*partition.capture())
                 except Corruption as error:
                     partition.integrity.damage_met(error)
         if METADATA_LOG in pin.states:

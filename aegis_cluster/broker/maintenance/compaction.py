@@ -95,7 +95,7 @@ def compact_here(store: ShardStore, job: CompactionJob) -> CompactionResult | No
         return None
 
 
-class Passed(NamedTuple):
+class LastPass(NamedTuple):
     """The outcome of a replica's last pass; see `CompactionResult`."""
 
     clean_to: RecordOffset
@@ -110,7 +110,7 @@ class Passed(NamedTuple):
 
 
 @dataclass(slots=True)
-class _State:
+class CompactionState:
     """The state of one partition's compaction since this process started."""
 
     installs: int
@@ -120,7 +120,7 @@ class _State:
     """When this process first checked the partition, on the shard's clock."""
     shrinks: bool
     """Whether frames could go at that time, or at the last pass."""
-    last: Passed | None = None
+    last: LastPass | None = None
     hidden_events: int = 0
     """The number of hidden events in an event store at the last pass."""
     wanted_to: int = 0
@@ -142,7 +142,7 @@ class _Pass:
     """One running pass."""
 
     partition: Partition
-    state: _State
+    state: CompactionState
     job: CompactionJob
     segments: dict[LogIndex, Segment]
     hidden_events: int
@@ -161,7 +161,7 @@ class Compaction:
         self._env = env
         self._on_removed = on_removed
         self._rotation = CheckRotation(env.partitions)
-        self._states: dict[LogId, _State] = {}
+        self._states: dict[LogId, CompactionState] = {}
         self._queued: set[LogId] = set()
         """The replicas to look at, as soon as no pass runs."""
         self._watched: set[LogId] = set()
@@ -302,14 +302,14 @@ class Compaction:
         last = self.last_pass(partition)
         return -1 if last is None else last.at_ms
 
-    def last_pass(self, partition: Partition) -> Passed | None:
+    def last_pass(self, partition: Partition) -> LastPass | None:
         """Return the last pass of this process over the log that the replica has now."""
         state = self._states.get(partition.log_id)
         if state is None or state.installs != self._env.store.logs.get(partition.log_id).installs:
             return None
         return state.last
 
-    def passed(self) -> Iterator[tuple[Partition, Passed]]:
+    def passed(self) -> Iterator[tuple[Partition, LastPass]]:
         """Yield the replicas that have had a pass and do not rest, each with the last pass."""
         for log_id in sorted(self._watched):
             partition = self._env.partitions.get(log_id)
@@ -363,11 +363,11 @@ class Compaction:
     def _shrinks(self) -> bool:
         return versions.may_write(versions.GAPS, self._env.table.release)
 
-    def _state(self, partition: Partition) -> _State:
+    def _state(self, partition: Partition) -> CompactionState:
         installs = self._env.store.logs.get(partition.log_id).installs
         state = self._states.get(partition.log_id)
         if state is None or state.installs != installs:
-            state = _State(installs, _clean_to(partition), self._env.now_ms, self._shrinks)
+            state = CompactionState(installs, _clean_to(partition), self._env.now_ms, self._shrinks)
             if state.clean_to:  # an earlier process has compacted it
                 state.hidden_events = partition.state.of(EventStateMachine).hidden_events
             self._states[partition.log_id] = state
@@ -405,7 +405,7 @@ class Compaction:
         return bool(specs)
 
     def _start(
-        self, partition: Partition, state: _State, job: CompactionJob, settled: Settled
+        self, partition: Partition, state: CompactionState, job: CompactionJob, settled: Settled
     ) -> None:
         segments = {segment.base_index: segment for segment in partition.log.segments}
         hidden_events = partition.state.of(EventStateMachine).hidden_events
@@ -457,7 +457,7 @@ class Compaction:
     def _is_due(
         self,
         partition: Partition,
-        state: _State,
+        state: CompactionState,
         settings: TopicSettings,
         specs: tuple[SegmentSpec, ...],
         settled: Settled,
@@ -486,7 +486,7 @@ class Compaction:
         is_late = waited_ms >= at_most(settings, COMPACTION_LAG_MS, WAITED_MS)
         return last is None or (dirty > 0 and (is_much or is_late))
 
-    def _waited_ms(self, partition: Partition, state: _State, end: RecordOffset) -> int:
+    def _waited_ms(self, partition: Partition, state: CompactionState, end: RecordOffset) -> int:
         """Return the time since the last pass, or the age of records below `end` that none has
         seen. Those have their age by the log's clock, so restarts put off no pass."""
         seen_to: int = max(state.clean_to, partition.settled.clean_to)
@@ -497,14 +497,16 @@ class Compaction:
             self._env.now_ms - since_ms, age_from(partition, seen_to) if seen_to < end else 0
         )
 
-    def _is_dirty(self, state: _State, spec: SegmentSpec) -> bool:
+    def _is_dirty(self, state: CompactionState, spec: SegmentSpec) -> bool:
         """Whether a segment has records or, if they could go, frames that no pass has seen."""
         is_new = (
             state.shrinks and state.last is not None and spec.after.index > state.last.last_index
         )
         return is_new or spec.after.offset > state.clean_to
 
-    def _is_complete(self, partition: Partition, state: _State, settings: TopicSettings) -> bool:
+    def _is_complete(
+        self, partition: Partition, state: CompactionState, settings: TopicSettings
+    ) -> bool:
         """Whether the growing segment should end now, without waiting for another write."""
         log_ = partition.log
         now_ms = self._env.now_ms
@@ -526,7 +528,9 @@ class Compaction:
         is_most = growing.end >= max(QUIET_BYTES, sum(segment.end for segment in closed))
         return state.shrinks and is_most and quiet_ms >= QUIET_MS
 
-    def _may_rest(self, partition: Partition, state: _State, settings: TopicSettings) -> bool:
+    def _may_rest(
+        self, partition: Partition, state: CompactionState, settings: TopicSettings
+    ) -> bool:
         """Whether all records are compacted on all replicas, and no tombstone has time left."""
         last = state.last
         settled = partition.settled
@@ -617,7 +621,7 @@ class Compaction:
                 state.hidden_events = under_way.hidden_events
             else:  # another pass for the rest, by the same rule
                 state.not_before_ms = now_ms + AGAIN_MS
-        state.last = Passed(
+        state.last = LastPass(
             result.clean_to,
             result.last_tombstone,
             result.unsettled_bytes,
@@ -642,7 +646,9 @@ def has_old_terms(partition: Partition) -> bool:
     return closed.index >= terms.first_index and terms.term_at(terms.first_index) < closed.term
 
 
-def _settled_alone(partition: Partition, state: _State, settings: TopicSettings) -> Settled:
+def _settled_alone(
+    partition: Partition, state: CompactionState, settings: TopicSettings
+) -> Settled:
     """Return the tombstones that may go in a cluster that is not finalized.
 
     Only a leader removes them then, and only while every member has them. Otherwise, a member
@@ -664,14 +670,14 @@ def _all_hold(partition: Partition, index: LogIndex) -> bool:
     return partition.serving and all(progress.matched >= index for progress in others)
 
 
-def _frees_more(last: Passed, settled: Settled, total: int) -> bool:
+def _frees_more(last: LastPass, settled: Settled, total: int) -> bool:
     """Whether what was settled since the last pass is worth another one."""
     if _frees_tombstones(last, settled):
         return True
     return settled.held > last.settled.held and last.unsettled_bytes * UNSETTLED_SHARE >= total
 
 
-def _frees_tombstones(last: Passed, settled: Settled) -> bool:
+def _frees_tombstones(last: LastPass, settled: Settled) -> bool:
     return settled.expired_to > last.settled.expired_to and last.last_tombstone is not None
 
 
@@ -691,7 +697,7 @@ def _limited(specs: tuple[SegmentSpec, ...], done_to: RecordOffset) -> tuple[Seg
     return specs
 
 
-def _aged_to(partition: Partition, state: _State, settings: TopicSettings) -> RecordOffset:
+def _aged_to(partition: Partition, state: CompactionState, settings: TopicSettings) -> RecordOffset:
     """Return the offset from which records may be too young to be compacted."""
     lag_ms = number_of(settings, UNCOMPACTED_MS) if settings.compacts else None
     if not lag_ms:

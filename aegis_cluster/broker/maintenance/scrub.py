@@ -23,7 +23,7 @@ from aegis_cluster.limits import SCRUB_BYTES_PER_READ, SCRUB_EVERY_MS
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.storage.files.runs import Run
+    from aegis_cluster.storage.files.runs import SortedRun
     from aegis_cluster.storage.shard.run_files import RunFiles
     from aegis_cluster.storage.types import ReadResult, RunRef
 
@@ -47,7 +47,7 @@ class Scrub:
         """The logs that this pass reads next, from the end of the list."""
         self._runs: list[RunRef] = []
         """The runs of the present log that are left, from the end of the list."""
-        self._run: Run | None = None
+        self._run: SortedRun | None = None
         self._block = 0
         self._busy = False
         self._passes = 0

@@ -24,7 +24,7 @@ from aegis_cluster.wire.messages.peers import AskCompacted, Compacted
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
-    from aegis_cluster.broker.maintenance.compaction import Compaction, Passed
+    from aegis_cluster.broker.maintenance.compaction import Compaction, LastPass
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.settled import Settled
@@ -91,7 +91,7 @@ class Settling:
             elif self._may_ask(partition):
                 self._ask(partition, own)
 
-    def _timed(self, partition: Partition, settled: Settled, local_pass: Passed) -> Settled:
+    def _timed(self, partition: Partition, settled: Settled, local_pass: LastPass) -> Settled:
         topic = self._env.topic_of(partition.log_id)
         if topic is None:
             return settled
@@ -110,7 +110,7 @@ class Settling:
         self._asked_ms[partition.log_id] = (first_ms, now_ms)
         return True
 
-    def _ask(self, partition: Partition, local_pass: Passed) -> None:
+    def _ask(self, partition: Partition, local_pass: LastPass) -> None:
         env = self._env
         replica = partition.replica
         self._busy.add(partition.log_id)

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from aegis_cluster import versions
 from aegis_cluster.broker.network.transport import PeerKey
-from aegis_cluster.cluster.internal_logs import follows_size, keepers
+from aegis_cluster.cluster.internal_logs import follows_size, replica_nodes
 from aegis_cluster.config import NodeAddress, peers_endpoint
 from aegis_cluster.errors import AegisError, PeerViolation
 from aegis_cluster.ids import METADATA_LOG, METADATA_VOTERS, NodeId, ShardId
@@ -122,7 +122,7 @@ class AddressKeeper:
         first = [
             initial_member.node for initial_member in env.context.initial_members[:METADATA_VOTERS]
         ]
-        voters = tuple(keepers(table, first)) if follows_size(table) else ()
+        voters = tuple(replica_nodes(table, first)) if follows_size(table) else ()
         removed = tuple(sorted(table.removed))
         if (removed, voters) != (self._book.removed, self._book.voters):
             self._book = replace(self._book, removed=removed, voters=voters)

@@ -54,7 +54,7 @@ class Controller:
             answer(partition.not_leader(), LogIndex(0))
             return
         state_machine = partition.state.of(MetadataStateMachine)
-        own = False
+        is_proposer = False
         result: Command | Refused | None
         try:
             # A new cluster's log begins with its release, so that no decision is made without it.
@@ -63,12 +63,15 @@ class Controller:
             result = decide(state_machine.ahead)
             if result is not None:
                 _append(partition, result)
-                own = True
+                is_proposer = True
         except Refused as refusal:
             result = refusal
         index = state_machine.ahead.index
         partition.on_commit(
-            index, lambda: answer(result, index), lambda error: answer(error, index), own=own
+            index,
+            lambda: answer(result, index),
+            lambda error: answer(error, index),
+            is_proposer=is_proposer,
         )
 
 

@@ -72,10 +72,10 @@ class Joining:
     def _add(self, exchange: Exchange, request: AddNode) -> None:
         info = node_from_fields(request.node)
         is_new = False
-        keepers = 0
+        internal_replicas = 0
 
         def register(table: MetadataTable) -> Command | None:
-            nonlocal info, is_new, keepers
+            nonlocal info, is_new, internal_replicas
             initial_members = {each.node: each for each in unstarted(self._env)}
             info = admitted(
                 table,
@@ -91,7 +91,7 @@ class Joining:
                 info.node not in initial_members and not table.nodes.get(info.node, info).boot_id
             )
             nodes = len(table.holders()) + is_new
-            keepers = 1 if nodes == 2 else internal_logs.size_for(table, nodes)
+            internal_replicas = 1 if nodes == 2 else internal_logs.size_for(table, nodes)
             if request.dry_run or not is_new:  # a successor registers when it starts
                 return None
             return controller.register_node(table, info)
@@ -104,7 +104,7 @@ class Joining:
             if isinstance(result, AegisError):
                 exchange.refuse(result)
             else:
-                exchange.reply(Added(index, info.node, is_new, keepers))
+                exchange.reply(Added(index, info.node, is_new, internal_replicas))
 
         def registered(result: Command | AegisError | None, _: LogIndex) -> None:
             if isinstance(result, AegisError):

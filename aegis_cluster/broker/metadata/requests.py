@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 _FINALIZES: Final = "This node finalizes its cluster first."
 
 
-class _Read(NamedTuple):
+class _WaitingRead(NamedTuple):
     """A request that waits for newer metadata."""
 
     exchange: Exchange
@@ -82,7 +82,7 @@ class MetadataRequests:
         self._finalizing = finalizing
         self._fetches = fetches
         self._waiting_replicas = waiting_replicas
-        self._reads: list[_Read] = []
+        self._reads: list[_WaitingRead] = []
         env.parts.register(
             handlers={
                 messages.AskMetadata: self._ask,
@@ -112,7 +112,7 @@ class MetadataRequests:
         if len(self._reads) >= REQUESTS_WAITING_MAX:
             raise Throttled("Too many requests wait here for newer metadata; ask another node.")
         deadline_ms = self._env.now_ms + exchange.refusal_timeout_ms
-        self._reads.append(_Read(exchange, request, deadline_ms))
+        self._reads.append(_WaitingRead(exchange, request, deadline_ms))
 
     def metadata_changed(self) -> None:
         """Answer the requests that waited for this state of the metadata."""
@@ -161,7 +161,7 @@ class MetadataRequests:
             reply.deleted = [n for n in wanted if n not in table.topics]
         if is_limited:
             reply.hidden = hidden
-            reply.sight = table.acls.version
+            reply.acl_index = table.acls.version
             reads = (Need(Operation.READ, Kind.TOPIC, info.name) for info in known)
             reply.user = caller.user
             reply.unreadable = [need.name for need in reads if not authorizer.permits(caller, need)]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.broker.reconcile.members import is_elsewhere, wanted_members
 from aegis_cluster.cluster.moves import listed, name_of
 from aegis_cluster.ids import METADATA_LOG, NodeId
-from aegis_cluster.wire.messages.moves import ROWS_MAX, AskHeld, Held, Led, Tie
+from aegis_cluster.wire.messages.moves import ROWS_MAX, AskHeld, Led, ShardHoldings, Tie
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -39,7 +39,7 @@ class Holdings:
             ties += self._leaderships()
         free_bytes = env.store.space.free_bytes - env.store.limits.reserve_bytes
         free_bytes = 0 if env.store.space.is_full else max(0, free_bytes)
-        exchange.reply(Held(env.table.index, free_bytes, chunks, ties))
+        exchange.reply(ShardHoldings(env.table.index, free_bytes, chunks, ties))
 
     def _led(self, partition: Partition) -> Led:
         replica = partition.replica

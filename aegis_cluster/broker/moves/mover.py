@@ -52,7 +52,7 @@ class Mover:
         env.parts.register(jobs=[(EVERY_MS, self.tick)])
 
     def _forget(self) -> None:
-        self.plan = planner.Plan([], {}, set())
+        self.plan = planner.MovePlan([], {}, set())
         """The plan, with the steps that have not begun."""
         self._plans = 0
         self._plan_at_ms = 0
@@ -111,7 +111,7 @@ class Mover:
         copied = table.copy()
         usage = reports.usage
 
-        def planned(plan: planner.Plan) -> None:
+        def planned(plan: planner.MovePlan) -> None:
             self.plan = plan
             self._is_stale = False
             self._plans += 1

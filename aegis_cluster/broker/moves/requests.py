@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import Member, NodeId
     from aegis_cluster.wire.descriptions import NodeInfo
 
-_NO_PLAN: Final = planner.Plan([], {}, set())
+_NO_PLAN: Final = planner.MovePlan([], {}, set())
 
 
 class MoveRequests:
@@ -158,7 +158,7 @@ class MoveRequests:
             done = _refusing(exchange, partial(planned, table, reports))
             self._env.transport.read_later(lambda: planner.plan(table, usage), done)
 
-        def planned(table: MetadataTable, reports: ShardReports, plan: planner.Plan) -> None:
+        def planned(table: MetadataTable, reports: ShardReports, plan: planner.MovePlan) -> None:
             if leaving is not None and leaving in table.nodes:
                 moves.check_can_leave(table, leaving, plan, reports.free_bytes)
             answering = reports.free_bytes.keys()
@@ -290,7 +290,7 @@ def _refusing(exchange: Exchange, then: Callable[[Any], None]) -> Callable[[Any]
     return guarded
 
 
-def _planned(table: MetadataTable, plan: planner.Plan, notes: list[str]) -> Planned:
+def _planned(table: MetadataTable, plan: planner.MovePlan, notes: list[str]) -> Planned:
     rows = _blocked(table, plan)
     for step in plan.steps[:ROWS_MAX]:
         rows.append(row := _row(table, step.log_id, step.before, step.after))
@@ -300,7 +300,7 @@ def _planned(table: MetadataTable, plan: planner.Plan, notes: list[str]) -> Plan
     return Planned(0, rows[:ROWS_MAX], len(plan.steps) + len(plan.blocked), left, notes)
 
 
-def _blocked(table: MetadataTable, plan: planner.Plan) -> list[MoveRow]:
+def _blocked(table: MetadataTable, plan: planner.MovePlan) -> list[MoveRow]:
     rows = []
     for log_id, why in plan.blocked.items():
         replicas = moves.replicas_of(table, log_id)

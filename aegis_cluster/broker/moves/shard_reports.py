@@ -18,7 +18,7 @@ from aegis_cluster.cluster.planner import DiskUsage
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import LogId, LogIndex, NodeId, ShardId
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.messages.moves import AskHeld, Held, Led
+from aegis_cluster.wire.messages.moves import AskHeld, Led, ShardHoldings
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -50,7 +50,7 @@ class ShardReports:
     def usage(self) -> DiskUsage:
         return DiskUsage({log_id: led.size for log_id, led in self.led.items()}, self.free_bytes)
 
-    def add(self, node: NodeId, held: Held) -> None:
+    def add(self, node: NodeId, held: ShardHoldings) -> None:
         self.led |= {led.log: led for chunk in held.led for led in chunk}
         self.free_bytes[node] = min(held.free_bytes, self.free_bytes.get(node, held.free_bytes))
         self.indexes[node] = LogIndex(min(held.index, self.indexes.get(node, held.index)))
@@ -86,7 +86,7 @@ class ReportCollector:
             try:
                 if isinstance(reply, AegisError):
                     raise reply
-                reports.add(key.node, read(Held, reply.fields))
+                reports.add(key.node, read(ShardHoldings, reply.fields))
                 self._silent_since_ms.pop(key, None)
             except AegisError:
                 silent.add(key.node)

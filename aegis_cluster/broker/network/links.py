@@ -64,7 +64,7 @@ _UP: Final = LinkState.UP
 
 
 @dataclass(slots=True)
-class Call:
+class PeerCall:
     """A pending request. `done` gets the reply or the error."""
 
     deadline_ms: int
@@ -72,7 +72,7 @@ class Call:
 
 
 @dataclass(slots=True)
-class Link:
+class PeerLink:
     key: PeerKey
     endpoint: str
     state: LinkState = LinkState.DOWN
@@ -82,9 +82,9 @@ class Link:
     raft: list[list[Any]] = field(default_factory=list)
     parts: list[Part] = field(default_factory=list)
     parts_bytes: int = 0
-    calls: dict[int, Call] = field(default_factory=dict)
+    calls: dict[int, PeerCall] = field(default_factory=dict)
     greet_again_ms: int = 0
-    beats: Link | None = None
+    beats: PeerLink | None = None
     """The connection for heartbeats, while there is one."""
     data_bytes: int = 0
     """The frames that it has carried since they were last counted."""
@@ -97,7 +97,7 @@ class Links:
     """All outgoing links of one shard. It does all input and output through its transport.
 
     on_large: called before a message of `LARGE_BYTES` is sent.
-    marks_of, on_marks: those that greetings show; see `broker.witness`.
+    marks_of, on_marks: those that greetings show; see `broker.disk_rollback`.
     """
 
     def __init__(
@@ -125,7 +125,7 @@ class Links:
             2 * RAFT_APPEND_BYTES_MAX, int(LINK_QUEUE_BYTES_MAX * memory_share)
         )
         self._now_ms = self._counted_ms = 0
-        self._links: dict[PeerKey, Link] = {}
+        self._links: dict[PeerKey, PeerLink] = {}
         self._unexpected: dict[PeerKey, NodeId] = {}
         self._correlation = 0
         self.has_queued = False
@@ -139,7 +139,7 @@ class Links:
         if link is not None and link.endpoint == endpoint:
             return
         self.close(key)
-        self._links[key] = Link(key, endpoint)
+        self._links[key] = PeerLink(key, endpoint)
         self._transport.open_peer(key, endpoint)
 
     def close(self, key: PeerKey) -> None:
@@ -192,7 +192,7 @@ class Links:
             return
         self._greet(link)
 
-    def _greet(self, link: Link) -> None:
+    def _greet(self, link: PeerLink) -> None:
         link.state = LinkState.GREETING
         link.greet_again_ms = 0
         fields = [*self._me.to_fields(), None, self._marks_of(link.key)]
@@ -258,7 +258,7 @@ class Links:
 
     # ---- connections for heartbeats
 
-    def _count(self, link: Link, size: int) -> None:
+    def _count(self, link: PeerLink, size: int) -> None:
         """Note data on a link, and open its connection for heartbeats if that is much."""
         link.data_bytes += size
         if link.data_bytes < DATA_BYTES:
@@ -276,7 +276,7 @@ class Links:
             if self._now_ms >= link.data_ms + KEPT_MS:
                 self._close_beats(link)
 
-    def _close_beats(self, link: Link) -> None:
+    def _close_beats(self, link: PeerLink) -> None:
         beats = link.beats
         link.beats = None
         if beats is not None:
@@ -291,7 +291,7 @@ class Links:
         fields: Sequence[Any],
         *,
         now_ms: int,
-        call: Call,
+        call: PeerCall,
         parts: Sequence[Part] = (),
     ) -> None:
         """Send a request. `call.done` gets the reply or the error."""
@@ -347,7 +347,7 @@ class Links:
             if link.raft:
                 self._flush(link)
 
-    def _flush(self, link: Link) -> None:
+    def _flush(self, link: PeerLink) -> None:
         self._count(link, link.parts_bytes)
         if link.parts_bytes >= LARGE_BYTES:
             self._on_large()
@@ -357,12 +357,12 @@ class Links:
         self._transport.send_peer(link.key, message)
         self._drop_queue(link)
 
-    def _drop_queue(self, link: Link) -> None:
+    def _drop_queue(self, link: PeerLink) -> None:
         link.raft = []
         link.parts = []
         link.parts_bytes = 0
 
-    def _greeted(self, link: Link, reply: Reply) -> None:
+    def _greeted(self, link: PeerLink, reply: Reply) -> None:
         """Handle the answer to our hello: the other side's identity or its refusal."""
         try:
             if reply.code != 0:
@@ -395,7 +395,7 @@ class Links:
             self._on_up(link.key, member)
 
 
-def _clear_way(link: Link) -> Link:
+def _clear_way(link: PeerLink) -> PeerLink:
     """Return the connection for heartbeats if it is up, or else the link itself."""
     beats = link.beats
     is_up = beats is not None and beats.state is _UP and beats.member == link.member

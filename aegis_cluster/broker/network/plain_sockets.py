@@ -49,7 +49,7 @@ READ: Final = system.READABLE
 WRITE: Final = system.WRITABLE
 
 
-class _Line:
+class _SocketState:
     """One connection, with its messages that are not handled yet.
 
     key: (listener, origin) of a client, or the `PeerKey` of our own link.
@@ -71,7 +71,7 @@ class _Line:
     )  # fmt: skip
 
     def __init__(
-        self, link: PlainConnection, side: _Side, key: Any, queue: deque[_Line], who: str
+        self, link: PlainConnection, side: _Side, key: Any, queue: deque[_SocketState], who: str
     ) -> None:
         self.link = link
         self.side = side
@@ -91,8 +91,8 @@ class _Side:
     """All connections of clients, or all links to peers, and the bytes that wait for them."""
 
     def __init__(self) -> None:
-        self.lines: dict[Any, _Line] = {}
-        self.blocked: set[_Line] = set()
+        self.lines: dict[Any, _SocketState] = {}
+        self.blocked: set[_SocketState] = set()
         """The connections for which something waits."""
 
     def of(self, key: Any) -> int:
@@ -132,22 +132,24 @@ class PlainSockets(Sockets):
         self._listener_of: dict[int, Listener] = {}
         self._resting: list[int] = []
         """The descriptors of listeners that accept nothing now."""
-        self._lines: dict[int, _Line] = {}
+        self._lines: dict[int, _SocketState] = {}
         """All connections, by descriptor."""
         self.unsent_answers = self._clients = _Side()
         self.unsent_to_peers = self.links = _Side()
-        self._queues: dict[Listener, deque[_Line]] = {listener: deque() for listener in endpoints}
+        self._queues: dict[Listener, deque[_SocketState]] = {
+            listener: deque() for listener in endpoints
+        }
         """The connections of each listener with messages, or with something to read."""
-        self.peer_queue: deque[_Line] = deque()
+        self.peer_queue: deque[_SocketState] = deque()
         """The order in which this shard's links to peers are read."""
         self.unread = self._queues
         self._all_queues = [*self._queues.values(), self.peer_queue]
         self._numbers = itertools.count(1)
-        self._strangers: dict[_Line, None] = {}
+        self._in_handshake: dict[_SocketState, None] = {}
         """The connections whose handshake is under way, the oldest first."""
-        self._surplus: dict[_Line, float] = {}
+        self._surplus: dict[_SocketState, float] = {}
         """The connections that are turned away, with the time at which they are closed."""
-        self._named: dict[tuple[Listener, bytes], _Line] = {}
+        self._named: dict[tuple[Listener, bytes], _SocketState] = {}
         """The connections that have given themselves a name."""
         self._held = 0
         """The memory of all messages of clients that are not whole."""
@@ -238,9 +240,9 @@ class PlainSockets(Sockets):
             self._connection_limit.note(len(self._clients.lines))
             if listener is not Listener.PEERS and not self._connection_limit.serves(served):
                 self._surplus[line] = now + SURPLUS_S
-            self._strangers[line] = None
-            if len(self._strangers) > HANDSHAKES_MAX:
-                self._drop(next(iter(self._strangers)))
+            self._in_handshake[line] = None
+            if len(self._in_handshake) > HANDSHAKES_MAX:
+                self._drop(next(iter(self._in_handshake)))
 
     def _rest(self, listener: Listener) -> None:
         """Accept no connection of a listener until the next beat. They wait in the kernel."""
@@ -248,16 +250,21 @@ class PlainSockets(Sockets):
         self._poller.modify(self._resting[-1], 0)
 
     def watch(
-        self, link: PlainConnection, side: _Side, key: Any, queue: deque[_Line], who: str = ""
-    ) -> _Line:
+        self,
+        link: PlainConnection,
+        side: _Side,
+        key: Any,
+        queue: deque[_SocketState],
+        who: str = "",
+    ) -> _SocketState:
         """Read a new connection from now on."""
-        line = side.lines[key] = _Line(link, side, key, queue, who)
+        line = side.lines[key] = _SocketState(link, side, key, queue, who)
         self._lines[line.fd] = line
         self._poller.register(line.fd, READ)
         self._watch_writing(line)
         return line
 
-    def _watch_writing(self, line: _Line) -> None:
+    def _watch_writing(self, line: _SocketState) -> None:
         """Have the kernel report when more can be sent, as long as something waits."""
         if line.is_blocked is line.link.wants_to_write:
             return
@@ -269,7 +276,7 @@ class PlainSockets(Sockets):
             self._poller.modify(line.fd, READ)
             line.side.blocked.discard(line)
 
-    def forget(self, line: _Line) -> None:
+    def forget(self, line: _SocketState) -> None:
         """Stop to read a connection that will be closed."""
         self._poller.unregister(line.fd)
         del self._lines[line.fd], line.side.lines[line.key]
@@ -280,15 +287,15 @@ class PlainSockets(Sockets):
             self._held -= line.held
             line.held = 0
 
-    def _drop(self, line: _Line) -> None:
+    def _drop(self, line: _SocketState) -> None:
         """Close a client's connection, or one that is not known yet."""
         self.forget(line)
         line.link.close()
         self._surplus.pop(line, None)
         self._connection_limit.note(len(self._clients.lines))
         listener, origin = line.key
-        if line in self._strangers:
-            del self._strangers[line]
+        if line in self._in_handshake:
+            del self._in_handshake[line]
         elif listener is Listener.CONTROL:
             self._gone.append((listener, origin, line.link.was_silent))
         if self._named.get((listener, line.link.name)) is line:
@@ -296,17 +303,17 @@ class PlainSockets(Sockets):
         if line.link.failure is not None:
             self._say_cut(line, f"it sent {line.link.failure}")
 
-    def _say_cut(self, line: _Line, why: str) -> None:
+    def _say_cut(self, line: _SocketState, why: str) -> None:
         self._cut.append(f"The connection from {line.who} was cut: {why}.")
 
-    def _follow(self, line: _Line, now: float) -> None:
+    def _follow(self, line: _SocketState, now: float) -> None:
         """Handle what has happened to a client's connection."""
         line.link.may_rest = line.key[0] is not Listener.PEERS and not line.is_queued
         for event in line.link.events(now):
             if event != CONNECTED:
                 self._drop(line)
                 return
-            del self._strangers[line]
+            del self._in_handshake[line]
             name = (line.key[0], line.link.name)
             if line.link.name:
                 if name in self._named:
@@ -322,7 +329,7 @@ class PlainSockets(Sockets):
     def reply(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> bool:
         return self._send(self._clients.lines.get((listener, origin)), message)
 
-    def _send(self, line: _Line | None, message: Sequence[Part]) -> bool:
+    def _send(self, line: _SocketState | None, message: Sequence[Part]) -> bool:
         if line is None:
             return False
         is_sent = line.link.send(message)
@@ -376,7 +383,7 @@ class PlainSockets(Sockets):
                 line.is_queued = True
                 line.queue.append(line)
 
-    def _first(self, queue: deque[_Line]) -> _Line | None:
+    def _first(self, queue: deque[_SocketState]) -> _SocketState | None:
         """Return the next connection with a message, and read from it if necessary."""
         while queue:
             line = queue[0]
@@ -388,7 +395,7 @@ class PlainSockets(Sockets):
             line.is_queued = False
         return None
 
-    def _read(self, line: _Line) -> list[list[Part]]:
+    def _read(self, line: _SocketState) -> list[list[Part]]:
         link = line.link
         messages = link.read()
         if line.is_blocked is not link.wants_to_write:
@@ -406,7 +413,7 @@ class PlainSockets(Sockets):
             self._hold(line, link.held)
         return [] if link.closed else messages
 
-    def _hold(self, line: _Line, size: int) -> None:
+    def _hold(self, line: _SocketState, size: int) -> None:
         """Count the memory of a client's message that is not whole, and cut the largest above the
         limit."""
         self._held += size - line.held
@@ -427,7 +434,7 @@ class PlainSockets(Sockets):
                 return
             yield line.key, self._take(line)
 
-    def _take(self, line: _Line) -> list[Part]:
+    def _take(self, line: _SocketState) -> list[Part]:
         """Remove the next message of the first connection, and let the others come next."""
         message = line.messages.popleft()
         line.queue.popleft()

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.network.dialer import Connecting
     from aegis_cluster.security.handshakes import Handshakes
     from aegis_cluster.security.key_owner import KeyFile
-    from aegis_cluster.security.keys import NodeKeys, Reading
+    from aegis_cluster.security.keys import KeyListContents, NodeKeys
     from aegis_cluster.storage.files.descriptors import Descriptors
     from aegis_cluster.wire.protocol import Part
 
@@ -223,14 +223,18 @@ class Sockets(ABC):
     def cut_off(self) -> Iterable[str]:
         """Cut connections that take too much memory, and return a sentence about each."""
 
-    def keys_to_read(self) -> Callable[[], tuple[Reading | None, Reading | None]] | None:
+    def keys_to_read(
+        self,
+    ) -> Callable[[], tuple[KeyListContents | None, KeyListContents | None]] | None:
         """Return a function that reads the lists of accepted keys, or None if they are not due yet.
 
         The function can run in any thread. Its result is for `take_keys`.
         """
         return None
 
-    def take_keys(self, readings: tuple[Reading | None, Reading | None]) -> list[PeerKey]:
+    def take_keys(
+        self, readings: tuple[KeyListContents | None, KeyListContents | None]
+    ) -> list[PeerKey]:
         """Use new lists of keys, and return the links that were cut because of them."""
         return []
 

@@ -30,7 +30,7 @@ class Mark(Protocol):
 
 
 @dataclass(slots=True)
-class _Connection:
+class _UnsentBytes:
     marked: deque[tuple[int, Mark]] = field(default_factory=deque)
     """(bytes since the previous mark, mark), the oldest first."""
     marked_bytes: int = 0
@@ -48,7 +48,7 @@ class Unsent:
         self._unmarked_max = unmarked_max
         self.total = 0
         """Bytes, as of the last check of each connection."""
-        self._connections: OrderedDict[Hashable, _Connection] = OrderedDict()
+        self._connections: OrderedDict[Hashable, _UnsentBytes] = OrderedDict()
         self._swept_ms = 0
 
     def wants_mark(self, key: Hashable, size: int) -> bool:
@@ -61,7 +61,7 @@ class Unsent:
         """Count a message that ZeroMQ has accepted."""
         connection = self._connections.get(key)
         if connection is None:
-            connection = self._connections[key] = _Connection()
+            connection = self._connections[key] = _UnsentBytes()
             self._forget_idle()
         if mark is None:
             connection.unmarked_bytes += size
@@ -91,7 +91,7 @@ class Unsent:
         if connection is not None:
             self.total -= connection.marked_bytes
 
-    def _settle(self, connection: _Connection) -> int:
+    def _settle(self, connection: _UnsentBytes) -> int:
         marked = connection.marked
         # Within one process the receiver gets the buffer itself, and may keep an earlier one.
         waiting = sum(1 for _ in takewhile(lambda entry: not entry[1].done, reversed(marked)))

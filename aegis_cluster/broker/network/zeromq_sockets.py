@@ -36,7 +36,7 @@ from aegis_cluster.security.admission import CLIENTS_DOMAIN, PEERS_DOMAIN, ZapHa
 
 if TYPE_CHECKING:
     from aegis_cluster.security.handshakes import Handshakes
-    from aegis_cluster.security.keys import NodeKeys, Reading
+    from aegis_cluster.security.keys import KeyListContents, NodeKeys
     from aegis_cluster.storage.files.descriptors import Descriptors
     from aegis_cluster.wire.protocol import Part
 
@@ -199,7 +199,9 @@ class ZeroMQSockets(Sockets):
 
     # ---- keys
 
-    def keys_to_read(self) -> Callable[[], tuple[Reading | None, Reading | None]] | None:
+    def keys_to_read(
+        self,
+    ) -> Callable[[], tuple[KeyListContents | None, KeyListContents | None]] | None:
         keys = self._keys
         now = time.monotonic()
         if keys is None or now < self._keys_due:
@@ -207,7 +209,9 @@ class ZeroMQSockets(Sockets):
         self._keys_due = now + KEYS_READ_S
         return lambda: (keys.peers.read(), keys.clients.read())
 
-    def take_keys(self, readings: tuple[Reading | None, Reading | None]) -> list[PeerKey]:
+    def take_keys(
+        self, readings: tuple[KeyListContents | None, KeyListContents | None]
+    ) -> list[PeerKey]:
         """Use new lists of keys, and return the links that were cut because of them.
 
         ZeroMQ can't close a single connection of a listener. So when a key is withdrawn, the

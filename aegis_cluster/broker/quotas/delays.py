@@ -55,7 +55,7 @@ class Delays:
         self._env = env
         self._clients = clients
         self.pacer: Pacer[Budget] = Pacer(Bookings(env).book)
-        self._held: dict[Client, _Held] = {}
+        self._held: dict[Client, _DelayedAnswers] = {}
         self._index = 0
         env.parts.register(tick=self._tick, on_metadata=self._quotas_changed)
 
@@ -98,7 +98,7 @@ class Delays:
             return
         number = exchange.request.correlation
         kept = size if is_read else 0
-        held = self._held.setdefault(client, _Held())
+        held = self._held.setdefault(client, _DelayedAnswers())
         held.requests.append(number)
         held.size += max(size, ANSWER_BYTES_MIN)
         self._clients.set_aside(client, kept)
@@ -141,7 +141,7 @@ class Delays:
             self.pacer.keep_only(partial(still_holds, table.quotas))
 
 
-class _Held:
+class _DelayedAnswers:
     """The answers to one connection that wait.
 
     notice_ms: when the client is notified next.

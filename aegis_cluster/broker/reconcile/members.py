@@ -136,7 +136,7 @@ class MemberReconciler:
         """Partitions whose members are being changed."""
         self._unregistered_ms = 0
         """Counts only time in which the shard took turns, because a start may take long."""
-        self._said: dict[LogId, str] = {}
+        self._logged: dict[LogId, str] = {}
         env.parts.register(jobs=[(EVERY_MS, self.tick)], report=self.report)
 
     def tick(self) -> None:
@@ -153,7 +153,7 @@ class MemberReconciler:
             looked_at = [partitions[log_id] for log_id in sorted(urgent) if log_id in partitions]
         else:
             self._look_at_ms = env.now_ms + LOOK_EVERY_MS
-            urgent.update(self._said, env.table.moves)  # a move may have a new leader here
+            urgent.update(self._logged, env.table.moves)  # a move may have a new leader here
             looked_at = self._rotation.due(everyone=changed is None, also=urgent)
             self._say(looked_at)
         self._moving = {
@@ -226,9 +226,9 @@ class MemberReconciler:
     def _say(self, partitions: Iterable[Partition]) -> None:
         problems = {log_id: why for log_id, (_, why) in self._problems(partitions).items()}
         for log_id, why in problems.items():
-            if self._said.get(log_id) != why:
+            if self._logged.get(log_id) != why:
                 log.error("%s", why)
-        self._said = problems
+        self._logged = problems
 
     def _problems(self, partitions: Iterable[Partition]) -> dict[LogId, tuple[str, str]]:
         links = self._env.links

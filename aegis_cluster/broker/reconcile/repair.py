@@ -300,8 +300,8 @@ class Repairs:
         partition = self._env.partitions[log_id]
         repair.copied = copied
         repair.target = copied.last_index
-        said = "Rebuilding %s up to index %s from its leader."
-        log.log(_level(self._env, partition), said, partition.name, repair.target)
+        message = "Rebuilding %s up to index %s from its leader."
+        log.log(_level(self._env, partition), message, partition.name, repair.target)
         repair.stage = Stage.COPY
         self._replicas.wait_for_round(partition)
 
@@ -373,8 +373,8 @@ class Repairs:
             if self._is_current(log_id, repair):
                 del self._repairs[log_id]
                 last = partition.log.last_index
-                said = "%s is whole again, up to index %s."
-                log.log(_level(self._env, partition), said, partition.name, last)
+                message = "%s is whole again, up to index %s."
+                log.log(_level(self._env, partition), message, partition.name, last)
                 self._replicas.reopen(log_id)
 
         repair.busy = True

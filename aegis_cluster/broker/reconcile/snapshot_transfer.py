@@ -235,20 +235,20 @@ class SnapshotCopy:
 
     def _take(self, reply: Reply) -> tuple[LogIndex, bool]:
         """Load the received chunk. Raises `Corruption`, `PeerViolation`."""
-        said = read(SnapshotChunk, reply.fields)
+        answer = read(SnapshotChunk, reply.fields)
         block = bytes(take_part(reply.parts, 0, "piece"))
         if self.package is None:
             self.package = decode_package(decode_slice(block, self.log_id, 0))
-            self._capture = said.capture
-        elif said.capture != self._capture:
-            raise PeerViolation("A piece of another snapshot came.", have=said.capture)
+            self._capture = answer.capture
+        elif answer.capture != self._capture:
+            raise PeerViolation("A piece of another snapshot came.", have=answer.capture)
         else:
             data = decode_slice(block, self.log_id, self._slices)
             self._slices += 1
             self._check_free_space(len(block))
             if self.loader.add(data):
                 self._keep(data)
-        return LogIndex(said.last_index), said.is_last
+        return LogIndex(answer.last_index), answer.is_last
 
     def _check_free_space(self, size: int) -> None:
         self._received_bytes += size

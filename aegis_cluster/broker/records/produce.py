@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.topic_roles import NAMED
 from aegis_cluster.broker.network.exchange import Results
-from aegis_cluster.broker.records.lines import KEPT_MS, Lines, Place
 from aegis_cluster.broker.records.repeats import confirm_repeat
+from aegis_cluster.broker.records.write_order import KEPT_MS, OrderedWrite, WriteOrder
 from aegis_cluster.errors import (
     AegisError,
     InvalidTopic,
@@ -72,7 +72,7 @@ class ProduceCall(Results):
         self.acks = Acks.QUORUM
         self.any_sequence = False
         self.joins = False
-        self.place: Place | None = None
+        self.place: OrderedWrite | None = None
         self.take_later: TakeLater | None = None
         self.size = sum(map(len, exchange.parts))
         self._exchange = exchange
@@ -113,7 +113,7 @@ class ProduceCall(Results):
         refuse = partial(self.refuse, slot)
         if decision.error is not None:
             settle = partial(refuse, decision.error)
-            partition.on_commit(decision.wait_for, settle, refuse, own=False)
+            partition.on_commit(decision.wait_for, settle, refuse, is_proposer=False)
             return
         if decision.known is not None:
             result: list[Any] = [0, decision.known.offset, decision.known.time_ms]
@@ -123,7 +123,7 @@ class ProduceCall(Results):
                 settle = partial(confirm_repeat, partition, index, batch, settle, refuse)
             elif not partition.is_internal:
                 result.append(True)  # such a producer compares the records itself
-            partition.on_commit(decision.wait_for, settle, refuse, own=False)
+            partition.on_commit(decision.wait_for, settle, refuse, is_proposer=False)
             return
         if stamps:
             time_ms = partition.time.now()
@@ -170,7 +170,7 @@ class Produce:
         self._clients = clients
         self._admit = admit
         self._elections = elections
-        self._lines = Lines()
+        self._lines = WriteOrder()
         env.parts.register(
             handlers={messages.Produce: self.handle}, jobs=[(KEPT_MS, self._lines.age)]
         )
@@ -181,12 +181,12 @@ class Produce:
         name = request.transactional_id or None
         if len(parts) != len(request.batches):
             raise PeerViolation("A produce request needs one raw part for each batch it names.")
-        line = request.line if isinstance(request.line, messages.Line) else None
+        line = request.line if isinstance(request.line, messages.WriteSequence) else None
         if line is not None and len(line.ahead) != len(parts):
             raise PeerViolation("The line of a produce request needs one number for each batch.")
         call = ProduceCall(exchange, self._clients, len(parts))
         if line is not None:
-            call.place = Place(self._lines, exchange.client.origin, line)
+            call.place = OrderedWrite(self._lines, exchange.client.origin, line)
         if isinstance(request.acks, Acks):
             call.acks = request.acks
         call.any_sequence = request.any_sequence is True

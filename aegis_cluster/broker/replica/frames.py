@@ -50,7 +50,7 @@ class Stamp(Value):
     time_ms: int
 
 
-class _Batch(Value):
+class _PendingBatch(Value):
     stamp: Stamp
     data: bytes
     annotation: bytes
@@ -69,7 +69,7 @@ class Frames:
     def __init__(self, log: PartitionLog, time: LogTime) -> None:
         self._log = log
         self._time = time
-        self.proposed: dict[tuple[LogIndex, Term], _Batch | Annotated | bytes] = {}
+        self.proposed: dict[tuple[LogIndex, Term], _PendingBatch | Annotated | bytes] = {}
         """The content of our own entries: a batch, or another payload."""
         self.received: dict[int, Framed] = {}
         """The frames of the request that is being handled, by index."""
@@ -91,7 +91,7 @@ class Frames:
     def propose_batch(self, entry: Entry, batch: bytes, offsets: int, annotation: bytes) -> Stamp:
         """Give a batch its time, and the next `offsets` offsets."""
         stamp = Stamp(entry.index, self._next_offset, self._time.now())
-        self.proposed[entry.index, entry.term] = _Batch(stamp, batch, annotation)
+        self.proposed[entry.index, entry.term] = _PendingBatch(stamp, batch, annotation)
         self._next_offset = RecordOffset(stamp.base_offset + offsets)
         return stamp
 
@@ -165,8 +165,8 @@ class Frames:
         except CorruptRecord as error:
             raise InvariantBroken("a leader's log left the chain of ours", why=str(error)) from None
 
-    def _make(self, entry: Entry, proposal: _Batch | Annotated | bytes | None) -> Framed:
-        if isinstance(proposal, _Batch):
+    def _make(self, entry: Entry, proposal: _PendingBatch | Annotated | bytes | None) -> Framed:
+        if isinstance(proposal, _PendingBatch):
             stamp = proposal.stamp
             return encode_data_frame(
                 self._log.log_id, entry.index, entry.term, stamp.time_ms, self.chain,

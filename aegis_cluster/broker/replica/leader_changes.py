@@ -40,7 +40,7 @@ class LeaderChanges:
         """The elections that replicas have won here, by reason."""
         self.on_unheard: Callable[[], None] = lambda: None
         """Called when a leader has heard no majority, although all its links are up."""
-        self._unsaid: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
+        self._unlogged: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
 
     def began(self, name: TopicPartition, replica: Replica) -> None:
         """Note an election that was won here, unless by a log's first leader or only voter."""
@@ -74,15 +74,15 @@ class LeaderChanges:
         self._note("is no longer the leader of", name, replica, why)
 
     def _note(self, what: str, name: TopicPartition, replica: Replica, why: str) -> None:
-        self._unsaid[what, why].append(f"{name} (term {replica.term})")
+        self._unlogged[what, why].append(f"{name} (term {replica.term})")
 
     def flush(self) -> None:
         """Log the changes since the last call."""
-        for (what, why), names in self._unsaid.items():
+        for (what, why), names in self._unlogged.items():
             for start in range(0, len(names), NAMES_PER_LINE):
                 some = ", ".join(names[start : start + NAMES_PER_LINE])
                 log.info("This node %s %s: %s.", what, some, why)
-        self._unsaid.clear()
+        self._unlogged.clear()
 
 
 def _reason_of(replica: Replica) -> str:

@@ -514,18 +514,18 @@ class Partition:
         then: Callable[[], None],
         otherwise: Callable[[AegisError], None],
         *,
-        own: bool = True,
+        is_proposer: bool = True,
     ) -> None:
         """Call `then` once `index` is committed and applied here, or `otherwise` if leadership is
         lost.
 
-        own: the caller has appended this entry, so `otherwise` gets `OutcomeUnknown`. Other callers
-            have changed nothing yet, and get `NotLeader`.
+        is_proposer: the caller has appended this entry, so `otherwise` gets `OutcomeUnknown`. Other
+            callers have changed nothing yet, and get `NotLeader`.
         """
         if index <= self.applier.applied:
             then()
         else:
-            self._waiters.for_commit(index, Waiter(then, otherwise, own))
+            self._waiters.for_commit(index, Waiter(then, otherwise, is_proposer))
 
     def on_own_disk(
         self,
@@ -744,7 +744,7 @@ class Partition:
 
     def _fail_waiters(self) -> None:
         for waiter in self._waiters.take_all():
-            waiter.otherwise(self._unknown() if waiter.own else self.not_leader())
+            waiter.otherwise(self._unknown() if waiter.is_proposer else self.not_leader())
 
     def _unknown(self) -> OutcomeUnknown:
         return OutcomeUnknown(
@@ -813,7 +813,7 @@ class Partition:
         for context, index in effects.read_ready:  # a read must see what was committed before it
             waiter = self._waiters.take_read(context)
             if waiter is not None:
-                self.on_commit(index, waiter.then, waiter.otherwise, own=False)
+                self.on_commit(index, waiter.then, waiter.otherwise, is_proposer=False)
         for context in effects.read_failed:
             waiter = self._waiters.take_read(context)
             if waiter is not None:

@@ -23,7 +23,7 @@ Row = tuple[int, bytes]
 """A producer id and its encoded state."""
 
 
-class Page(NamedTuple):
+class ArchivePage(NamedTuple):
     """The rows of some producers.
 
     lowest, highest: the range of their ids, which spares most searches a read.
@@ -42,7 +42,7 @@ class ProducerArchive:
 
     def __init__(self, scratch: ScratchFile) -> None:
         self._scratch = scratch
-        self._pages: list[Page] = []
+        self._pages: list[ArchivePage] = []
         self.size = 0
         """The number of producers."""
 
@@ -95,7 +95,7 @@ class ProducerArchive:
 
     def _merge(self) -> None:
         """Join neighbours that fit one page, so that pages are half full on average."""
-        pages: list[Page] = []
+        pages: list[ArchivePage] = []
         for page in self._pages:
             if pages and pages[-1].valid.bit_count() + page.valid.bit_count() <= PAGE_PRODUCERS:
                 pages[-1] = self._write(_rows_of(pages[-1]) + _rows_of(page))
@@ -103,9 +103,9 @@ class ProducerArchive:
                 pages.append(page)
         self._pages = pages
 
-    def _write(self, rows: list[Row]) -> Page:
+    def _write(self, rows: list[Row]) -> ArchivePage:
         ids = [producer for producer, _ in rows]
-        return Page(
+        return ArchivePage(
             self._scratch.store(array("q", ids).tobytes()),
             self._scratch.store(msgpack.packb([state for _, state in rows])),
             min(ids),
@@ -114,17 +114,17 @@ class ProducerArchive:
         )
 
 
-def _states_of(page: Page) -> list[bytes]:
+def _states_of(page: ArchivePage) -> list[bytes]:
     states: list[bytes] = msgpack.unpackb(page.states.read())
     return states
 
 
-def _rows_of(page: Page) -> list[Row]:
+def _rows_of(page: ArchivePage) -> list[Row]:
     ids = array("q", page.ids.read())
     states = _states_of(page)
     return [(ids[place], states[place]) for place in range(len(ids)) if page.valid >> place & 1]
 
 
-def _all_rows(pages: list[Page]) -> Iterator[Row]:
+def _all_rows(pages: list[ArchivePage]) -> Iterator[Row]:
     for page in pages:
         yield from _rows_of(page)

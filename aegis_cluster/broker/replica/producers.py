@@ -3,7 +3,7 @@
 The idea (KIP-98, KIP-360): every batch has a producer id, an epoch and a first sequence number. All
 replicas build the same table from committed frames. The leader decides on this table and on the
 *overlay*, which holds its uncommitted batches. An answer that depends on the overlay, even a
-refusal, waits for the commit of that entry (`Decision.wait_for`).
+refusal, waits for the commit of that entry (`BatchDecision.wait_for`).
 
 Transactions (KIP-98, KIP-890): the first transactional batch of an epoch opens a transaction here,
 and a marker with the next epoch ends it. Readers of committed records get everything up to the
@@ -120,7 +120,7 @@ _LAST: Final = attrgetter("last")
 _FIRST: Final = attrgetter("first")
 
 
-class Decision(NamedTuple):
+class BatchDecision(NamedTuple):
     """The decision on a batch.
 
     known: it is a repeat; return the original result.
@@ -135,7 +135,7 @@ class Decision(NamedTuple):
     wait_for: LogIndex = LogIndex(0)
 
 
-APPEND: Final = Decision()
+APPEND: Final = BatchDecision()
 
 
 class ProducerTable:
@@ -163,10 +163,10 @@ class ProducerTable:
         """Ordered by `last`."""
         self._captures = 0
         """The number of snapshots started so far; see `slices`."""
-        self._strangers: dict[int, tuple[int, int]] = {}
+        self._unknown_producers: dict[int, tuple[int, int]] = {}
         """The epoch and sequence that unknown producers have last sent to this leader."""
 
-    def decide(self, batch: BatchHeader, any_sequence: bool = False) -> Decision:
+    def decide(self, batch: BatchHeader, any_sequence: bool = False) -> BatchDecision:
         """Decide on a client's batch, by the committed and uncommitted state.
 
         any_sequence: a producer that is unknown here may begin with any sequence number.
@@ -188,21 +188,21 @@ class ProducerTable:
 
         Producers repeat their batches from the oldest on, so then no earlier one is under way.
         """
-        last = self._strangers.pop(batch.producer_id, None)
+        last = self._unknown_producers.pop(batch.producer_id, None)
         epoch, sequence = last or (-1, 0)
         is_not_later = (sequence - batch.base_sequence) % SEQUENCES < SEQUENCES // 2
         if epoch == batch.producer_epoch and is_not_later:
             return True
-        self._strangers[batch.producer_id] = batch.producer_epoch, batch.base_sequence
-        if len(self._strangers) > self._producers_max:
-            del self._strangers[next(iter(self._strangers))]
+        self._unknown_producers[batch.producer_id] = batch.producer_epoch, batch.base_sequence
+        if len(self._unknown_producers) > self._producers_max:
+            del self._unknown_producers[next(iter(self._unknown_producers))]
         return False
 
-    def _admit_another(self, producer: ProducerId) -> Decision:
+    def _admit_another(self, producer: ProducerId) -> BatchDecision:
         full = len(self._open) >= OPEN_TRANSACTIONS_PER_PARTITION_MAX
         if not full or producer in self._open:
             return APPEND
-        return Decision(
+        return BatchDecision(
             error=Throttled(
                 f"{len(self._open)} transactions are open in this partition, the most that may be."
             )
@@ -435,7 +435,7 @@ class ProducerTable:
     def drop_overlay(self) -> None:
         """Discard the uncommitted state, after a loss of leadership."""
         self._overlay.clear()
-        self._strangers.clear()
+        self._unknown_producers.clear()
 
     def slices(self) -> Iterator[list[Any]]:
         """Yield the committed table as it is at the time of the call, in chunks of limited size.
@@ -540,28 +540,30 @@ def _aborted_slices(aborted: list[Aborted]) -> Iterator[list[Any]]:
         yield aborted[start : start + SLICE_ABORTED]
 
 
-def _check_sequence(state: ProducerState | None, batch: BatchHeader) -> Decision:
+def _check_sequence(state: ProducerState | None, batch: BatchHeader) -> BatchDecision:
     if batch.base_sequence < 0 or batch.producer_epoch < 0:
-        return Decision(error=InvalidBatch("A batch with a producer id needs epoch and sequence."))
+        return BatchDecision(
+            error=InvalidBatch("A batch with a producer id needs epoch and sequence.")
+        )
     if state is None:
-        return APPEND if batch.base_sequence == 0 else Decision(error=_unknown(batch))
+        return APPEND if batch.base_sequence == 0 else BatchDecision(error=_unknown(batch))
     if batch.producer_epoch < state.epoch:
-        return Decision(error=_fenced(state, batch))
+        return BatchDecision(error=_fenced(state, batch))
     transactional = bool(batch.attributes & TRANSACTIONAL_BIT)
     if batch.producer_epoch > state.epoch:
         if state.open_since is not None:
-            return Decision(error=_still_open(state, batch))
-        return APPEND if batch.base_sequence == 0 else Decision(error=_gap(0, batch))
+            return BatchDecision(error=_still_open(state, batch))
+        return APPEND if batch.base_sequence == 0 else BatchDecision(error=_gap(0, batch))
     if not state.batches:  # a marker has started this epoch
-        return APPEND if batch.base_sequence == 0 else Decision(error=_gap(0, batch))
+        return APPEND if batch.base_sequence == 0 else BatchDecision(error=_gap(0, batch))
     if transactional != (state.open_since is not None or state.serial > 0):
-        return Decision(error=_mixed(batch))
+        return BatchDecision(error=_mixed(batch))
     first = batch.base_sequence
     for known in state.batches:
         if known.first == first and known.last == _last_sequence(batch):
-            return Decision(known=known, wait_for=known.index)
+            return BatchDecision(known=known, wait_for=known.index)
     wanted = (state.batches[-1].last + 1) % SEQUENCES
-    return APPEND if batch.base_sequence == wanted else Decision(error=_gap(wanted, batch))
+    return APPEND if batch.base_sequence == wanted else BatchDecision(error=_gap(wanted, batch))
 
 
 def _record(

@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 class Waiter(Value):
     """A waiting callback.
 
-    own: it has appended the entry, whose outcome is unknown if leadership is lost.
+    is_proposer: it has appended the entry, whose outcome is unknown if leadership is lost.
     """
 
     then: Callable[[], None]
     otherwise: Callable[[AegisError], None]
-    own: bool
+    is_proposer: bool
 
 
 class Waiters:

@@ -45,7 +45,7 @@ def key_of(request: SubscriptionRequest[Any]) -> Key:
 Rules: TypeAlias = StoredRules
 
 
-class Run(NamedTuple):
+class OffsetRun(NamedTuple):
     """The offsets [first, end) of one log."""
 
     log: LogId
@@ -159,10 +159,10 @@ class Settle(Command, frozen=True, tag="settle"):
     key: Key
     session: str = ""
     number: int = 0
-    done: tuple[Run, ...] = ()
+    done: tuple[OffsetRun, ...] = ()
     later: tuple[Later, ...] = ()
     parked: tuple[Park, ...] = ()
-    refused: tuple[Run, ...] = ()
+    refused: tuple[OffsetRun, ...] = ()
     lost: int = 0
     omits_empty_end = True
 
@@ -200,7 +200,7 @@ class Relabel(Command, frozen=True, tag="relabel"):
     labels: tuple[tuple[LogId, int, int], ...]
 
 
-class Failure(NamedTuple):
+class AttemptFailure(NamedTuple):
     """Why the last attempt of a message has failed.
 
     trace: the traceback, if there is one.
@@ -216,7 +216,7 @@ class Fail(Command, frozen=True, tag="fail"):
     key: Key
     log: LogId
     offsets: tuple[int, ...]
-    failure: Failure
+    failure: AttemptFailure
 
 
 class Reopened(NamedTuple):
@@ -240,7 +240,7 @@ class TakeBack(Command, frozen=True, tag="take_back"):
 
     key: Key
     at_ms: int
-    letters: tuple[Run, ...]
+    letters: tuple[OffsetRun, ...]
     messages: tuple[Reopened, ...]
 
 
@@ -253,7 +253,7 @@ class Remember(Command, frozen=True, tag="remember"):
 
     key: Key
     periods: tuple[Period, ...]
-    replayed: tuple[Run, ...] = ()
+    replayed: tuple[OffsetRun, ...] = ()
 
 
 class SpilledMessage(NamedTuple):
@@ -390,7 +390,7 @@ class Purge(NamedTuple):
 
     time_ms: int
     keep_ms: int
-    spans: tuple[Run, ...]
+    spans: tuple[OffsetRun, ...]
 
 
 class TaskChanges(Command, frozen=True, tag="record"):
@@ -403,7 +403,7 @@ class TaskChanges(Command, frozen=True, tag="record"):
     key: Key
     rows: tuple[TaskRow, ...] = ()
     claims: tuple[tuple[str, tuple[Claim, ...]], ...] = ()
-    cancelled: tuple[Run, ...] = ()
+    cancelled: tuple[OffsetRun, ...] = ()
     purge: Purge | None = None
     omits_empty_end = True
 
@@ -419,7 +419,7 @@ class Succession(Command, frozen=True, tag="succession"):
     key: Key
     handler: str
     queue: str
-    finished: tuple[Run, ...] = ()
+    finished: tuple[OffsetRun, ...] = ()
     continues: bool = False
 
 

@@ -27,7 +27,7 @@ gets messages until its poll ends."""
 
 
 @dataclass(slots=True, eq=False)
-class Consumer:
+class QueueConsumer:
     """The last known state of one consumer's process.
 
     joined: a number that changes if the consumer is removed and joins again.
@@ -102,7 +102,7 @@ class Consumer:
             self.is_keeper_dead = not was_silent
 
 
-class Consumers(dict[str, Consumer]):
+class Consumers(dict[str, QueueConsumer]):
     """The consumers of one subscription, by name."""
 
     _joined = 0
@@ -118,7 +118,9 @@ class Consumers(dict[str, Consumer]):
             why = f"Subscription {key_of(poll)} has {len(self)} consumers, which is the limit."
             raise Throttled(why, consumers=len(self))
         self._joined += 1
-        self[poll.consumer] = Consumer(poll.consumer, poll, now_ms, self._joined, asked_ms=now_ms)
+        self[poll.consumer] = QueueConsumer(
+            poll.consumer, poll, now_ms, self._joined, asked_ms=now_ms
+        )
 
     def remove(self, name: str) -> None:
         if consumer := self.pop(name, None):

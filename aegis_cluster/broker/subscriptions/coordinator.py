@@ -100,7 +100,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
             list(state.rules.stored),
             *([state.periods] if state.periods else []),
         ]
-        live.answer(exchange, fields, own=False)
+        live.answer(exchange, fields, is_proposer=False)
 
     def create(self, exchange: Exchange, command: Create, *, given: bool) -> None:
         """Create a subscription unless it exists. Replies [token, rules].
@@ -124,7 +124,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
             self.refuse_at(live.index, exchange, _other_rules(live.state, command.rules))
             return
         state = live.state
-        live.answer(exchange, [state.token, list(state.rules.stored)], own=live.index > 0)
+        live.answer(exchange, [state.token, list(state.rules.stored)], is_proposer=live.index > 0)
 
     def _if_finalized(self, past: Remember | None) -> list[Remember]:
         is_written = versions.may_write(versions.PERIODS, self.release())
@@ -167,7 +167,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         key = key_of(request)
         live = self.known(key)
         if live.state.token == request.token:
-            live.answer(exchange, [], own=False)
+            live.answer(exchange, [], is_proposer=False)
             return
         if live.consumers:
             self.refuse_at(live.index, exchange, _in_use(live))

@@ -34,7 +34,13 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from aegis_cluster.broker.subscriptions.commands import Failure, Handed, Later, Park, Run
+from aegis_cluster.broker.subscriptions.commands import (
+    AttemptFailure,
+    Handed,
+    Later,
+    OffsetRun,
+    Park,
+)
 from aegis_cluster.broker.subscriptions.queues import ReadyQueue, queue_for
 from aegis_cluster.limits import (
     SUBSCRIPTION_DEAD_LETTERS_MAX,
@@ -43,7 +49,7 @@ from aegis_cluster.limits import (
     SUBSCRIPTION_UNSETTLED_MAX,
 )
 from aegis_cluster.wire.messages.subscriptions import NO_RESULT, DeadLetter
-from aegis_cluster.wire.messages.subscriptions import Run as DeliveredRun
+from aegis_cluster.wire.messages.subscriptions import DeliveredRun as DeliveredRun
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.table import Delivery, Sent, Subscription
@@ -60,7 +66,7 @@ DEADLINES_KEPT: Final = 10_000
 FAILURE_CHARS_MAX: Final = 500_000
 """The limit for the errors and tracebacks in one reply."""
 SUSPECT_TRIES: Final = 3
-UNANSWERED: Final = Failure(NO_RESULT)
+UNANSWERED: Final = AttemptFailure(NO_RESULT)
 NOBODY: Final = ""
 """Stands for an unknown consumer, which got its messages from an earlier coordinator."""
 
@@ -205,7 +211,7 @@ class Dispatcher:
         end: int,
         runs: Iterable[tuple[int, int]],
         keys: Sequence[int | None] | None,
-    ) -> list[Run]:
+    ) -> list[OffsetRun]:
         """Take in a report of all messages in the offsets [first, end) of a log.
 
         Returns the gaps between them, which have to be settled because there is nothing to handle.
@@ -217,12 +223,12 @@ class Dispatcher:
             return []
         progress = self.state.of(log)
         fresh_from = self._seen_end.setdefault(log, progress.seen_end)
-        gaps: list[Run] = []
+        gaps: list[OffsetRun] = []
         position = first
         number = 0
         for start, stop in runs:
             if start > position:
-                gaps.append(Run(log, position, start))
+                gaps.append(OffsetRun(log, position, start))
             mine = None if keys is None else keys[number : number + stop - start]
             if start >= fresh_from:
                 self._ready.add(log, start, stop, mine)
@@ -231,7 +237,7 @@ class Dispatcher:
             number += stop - start
             position = stop
         if position < end:
-            gaps.append(Run(log, position, end))
+            gaps.append(OffsetRun(log, position, end))
         self._scanned[log] = end
         is_fresh = first >= fresh_from
         return gaps if is_fresh else _without(gaps, [o for o in progress.open if first <= o < end])
@@ -381,12 +387,12 @@ class Dispatcher:
         self._writing = len(chosen)
         return letters
 
-    def failure_of(self, log: LogId, offset: int) -> Failure:
+    def failure_of(self, log: LogId, offset: int) -> AttemptFailure:
         """Return why the last attempt of a message has failed; empty if its consumer gave no
         reason."""
         progress = self.state.of(log)
         is_answered = progress.open[offset].at_ms
-        return progress.failures.get(offset) or (Failure("") if is_answered else UNANSWERED)
+        return progress.failures.get(offset) or (AttemptFailure("") if is_answered else UNANSWERED)
 
     def dead_letter_of(self, log: LogId, offset: int, consumer: str) -> Delivery | None:
         """Return the message if this consumer should write its dead letter, or else None."""
@@ -452,9 +458,9 @@ class Dispatcher:
         log_ms: int,
         error: str = "",
         is_final: bool = False,
-    ) -> Later | Park | Run:
-        """Release a message that was not handled, and return what has to be recorded: a `Run` if it
-        is settled.
+    ) -> Later | Park | OffsetRun:
+        """Release a message that was not handled, and return what has to be recorded: a `OffsetRun`
+        if it is settled.
 
         counted: the delivery counts as an attempt.
         error: the reason, in case it is parked.
@@ -560,12 +566,12 @@ class Dispatcher:
         """Count time that has passed while the coordinator's own clock stood still."""
         self._delayed = [(due_ms - ms, log, offset) for due_ms, log, offset in self._delayed]
 
-    def expire(self, now_ms: int, log_ms: int) -> list[Later | Park | Run]:
+    def expire(self, now_ms: int, log_ms: int) -> list[Later | Park | OffsetRun]:
         """Handle expired locks and delays, and return what has to be recorded."""
         while self._delayed and self._delayed[0][0] <= now_ms:
             _, log, offset = heappop(self._delayed)
             self._ready.again(log, offset, self.state.of(log).open[offset].key)
-        changes: list[Later | Park | Run] = []
+        changes: list[Later | Park | OffsetRun] = []
         while self._deadlines and self._deadlines[0][0] <= now_ms:
             _, _, log, offsets, lock = heappop(self._deadlines)
             held = self._locks.get(log, {})
@@ -576,13 +582,13 @@ class Dispatcher:
 
     def gone(
         self, consumer: str, now_ms: int, log_ms: int, *, may_live: bool
-    ) -> list[Later | Park | Run]:
+    ) -> list[Later | Park | OffsetRun]:
         """Release the messages of a consumer that has ended or can't be reached.
 
         Messages that its program has received stay locked if the subscription is ordered or the
         consumer may be alive, because the program may still be handling them.
         """
-        changes: list[Later | Park | Run] = []
+        changes: list[Later | Park | OffsetRun] = []
         keeps = may_live or self.state.rules.ordered
         for log, held in self._locks.items():
             for offset, lock in [entry for entry in held.items() if entry[1].consumer == consumer]:
@@ -592,7 +598,7 @@ class Dispatcher:
 
     def _lost(
         self, log: LogId, offset: int, lock: Lock, now_ms: int, log_ms: int
-    ) -> Iterable[Later | Park | Run]:
+    ) -> Iterable[Later | Park | OffsetRun]:
         """Release a message whose lock was lost, and return what has to be recorded."""
         delivery = self.state.of(log).open[offset]
         if lock.unseen:
@@ -660,16 +666,16 @@ class Dispatcher:
             self._writing -= 1
 
 
-def _without(runs: Iterable[Run], offsets: Iterable[int]) -> list[Run]:
+def _without(runs: Iterable[OffsetRun], offsets: Iterable[int]) -> list[OffsetRun]:
     """Return the parts of the runs that remain without these offsets."""
     ordered = sorted(offsets)
-    left: list[Run] = []
+    left: list[OffsetRun] = []
     for log, first, end in runs:
         position = first
         for offset in ordered[bisect_left(ordered, first) : bisect_left(ordered, end)]:
             if offset > position:
-                left.append(Run(log, position, offset))
+                left.append(OffsetRun(log, position, offset))
             position = offset + 1
         if position < end:
-            left.append(Run(log, position, end))
+            left.append(OffsetRun(log, position, end))
     return left

@@ -21,13 +21,13 @@ from aegis_cluster.broker.subscriptions.commands import (
     Handed,
     HandOut,
     Later,
+    OffsetRun,
     Park,
     Poll,
     Post,
     Posted,
     Relabel,
     Reset,
-    Run,
     Settle,
     SettleOnCommit,
     Started,
@@ -36,9 +36,9 @@ from aegis_cluster.broker.subscriptions.commands import (
     TaskCommand,
     key_of,
 )
-from aegis_cluster.broker.subscriptions.consumers import Consumer, Consumers
+from aegis_cluster.broker.subscriptions.consumers import Consumers, QueueConsumer
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher, Lock
-from aegis_cluster.broker.subscriptions.readers import Batches, Readers, Report
+from aegis_cluster.broker.subscriptions.readers import Batches, PartitionReaders, WaitingReport
 from aegis_cluster.broker.subscriptions.settling import add_runs, settle
 from aegis_cluster.broker.subscriptions.table import Subscription, SubscriptionStateMachine
 from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
@@ -93,7 +93,7 @@ class LiveSubscription:
     messages they have read ahead are no longer locked for them; see `delivery_epoch_of`."""
     index: LogIndex = NO_INDEX
     consumers: Consumers = field(default_factory=Consumers)
-    readers: Readers = field(default_factory=Readers)
+    readers: PartitionReaders = field(default_factory=PartitionReaders)
     batches: Batches = field(default_factory=Batches)
     manager: TaskManager | None = None
     """The manager of the topic's tasks, if this queue keeps their states."""
@@ -119,7 +119,7 @@ class LiveSubscription:
     def is_held(self, log: LogId, offset: int) -> bool:
         return self.dispatcher.holder_of(log, offset) in self.consumers
 
-    def delivery_epoch_of(self, consumer: Consumer) -> str:
+    def delivery_epoch_of(self, consumer: QueueConsumer) -> str:
         """Return the delivery epoch for this consumer, which also changes if it was removed.
 
         It then learns that others get the messages that its program has not received.
@@ -220,7 +220,7 @@ class LiveSubscription:
         consumer = self.heard(poll, exchange.client.key)
         consumer.refuse_poll(NotReady(OUTDATED))
         if poll.number == consumer.poll.number and consumer.last is not None:
-            self.answer(exchange, consumer.last, own=False)
+            self.answer(exchange, consumer.last, is_proposer=False)
             return
         if poll.number != consumer.poll.number:
             consumer.asked_ms = self.now_ms
@@ -233,7 +233,7 @@ class LiveSubscription:
         if (poll.at_once or not poll.want) and consumer.exchange is not None:
             self._reply_poll(consumer, [], [])
 
-    def repeated(self, poll: messages.PollSubscription) -> list[messages.Run]:
+    def repeated(self, poll: messages.PollSubscription) -> list[messages.DeliveredRun]:
         """Return the messages that an earlier copy of this poll has got, if they are still held."""
         reply = self.state.replies.get(poll.consumer)
         if reply is None or reply.number != poll.number:
@@ -266,14 +266,14 @@ class LiveSubscription:
         if self.manager is not None and self.manager.table.finished:
             self._succeed(self.manager)
         if request.lost and (gone := self.dispatcher.give_up_delayed(log, request.end)):
-            done: list[Run] = []
+            done: list[OffsetRun] = []
             add_runs(done, log, gone)
             self.append([Settle(key, done=tuple(done), lost=len(gone))])
             self.serve()
         if known is not None:
             known.heard_ms = self.now_ms
         until_ms = self.now_ms + min(exchange.request.ms_left // 2, CAPACITY_WAIT_MS)
-        report = Report(exchange, request, keys, partition, until_ms, lookup)
+        report = WaitingReport(exchange, request, keys, partition, until_ms, lookup)
         if known is not None and request.end > request.first and not self.has_capacity:
             self.readers.keep(report)
         else:
@@ -293,7 +293,7 @@ class LiveSubscription:
         scan_from = self.dispatcher.scan_from(log)
         self.answer(exchange, messages.Reported(scan_from, False, False, False))
 
-    def _take_report(self, report: Report) -> None:
+    def _take_report(self, report: WaitingReport) -> None:
         exchange, request, keys, partition, _, lookup = report
         log, keyed, manager = request.log, self.dispatcher.keyed, self.manager
         # A report from before a change of the rules may lack the keys; the reply asks for them.
@@ -335,7 +335,7 @@ class LiveSubscription:
         before = self.state.settled.get(session)
         if before is not None and before.number >= number:
             refused = before.refused if before.number == number else ()
-            self.answer(exchange, [list(refused)], own=False)
+            self.answer(exchange, [list(refused)], is_proposer=False)
             return
         marks = (
             request.marks if self.manager is None else sparing_replays(self.state, request.marks)
@@ -402,7 +402,7 @@ class LiveSubscription:
         self.consumers.remove(request.consumer)
         self.release_held(request.consumer, may_live=False)
         self.serve()
-        self.answer(exchange, [], own=False)
+        self.answer(exchange, [], is_proposer=False)
 
     # ---- consumers
 
@@ -429,7 +429,7 @@ class LiveSubscription:
             if consumer.exchange is not None:
                 self._reply_poll(consumer, [], [])
 
-    def heard(self, poll: messages.PollSubscription, origin: object) -> Consumer:
+    def heard(self, poll: messages.PollSubscription, origin: object) -> QueueConsumer:
         """Note a poll. Raises `NotReady` for one that a newer poll has overtaken."""
         if poll.consumer not in self.consumers:
             self.consumers.join(poll, self.now_ms)
@@ -479,7 +479,7 @@ class LiveSubscription:
             ready = 0 if self.state.rules.paused else self.dispatcher.ready
             share = -(-ready // (len(waiting) - index))
             runs = self.dispatcher.take(consumer.name, min(consumer.poll.want, share))
-            handed: list[messages.Run] = []
+            handed: list[messages.DeliveredRun] = []
             if runs:
                 self.hand_out(consumer.poll, runs)
                 handed = self.dispatcher.hold(consumer.name, runs, consumer.poll.asked, self.now_ms)
@@ -499,8 +499,8 @@ class LiveSubscription:
 
     def _reply_poll(
         self,
-        consumer: Consumer,
-        runs: Sequence[messages.Run],
+        consumer: QueueConsumer,
+        runs: Sequence[messages.DeliveredRun],
         letters: Sequence[messages.DeadLetter],
     ) -> None:
         exchange, consumer.exchange = consumer.exchange, None
@@ -523,7 +523,7 @@ class LiveSubscription:
             consumer.stops = tasks.stops
             consumer.last.has_tasks = True
             consumer.last.cancelled = tuple(tasks.stops_for(consumer.name)[:STOPS_IN_A_REPLY])
-        self.answer(exchange, consumer.last, own=False)
+        self.answer(exchange, consumer.last, is_proposer=False)
 
     def refuse_all(self, error: AegisError) -> None:
         for consumer in self.consumers.values():
@@ -532,20 +532,20 @@ class LiveSubscription:
 
     # ---- the log
 
-    def answer(self, exchange: Exchange, reply: Iterable[Any], *, own: bool = True) -> None:
-        self.coordinator.answer_at(self.index, exchange, reply, own=own)
+    def answer(self, exchange: Exchange, reply: Iterable[Any], *, is_proposer: bool = True) -> None:
+        self.coordinator.answer_at(self.index, exchange, reply, is_proposer=is_proposer)
 
-    def skip(self, gaps: Sequence[Run], *, are_lost: bool) -> None:
+    def skip(self, gaps: Sequence[OffsetRun], *, are_lost: bool) -> None:
         """Settle offsets without a message."""
         if gaps:
             skipped = gaps if are_lost else ()
             lost = sum(self.state.of(log).unsettled_in(first, end) for log, first, end in skipped)
             self.append([Settle(self.state.key, done=tuple(gaps), lost=lost)])
 
-    def record(self, changes: Sequence[Later | Park | Run]) -> None:
+    def record(self, changes: Sequence[Later | Park | OffsetRun]) -> None:
         """Append the outcome of messages that no consumer holds any more."""
         if changes or (self.tasks is not None and self.tasks.released):
-            done = tuple([change for change in changes if isinstance(change, Run)])
+            done = tuple([change for change in changes if isinstance(change, OffsetRun)])
             later = tuple([change for change in changes if isinstance(change, Later)])
             parked = tuple([change for change in changes if isinstance(change, Park)])
             self._record_outcome(Settle(self.state.key, done=done, later=later, parked=parked))
@@ -743,7 +743,7 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
                 self.restart_dispatch(live)
                 live.serve()
 
-    def note_finished(self, manager: TaskManager, finished: Sequence[Run]) -> None:
+    def note_finished(self, manager: TaskManager, finished: Sequence[OffsetRun]) -> None:
         """Store what a successor of a table's queue need not run again. Raises `Refused`."""
         table = manager.table
         if table.handler and (finished or table.finished):

@@ -54,7 +54,7 @@ def answer_poll(
             rules=rules,
             scans=scans,
         )
-    live.answer(exchange, consumer.last, own=False)
+    live.answer(exchange, consumer.last, is_proposer=False)
     live.serve()
 
 

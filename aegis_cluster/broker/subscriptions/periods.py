@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING
 
-from aegis_cluster.broker.subscriptions.commands import Remember, Run
+from aegis_cluster.broker.subscriptions.commands import OffsetRun, Remember
 from aegis_cluster.limits import SUBSCRIPTION_PERIODS_KEPT, SUBSCRIPTION_REMEMBERED_RUNS_MAX
 from aegis_cluster.wire.messages.subscriptions import Period
 from aegis_cluster.wire.protocol import NUMBER_MAX
@@ -40,7 +40,9 @@ def at_reset(state: Subscription, command: Reset, now_ms: int) -> Remember | Non
 def at_deletion(state: Subscription) -> Remember | None:
     if not (state.periods or state.taken_back or state.rules.dead_letter):
         return None
-    runs = [Run(log, *span) for log, spans in sorted(state.taken_back.items()) for span in spans]
+    runs = [
+        OffsetRun(log, *span) for log, spans in sorted(state.taken_back.items()) for span in spans
+    ]
     replayed = tuple(runs[:SUBSCRIPTION_REMEMBERED_RUNS_MAX])
     return Remember(state.key, _ended(state, state.progress), replayed)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from aegis_cluster.broker.subscriptions.commands import Run
+from aegis_cluster.broker.subscriptions.commands import OffsetRun
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.wire.task_header import is_task
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 def waiting_runs(
     state: Subscription, dispatcher: Dispatcher, ends: Mapping[LogId, int]
-) -> list[Run]:
+) -> list[OffsetRun]:
     """Return the offsets below these ends that are unsettled, except for the messages that a
     consumer has and those that wait for their dead letters."""
     runs = []
@@ -32,7 +32,7 @@ def waiting_runs(
                 waiting.add(offset, offset + 1)
         for first, stop in (*progress.spilled, *kept.gaps(progress.position, end)):
             waiting.add(first, stop)
-        runs += [Run(log, first, stop) for first, stop in waiting]
+        runs += [OffsetRun(log, first, stop) for first, stop in waiting]
     return runs
 
 

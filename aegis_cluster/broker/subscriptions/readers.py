@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.subscriptions import Offer, PollSubscription, ReportMessages
 
 
-class Report(NamedTuple):
+class WaitingReport(NamedTuple):
     """A consumer's report.
 
     until_ms: when it is answered even if there is no capacity for its messages.
@@ -46,7 +46,7 @@ def _digest(partitions: tuple[int, ...]) -> int:
 _NONE: Final[tuple[tuple[int, ...], int]] = ((), _digest(()))
 
 
-class Readers:
+class PartitionReaders:
     """The readers of one subscription."""
 
     def __init__(self) -> None:
@@ -54,7 +54,7 @@ class Readers:
         self._names: dict[int, str] = {}
         self._partitions: dict[str, tuple[tuple[int, ...], int]] = {}
         """The partitions of each consumer, with their digest."""
-        self._reports: dict[str, Report] = {}
+        self._reports: dict[str, WaitingReport] = {}
         """The waiting reports by consumer, the oldest first."""
 
     def choose(self, names: tuple[str, ...], logs: Mapping[LogId, int]) -> None:
@@ -90,14 +90,14 @@ class Readers:
         partitions, digest = self._partitions.get(poll.consumer, _NONE)
         return poll.digest == digest if poll.digest else poll.reading == partitions
 
-    def keep(self, report: Report) -> None:
+    def keep(self, report: WaitingReport) -> None:
         """Let a report wait for capacity, in the place of an earlier one of its consumer."""
         earlier = self._reports.pop(report.request.consumer, None)
         if earlier is not None:
             earlier.exchange.refuse(NotReady("A newer report has taken this one's place."))
         self._reports[report.request.consumer] = report
 
-    def next_report(self, now_ms: int, *, has_capacity: bool) -> Report | None:
+    def next_report(self, now_ms: int, *, has_capacity: bool) -> WaitingReport | None:
         """Remove the oldest report if there is capacity for it, or its time is over."""
         report = next(iter(self._reports.values()), None)
         if report is None or not (has_capacity or report.until_ms <= now_ms):

@@ -15,9 +15,9 @@ from aegis_cluster import versions
 from aegis_cluster.broker.subscriptions import purging
 from aegis_cluster.broker.subscriptions.commands import (
     ClearSpillSets,
+    OffsetRun,
     Reopened,
     Replay,
-    Run,
     Settle,
     TakeBack,
     key_of,
@@ -171,7 +171,7 @@ class Repairs:
                 _dismiss(live, lookup, [at for at in failed if _is_settled(live, at)], commands)
             elif commands:
                 _revive(live, lookup, [message[:2] for message in reopened], commands)
-            live.answer(exchange, [offsets], own=bool(commands))
+            live.answer(exchange, [offsets], is_proposer=bool(commands))
             live.serve()
 
         size = ERRORS_BYTES if dismisses else 0
@@ -242,7 +242,7 @@ def _resolve_parked(
     key = live.state.key
     replay = Replay(key, live.log_ms, tuple(parked))
     if dismisses:
-        done = tuple(Run(log, offset, offset + 1) for log, offset in parked)
+        done = tuple(OffsetRun(log, offset, offset + 1) for log, offset in parked)
         _dismiss(live, lookup, parked, [replay, Settle(key, done=done)])
     else:
         _revive(live, lookup, parked, [replay])
@@ -256,7 +256,7 @@ def _resolve_without_letter(
     log, offset = position
     if live.dispatcher.lock_of(log, offset) or live.state.transaction_of(log, offset):
         raise NotReady("The dead letter of the task is being written.")
-    commands: list[SubscriptionCommand] = [Settle(key, done=(Run(log, offset, offset + 1),))]
+    commands: list[SubscriptionCommand] = [Settle(key, done=(OffsetRun(log, offset, offset + 1),))]
     label = live.label_of(request.key_hash, request.digest, request.options)
     if live.dispatcher.needs_letter(log, offset):
         label = live.state.of(log).open[offset].key

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.broker.subscriptions.commands import (
     REPLAYED,
+    OffsetRun,
     Reopened,
-    Run,
     Settle,
     SettleOnCommit,
     TakeBack,
@@ -73,8 +73,8 @@ def replay_letters(live: LiveSubscription, request: ReplayLetters | DismissLette
     gone = [letter for letter in fresh if is_replay and letter.original is None]
     republished = {letter.offset for letter in gone}
     spans += [(n.first, n.offset + (n.offset not in republished)) for n in fresh]
-    covered = tuple(Run(log, *span) for span in Ranges(s for s in spans if s[0] < s[1]))
-    stale = tuple(Run(log, n.offset, n.offset + 1) for n in letters if n.offset in taken_back)
+    covered = tuple(OffsetRun(log, *span) for span in Ranges(s for s in spans if s[0] < s[1]))
+    stale = tuple(OffsetRun(log, n.offset, n.offset + 1) for n in letters if n.offset in taken_back)
     commands: list[Change] = [
         TakeBack(state.key, live.log_ms, covered, reopened),
         Settle(state.key, request.session, request.number, refused=stale),

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.subscriptions.commands import Fail, Failure, Later, Park, Run
+from aegis_cluster.broker.subscriptions.commands import AttemptFailure, Fail, Later, OffsetRun, Park
 from aegis_cluster.limits import SUBSCRIPTION_PARKED_MAX, SUBSCRIPTION_TRACES_MAX
 from aegis_cluster.wire.messages.subscriptions import HEARD, LOST, POSTPONED
 
@@ -30,11 +30,11 @@ class SettleResult:
     failures: the reasons for dead letters.
     """
 
-    done: list[Run] = field(default_factory=list)
+    done: list[OffsetRun] = field(default_factory=list)
     later: list[Later] = field(default_factory=list)
     parked: list[Park] = field(default_factory=list)
-    refused: list[Run] = field(default_factory=list)
-    crowded: list[Run] = field(default_factory=list)
+    refused: list[OffsetRun] = field(default_factory=list)
+    crowded: list[OffsetRun] = field(default_factory=list)
     lost: int = 0
     failures: list[Fail] = field(default_factory=list)
 
@@ -148,7 +148,7 @@ def _give_back(
     )
     if isinstance(decided, Park):
         outcome.parked.append(decided)
-    elif isinstance(decided, Run):
+    elif isinstance(decided, OffsetRun):
         outcome.done.append(decided)
     else:
         outcome.later.append(decided)
@@ -160,15 +160,15 @@ def _keep_failure(
     """Keep the reason for those of the messages that become dead letters."""
     if dead := tuple(offset for offset in held if dispatcher.needs_letter(mark.log, offset)):
         trace = mark.trace if dispatcher.dead_letters <= SUBSCRIPTION_TRACES_MAX else ""
-        failure = Failure(mark.reason, trace)
+        failure = AttemptFailure(mark.reason, trace)
         outcome.failures.append(Fail(dispatcher.state.key, mark.log, dead, failure))
 
 
-def add_runs(runs: list[Run], log: LogId, offsets: Sequence[int]) -> None:
+def add_runs(runs: list[OffsetRun], log: LogId, offsets: Sequence[int]) -> None:
     """Append rising offsets, and join neighbours."""
     for offset in offsets:
         last = runs[-1] if runs else None
         if last is not None and last.log == log and last.end == offset:
-            runs[-1] = Run(log, last.first, offset + 1)
+            runs[-1] = OffsetRun(log, last.first, offset + 1)
         else:
-            runs.append(Run(log, offset, offset + 1))
+            runs.append(OffsetRun(log, offset, offset + 1))

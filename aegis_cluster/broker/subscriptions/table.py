@@ -26,17 +26,18 @@ from aegis_cluster.broker.subscriptions.commands import (
     REPLAYED,
     TRACKED,
     AssignKeys,
+    AttemptFailure,
     Change,
     ClearSpillSets,
     Configure,
     Create,
     Drop,
     Fail,
-    Failure,
     Flushed,
     Handed,
     HandOut,
     Key,
+    OffsetRun,
     Ownership,
     Poll,
     Post,
@@ -48,7 +49,6 @@ from aegis_cluster.broker.subscriptions.commands import (
     Residence,
     Return,
     Rules,
-    Run,
     Settle,
     SettleOnCommit,
     Spill,
@@ -147,7 +147,7 @@ class Settled(NamedTuple):
     """A consumer's last settle request, with the refused part."""
 
     number: int
-    refused: tuple[Run, ...]
+    refused: tuple[OffsetRun, ...]
 
 
 class Sent(NamedTuple):
@@ -167,7 +167,7 @@ class Reply(NamedTuple):
 
 
 @dataclass(slots=True)
-class Transaction:
+class DeadLetterTransaction:
     """The messages that one transaction settles if it is committed, with their delivery counts."""
 
     epoch: int
@@ -190,7 +190,7 @@ class LogProgress:
     ahead: Ranges = field(default_factory=Ranges)
     open: dict[int, Delivery] = field(default_factory=dict)
     parked: Parking = field(default_factory=Parking)
-    failures: dict[int, Failure] = field(default_factory=dict)
+    failures: dict[int, AttemptFailure] = field(default_factory=dict)
     spill_set: SpillSet = field(default_factory=SpillSet)
     returned: dict[int, None] = field(default_factory=dict)
     spilled: Ranges = field(default_factory=Ranges)
@@ -376,7 +376,7 @@ class Subscription:
         self.key = key
         self.token = token
         self.rules = rules
-        self.transactions: dict[ProducerId, Transaction] = {}
+        self.transactions: dict[ProducerId, DeadLetterTransaction] = {}
         """Open transactions that write its dead letters."""
         self.progress: dict[LogId, LogProgress] = {}
         self.settled: dict[str, Settled] = {}
@@ -397,7 +397,7 @@ class Subscription:
     def copy(self) -> Subscription:
         duplicate = Subscription(self.key, self.token, self.rules)
         for producer, transaction in self.transactions.items():
-            duplicate.transactions[producer] = Transaction(
+            duplicate.transactions[producer] = DeadLetterTransaction(
                 transaction.epoch, dict(transaction.letters)
             )
         duplicate.progress = {log: progress.copy() for log, progress in self.progress.items()}
@@ -434,14 +434,14 @@ class Subscription:
         opened = (progress.open for progress in self.progress.values())
         return any(delivery.at_ms for deliveries in opened for delivery in deliveries.values())
 
-    def settled_runs(self) -> list[Run]:
+    def settled_runs(self) -> list[OffsetRun]:
         """Return the offsets that are settled, and not open again."""
         runs = []
         for log, progress in sorted(self.progress.items()):
             unsettled = Ranges(progress.ahead.gaps(progress.position, progress.seen_end))
             for first, end in (*progress.spilled, *((at, at + 1) for at in progress.open)):
                 unsettled.add(first, end)
-            runs += [Run(log, *span) for span in unsettled.gaps(0, progress.seen_end)]
+            runs += [OffsetRun(log, *span) for span in unsettled.gaps(0, progress.seen_end)]
         return runs
 
     def park(self, log: LogId, offset: int, parked: Parked) -> None:
@@ -585,7 +585,7 @@ class Subscription:
     ) -> None:
         transaction = self.transactions.get(producer)
         if transaction is None or transaction.epoch < epoch:
-            transaction = self.transactions[producer] = Transaction(epoch)
+            transaction = self.transactions[producer] = DeadLetterTransaction(epoch)
         if transaction.epoch > epoch:
             return  # a client broke the protocol: this transaction has already ended here
         transaction.letters.update({(log, offset): count for log, offset, count in letters})
@@ -724,7 +724,7 @@ class SubscriptionTable:
             return
         if kind == REMEMBERED:
             periods = msgspec.convert(values[0], tuple[Period, ...])
-            self.apply(Remember(Key(*key), periods, tuple(Run(*run) for run in values[1])), 0)
+            self.apply(Remember(Key(*key), periods, tuple(OffsetRun(*run) for run in values[1])), 0)
             return
         if kind == REPLY:
             consumer, number, runs = values
@@ -755,7 +755,7 @@ class SubscriptionTable:
             progress.returned.update(dict.fromkeys(rows))
         elif kind == FAILURES:
             for offset, *failure in rows:
-                progress.failures[offset] = Failure(*failure)
+                progress.failures[offset] = AttemptFailure(*failure)
         else:
             for offset, *parked in rows:
                 self.subscriptions[Key(*key)].park(LogId(log), offset, Parked(*parked))
@@ -764,7 +764,7 @@ class SubscriptionTable:
         self._written_by[producer] = key
         transactions = self.subscriptions[key].transactions
         for epoch, log, offset, count in rows:
-            transaction = transactions.setdefault(producer, Transaction(epoch))
+            transaction = transactions.setdefault(producer, DeadLetterTransaction(epoch))
             transaction.letters[LogId(log), offset] = count
 
 
@@ -880,5 +880,5 @@ def _from_fields(key: Key, fields: list[Any]) -> Subscription:
     for log, position in positions:
         subscription.of(LogId(log)).position = position
     for session, number, refused in settled:
-        subscription.settled[session] = Settled(number, tuple(Run(*run) for run in refused))
+        subscription.settled[session] = Settled(number, tuple(OffsetRun(*run) for run in refused))
     return subscription

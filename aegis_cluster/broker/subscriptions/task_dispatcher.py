@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from msgspec.structs import replace
 
 from aegis_cluster.broker.subscriptions.allowance import Allowance
-from aegis_cluster.broker.subscriptions.commands import Handed, Later, Park, Run, Starts
+from aegis_cluster.broker.subscriptions.commands import Handed, Later, OffsetRun, Park, Starts
 from aegis_cluster.broker.subscriptions.dispatcher import NOBODY, Dispatcher, Lock
 from aegis_cluster.broker.subscriptions.turns import TurnQueue
 from aegis_cluster.limits import (
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.table import Delivery, Subscription
     from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.subscriptions import Run as DeliveredRun
+    from aegis_cluster.wire.messages.subscriptions import DeliveredRun as DeliveredRun
     from aegis_cluster.wire.messages.tasks import Position
 
 CATCH_UP_MS: Final = 5_000
@@ -82,10 +82,10 @@ class TaskDispatcher(Dispatcher):
         self._counted: dict[Position, int | None] = {}
         """The held messages with their keys, if there are limits."""
         self._unstarted: set[Position] = set()
-        """The running tasks whose start was not announced yet."""
+        """The held messages whose start was not announced yet."""
         self._behind: dict[Position, int | None] = {}
         """The tasks that wait for the one before them with their unique name, with their labels."""
-        self._dropped: list[Run] = []
+        self._dropped: list[OffsetRun] = []
         self.released: list[Released] = []
         """For `tasks.deliveries`, which empties it."""
         self.stopping: dict[Position, None] = {}
@@ -286,23 +286,23 @@ class TaskDispatcher(Dispatcher):
         log_ms: int,
         error: str = "",
         is_final: bool = False,
-    ) -> Later | Park | Run:
+    ) -> Later | Park | OffsetRun:
         if self._is_cancelled(log, offset):
             self.settled(log, offset)
-            return Run(log, offset, offset + 1)
+            return OffsetRun(log, offset, offset + 1)
         times = {"delay_ms": delay_ms, "now_ms": now_ms, "log_ms": log_ms}
         return super().failed(log, offset, counted=counted, error=error, is_final=is_final, **times)
 
     def _lost(
         self, log: LogId, offset: int, lock: Lock, now_ms: int, log_ms: int
-    ) -> Iterable[Later | Park | Run]:
+    ) -> Iterable[Later | Park | OffsetRun]:
         self._doubt((log, offset), now_ms)
         if self._is_cancelled(log, offset) and not lock.dead_letter:
             self.settled(log, offset)
-            return [Run(log, offset, offset + 1)]
+            return [OffsetRun(log, offset, offset + 1)]
         return super()._lost(log, offset, lock, now_ms, log_ms)
 
-    def expire(self, now_ms: int, log_ms: int) -> list[Later | Park | Run]:
+    def expire(self, now_ms: int, log_ms: int) -> list[Later | Park | OffsetRun]:
         self.whole.expire(now_ms)
         for position in list(takewhile(lambda at: self._doubted[at] <= now_ms, self._doubted)):
             del self._doubted[position]
@@ -350,9 +350,9 @@ class TaskDispatcher(Dispatcher):
 
     def _drop(self, log: LogId, offset: int) -> None:
         self._unanswered.discard((log, offset))
-        self._dropped.append(Run(log, offset, offset + 1))
+        self._dropped.append(OffsetRun(log, offset, offset + 1))
 
-    def take_dropped(self) -> list[Run]:
+    def take_dropped(self) -> list[OffsetRun]:
         """Return the cancelled tasks that no consumer holds, which have to be settled."""
         dropped = self._dropped
         self._dropped = []

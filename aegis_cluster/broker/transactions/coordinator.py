@@ -66,7 +66,7 @@ class _Ending:
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _WaitingRequest:
     """A request that continues once the current transaction has ended."""
 
     exchange: Exchange
@@ -110,9 +110,9 @@ class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
             txn.identity for txn in opened if producers_are_dead and txn.serial is None
         }
         self._endings: dict[str, _Ending] = {}
-        self._askers: defaultdict[str, list[_Waiting]] = defaultdict(list)
+        self._askers: defaultdict[str, list[_WaitingRequest]] = defaultdict(list)
         """Requests to end a transaction, which are answered once all markers are written."""
-        self._waiting: defaultdict[str, list[_Waiting]] = defaultdict(list)
+        self._waiting: defaultdict[str, list[_WaitingRequest]] = defaultdict(list)
         for name in sorted(txn.name for txn in unfinished):
             self._finish(name)
         self._forget_expired()  # a short script may end before the first tick
@@ -133,13 +133,13 @@ class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
                 raise Unfinished("Its predecessor's transaction is being ended.")
         except Unfinished:
             again = partial(self.begin, exchange, request, deadline_ms)
-            self._waiting[name].append(_Waiting(exchange, deadline_ms, again))
+            self._waiting[name].append(_WaitingRequest(exchange, deadline_ms, again))
             return
         except Refused as refusal:
             self.refuse(name, exchange, refusal)
             return
         now = self.state_machine.get(name)
-        self.answer(name, exchange, [] if now is None else [*now.identity], own=True)
+        self.answer(name, exchange, [] if now is None else [*now.identity], is_proposer=True)
 
     def join(
         self,
@@ -157,7 +157,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
             self._append(name, commands)
         except Unfinished:
             again = partial(self.join, exchange, request, participants, deadline_ms)
-            self._waiting[name].append(_Waiting(exchange, deadline_ms, again))
+            self._waiting[name].append(_WaitingRequest(exchange, deadline_ms, again))
         except Refused as refusal:
             self.refuse(name, exchange, refusal)
         else:
@@ -166,7 +166,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
                 name,
                 exchange,
                 [self.state_machine.get(name).serial or 0] if is_log else [],
-                own=True,
+                is_proposer=True,
             )
 
     def end(self, exchange: Exchange, request: EndTransaction) -> None:
@@ -200,10 +200,10 @@ class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
             raise NotReady("The transaction is not known; ask again.")
         fields = [outcome.committed, outcome.reason, *decisions.follower_of(after, outcome)]
         if not after.is_decided:
-            self.answer(name, exchange, fields, own=True)
+            self.answer(name, exchange, fields, is_proposer=True)
             return
         reply = partial(self._answer_decided, name, identity, after.serial, exchange, fields)
-        self._askers[name].append(_Waiting(exchange, self._now_ms + WAIT_TIMEOUT_MS, reply))
+        self._askers[name].append(_WaitingRequest(exchange, self._now_ms + WAIT_TIMEOUT_MS, reply))
 
     def abort(self, exchange: Exchange, request: AbortTransaction) -> None:
         """Reply [] once the open transaction is aborted and all its markers are written."""
@@ -214,14 +214,16 @@ class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
         except Refused as refusal:
             self.refuse(name, exchange, refusal)
             return
-        reply = partial(self.answer, name, exchange, [], own=True)
-        self._waiting[name].append(_Waiting(exchange, self._now_ms + exchange.wait_ms, reply))
+        reply = partial(self.answer, name, exchange, [], is_proposer=True)
+        self._waiting[name].append(
+            _WaitingRequest(exchange, self._now_ms + exchange.wait_ms, reply)
+        )
 
     def release(self, exchange: Exchange, request: ReleaseProducer) -> None:
         """Delete a transactional id that its producer has no further use for, and reply []."""
         name = request.key
         self._append(name, decisions.release(self.state_machine.get(name), request.identity))
-        self.answer(name, exchange, [], own=True)
+        self.answer(name, exchange, [], is_proposer=True)
 
     def verify(self, exchange: Exchange, request: VerifyTransaction) -> None:
         """Reply [serial] if this transaction is open and includes this log, by what is committed.
@@ -442,10 +444,12 @@ class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
         if txn is not None and txn.outcome_of(identity) is not None and txn.serial == serial:
             exchange.reply(fields)
         else:
-            self.answer(name, exchange, fields, own=True)
+            self.answer(name, exchange, fields, is_proposer=True)
 
 
-def _take_late(waiting: dict[str, list[_Waiting]], now_ms: int) -> list[tuple[str, _Waiting]]:
+def _take_late(
+    waiting: dict[str, list[_WaitingRequest]], now_ms: int
+) -> list[tuple[str, _WaitingRequest]]:
     """Remove and return the requests whose deadline has passed."""
     late = [
         (name, request)

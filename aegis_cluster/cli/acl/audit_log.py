@@ -23,7 +23,7 @@ from aegis_cluster.security.acl.advice import grant_for
 from aegis_cluster.security.acl.feed_topics import control_topic_of
 from aegis_cluster.security.acl.implied import WRITE_ANY, decide_implied, may_produce
 from aegis_cluster.security.acl.model import ADMINISTER, ANY, OPERATE, Caller, Kind, Need, Operation
-from aegis_cluster.security.acl.rules import IMPLIED_BY, Decision, RuleSet, decide
+from aegis_cluster.security.acl.rules import IMPLIED_BY, AclDecision, RuleSet, decide
 from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.messages import audit
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.security.acl.grants import Grant
     from aegis_cluster.security.acl.model import Rule
 
-_REFUSALS: Final = (audit.Kind.REFUSED, audit.Kind.WOULD_REFUSE)
+_REFUSALS: Final = (audit.AuditKind.REFUSED, audit.AuditKind.WOULD_REFUSE)
 
 since_option = click.option(
     "--since",
@@ -64,7 +64,7 @@ async def _entries(
             if not messages and engine.cluster.now() > engine.cluster.delays.polls_until:
                 raise RequestTimeout(f"{AUDIT_TOPIC} could not be read to its end in time.")
             for entry in (json.loads(message.payload) for message in messages):
-                if user in (None, ANY, entry["user"]) or entry["kind"] == audit.Kind.LEFT_OUT:
+                if user in (None, ANY, entry["user"]) or entry["kind"] == audit.AuditKind.LEFT_OUT:
                     yield entry
 
 
@@ -117,7 +117,7 @@ async def refusals(engine: StreamingEngine, since_ms: int, user: str | None) -> 
     counts: Counter[tuple[Caller, Need]] = Counter()
     left_out = 0
     async for entry in _entries(engine, since_ms, user):
-        if entry["kind"] == audit.Kind.LEFT_OUT and entry["detail"] in _REFUSALS:
+        if entry["kind"] == audit.AuditKind.LEFT_OUT and entry["detail"] in _REFUSALS:
             left_out += entry["times"]
         elif entry["kind"] in _REFUSALS and entry["resource"] and entry["request"] != "login":
             need = Need(Operation(entry["operation"]), Kind(entry["resource"]), entry["name"])
@@ -194,7 +194,7 @@ def _rank(need: Need, grant: Grant | None) -> int:
     return 2 if is_implied or need == WRITE_ANY else 1
 
 
-def _decision(rules: RuleSet, caller: Caller, need: Need) -> Decision:
+def _decision(rules: RuleSet, caller: Caller, need: Need) -> AclDecision:
     if need == WRITE_ANY:
         return may_produce(rules, caller)
     decision = decide_implied(rules, caller, need)
@@ -203,11 +203,11 @@ def _decision(rules: RuleSet, caller: Caller, need: Need) -> Decision:
     return decision
 
 
-def _denies(decision: Decision, need: Need) -> bool:
+def _denies(decision: AclDecision, need: Need) -> bool:
     return decision.rule is not None and decision.rule.kind is need.kind
 
 
-def _row(user: str, need: Need, decision: Decision, grant: Grant | None) -> dict[str, Any]:
+def _row(user: str, need: Need, decision: AclDecision, grant: Grant | None) -> dict[str, Any]:
     why = "lacks write on any topic" if need == WRITE_ANY else f"lacks {need}"
     if _denies(decision, need):  # an administrator has meant that, so it gets no command
         why += f", by the ACL: {decision.rule}"

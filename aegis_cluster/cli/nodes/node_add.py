@@ -138,7 +138,7 @@ def _dry_run(cluster: Cluster, config: NodeConfig, added: Added, value: dict[str
     def show() -> None:
         move_report.show_rows(planned.moves, names, are_running=False)
         internal_replicas = (
-            f"The cluster's own logs would have {counted(added.keepers, 'replica')}."
+            f"The cluster's own logs would have {counted(added.internal_replicas, 'replica')}."
         )
         say(
             *planned.notes,
@@ -147,7 +147,7 @@ def _dry_run(cluster: Cluster, config: NodeConfig, added: Added, value: dict[str
         )
 
     plan = move_report.plan_value(planned, names)
-    return value | {"plan": plan, "own_replicas": added.keepers}, show
+    return value | {"plan": plan, "own_replicas": added.internal_replicas}, show
 
 
 def _is_given(option: str) -> bool:

@@ -20,7 +20,7 @@ from aegis_cluster.limits import RECOVERY_SKIP_MAX
 if TYPE_CHECKING:
     from aegis_cluster.cli.recover.steps import Target
     from aegis_cluster.client.admin.status import Access
-    from aegis_cluster.cluster.recovery_plan import Plan
+    from aegis_cluster.cluster.recovery_plan import RecoveryPlan
 
 
 def _options(command: Command) -> Command:
@@ -129,7 +129,7 @@ async def _recover(
     return await ask_now(run)
 
 
-def _mark_given_up(plan: Plan, cluster_id: str) -> None:
+def _mark_given_up(plan: RecoveryPlan, cluster_id: str) -> None:
     """Keep those of this directory from starting, even while no survivor runs to refuse them."""
     from aegis_cluster.cluster.controller import was_removed
     from aegis_cluster.node.directory.identity import cluster_id_in

@@ -18,7 +18,7 @@ from aegis_cluster.ids import (
 from aegis_cluster.monitoring.explain.findings import counted, listed
 
 if TYPE_CHECKING:
-    from aegis_cluster.cluster.recovery_plan import Plan, Step
+    from aegis_cluster.cluster.recovery_plan import RecoveryPlan, RecoveryStep
     from aegis_cluster.ids import Member
 
 LINES_MAX: Final = 40
@@ -36,7 +36,7 @@ _LEFT: Final = {
 }
 
 
-def as_json(plan: Plan, *, done: bool) -> dict[str, Any]:
+def as_json(plan: RecoveryPlan, *, done: bool) -> dict[str, Any]:
     given_up = plan.start.given_up if plan.start else []
     return {
         "done": done,
@@ -63,7 +63,7 @@ def as_json(plan: Plan, *, done: bool) -> dict[str, Any]:
     }
 
 
-def as_lines(plan: Plan) -> Iterator[str]:
+def as_lines(plan: RecoveryPlan) -> Iterator[str]:
     """Describe the plan to the operator who has to agree to it."""
     if plan.start is not None:
         yield from _about_metadata(plan)
@@ -89,13 +89,13 @@ def as_lines(plan: Plan) -> Iterator[str]:
         yield f"The cluster is finalized at release {release}: no node can go back to an older one."
 
 
-def about_left(plan: Plan) -> Iterator[str]:
+def about_left(plan: RecoveryPlan) -> Iterator[str]:
     yield from (f"{name} {_LEFT[why]}" for name, why in plan.left[:LINES_MAX])
     if len(plan.left) > LINES_MAX:
         yield f"{len(plan.left) - LINES_MAX:,} more are left like these; --json lists them."
 
 
-def afterwards(plan: Plan) -> Iterator[str]:
+def afterwards(plan: RecoveryPlan) -> Iterator[str]:
     what = "The cluster" if plan.start else counted(len(plan.steps), "partition")
     yield f"{what} {'serves' if plan.start or len(plan.steps) == 1 else 'serve'} again."
     answering = {member.node for member in plan.survivors.nodes}
@@ -105,7 +105,7 @@ def afterwards(plan: Plan) -> Iterator[str]:
         yield f"For its other replicas, replace or decommission {listed(silent)}."
 
 
-def _about_metadata(plan: Plan) -> Iterator[str]:
+def _about_metadata(plan: RecoveryPlan) -> Iterator[str]:
     assert plan.start is not None
     yield (
         f"The cluster's metadata has no majority, and goes on from {_name(plan, plan.source)}."
@@ -123,7 +123,7 @@ def _about_metadata(plan: Plan) -> Iterator[str]:
         yield f"The metadata does not know {listed(map(str, plan.forgotten))}, which are removed."
 
 
-def _about(plan: Plan, step: Step) -> str:
+def _about(plan: RecoveryPlan, step: RecoveryStep) -> str:
     node = _name(plan, step.choice.member)
     choice = step.choice
     if step.is_empty:
@@ -148,10 +148,10 @@ def _about(plan: Plan, step: Step) -> str:
     return said
 
 
-def _finalizes(plan: Plan) -> bool:
+def _finalizes(plan: RecoveryPlan) -> bool:
     return not plan.is_empty and plan.table.release < versions.RECOVERIES.since
 
 
-def _name(plan: Plan, member: Member) -> str:
+def _name(plan: RecoveryPlan, member: Member) -> str:
     info = plan.survivors.nodes.get(member) or plan.table.nodes.get(member.node)
     return info.name if info else f"node {member.node}"

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.client.connection.failures import is_undecided
 from aegis_cluster.cluster.metadata_table import TableLoader
-from aegis_cluster.cluster.recovery_plan import Plan, RecoveryOptions, Survivors, make_plan
+from aegis_cluster.cluster.recovery_plan import RecoveryOptions, RecoveryPlan, Survivors, make_plan
 from aegis_cluster.errors import (
     AegisError,
     CorruptLog,
@@ -82,7 +82,7 @@ class Recovering:
 
     # ---- looking
 
-    async def plan(self, deadline: float) -> Plan:
+    async def plan(self, deadline: float) -> RecoveryPlan:
         """Return what is to be done now; nothing is changed. Raises `Refused`."""
         self._deadline = deadline
         await self._cluster.connect(deadline)
@@ -207,7 +207,9 @@ class Recovering:
 
     # ---- deciding and waiting
 
-    async def carry_out(self, agreed: Plan, deadline: float, *, look_again: bool = False) -> Plan:
+    async def carry_out(
+        self, agreed: RecoveryPlan, deadline: float, *, look_again: bool = False
+    ) -> RecoveryPlan:
         """Recover, and return the plan once all its partitions serve.
 
         look_again: time has passed since it was made.
@@ -228,7 +230,7 @@ class Recovering:
         await self._served(plan, deadline)
         return plan
 
-    async def _decide(self, plan: Plan, request: RecoverLogs, deadline: float) -> None:
+    async def _decide(self, plan: RecoveryPlan, request: RecoverLogs, deadline: float) -> None:
         cluster = self._cluster
         if request.start is None:
             await cluster.ask_controller(request, deadline)
@@ -247,7 +249,7 @@ class Recovering:
             else:
                 return
 
-    async def _served(self, plan: Plan, deadline: float) -> None:
+    async def _served(self, plan: RecoveryPlan, deadline: float) -> None:
         pauses = Pauses(LOOKS, deadline)
         endpoints = list(self._alive)
         waiting: dict[LogId, tuple[str, int]] = {

@@ -18,7 +18,7 @@ from aegis_cluster.client.admin.quotas import list_quotas, read_usages, set_quot
 from aegis_cluster.client.admin.users import credentials_of
 from aegis_cluster.limits import QUOTA_NAME_CHARS_MAX
 from aegis_cluster.security.acl.model import ANONYMOUS
-from aegis_cluster.wire.messages.quotas import DEFAULT, Change, Direction, Entity, Quota
+from aegis_cluster.wire.messages.quotas import DEFAULT, Direction, Entity, Quota, QuotaChange
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -91,7 +91,7 @@ async def set_command(
       aegis quota set --default --write 20MB/s
     """
     rates = {Direction.WRITE: write, Direction.READ: read}
-    changes = [Change(entity, direction, rate) for direction, rate in rates.items() if rate]
+    changes = [QuotaChange(entity, direction, rate) for direction, rate in rates.items() if rate]
     if not changes:
         raise click.UsageError("Give a rate: --write 1MB/s, --read 1MB/s, or both.")
     await set_quotas(engine.cluster, changes, engine.deadline(None))
@@ -124,7 +124,7 @@ async def remove(engine: StreamingEngine, entity: Entity, write: bool, read: boo
     known = await list_quotas(engine.cluster, engine.deadline(None))
     if not any(each.entity == entity and any(map(each.rate, directions)) for each in known):
         raise CommandFailed("There is no such quota. `aegis quota list` shows all.")
-    changes = [Change(entity, direction, None) for direction in directions]
+    changes = [QuotaChange(entity, direction, None) for direction in directions]
     await set_quotas(engine.cluster, changes, engine.deadline(None))
     return entity._asdict() | {"removed": directions}, "removed the quota"
 

@@ -10,10 +10,12 @@ from aegis_cluster.wire.messages.quotas import AskQuotas, AskUsages, ChangeQuota
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.wire.messages.quotas import Change, Quota, Usage
+    from aegis_cluster.wire.messages.quotas import Quota, QuotaChange, Usage
 
 
-async def set_quotas(cluster: ClusterClient, changes: Sequence[Change], deadline: float) -> None:
+async def set_quotas(
+    cluster: ClusterClient, changes: Sequence[QuotaChange], deadline: float
+) -> None:
     """Make all of these changes or none, on all nodes that answer. Raises `Refused`."""
     if not await cluster.may_write(versions.QUOTAS, deadline):
         raise versions.not_finalized("Quotas", cluster.metadata.release)

@@ -13,7 +13,7 @@ from aegis_cluster.client.admin.quotas import list_quotas, set_quotas
 from aegis_cluster.client.admin.tokens import tokens_of
 from aegis_cluster.errors import AegisError, Forbidden
 from aegis_cluster.security.acl.model import user_of
-from aegis_cluster.wire.messages.quotas import Change, Direction
+from aegis_cluster.wire.messages.quotas import Direction, QuotaChange
 from aegis_cluster.wire.messages.users import AskKeys
 
 if TYPE_CHECKING:
@@ -132,6 +132,8 @@ async def purge_account(
 ) -> None:
     """Remove the quotas, presets and ACLs of a user."""
     for quota in account.quotas:
-        await set_quotas(cluster, [Change(quota.entity, way, None) for way in Direction], deadline)
+        await set_quotas(
+            cluster, [QuotaChange(quota.entity, way, None) for way in Direction], deadline
+        )
     await record_grants(cluster, await read_grants(cluster, name, deadline), set(), deadline)
     await change_rules(cluster, (), account.rules, deadline)

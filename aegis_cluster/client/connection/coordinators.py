@@ -28,7 +28,7 @@ from aegis_cluster.wire.messages.groups import (
     GroupState,
     ListedGroup,
     ListGroups,
-    Position,
+    PartitionOffset,
 )
 from aegis_cluster.wire.messages.records import HaveInternalTopic
 from aegis_cluster.wire.partitioner import partition_for
@@ -184,7 +184,8 @@ async def commit_positions(
     Raises `MemberFenced`, `ProducerFenced`, `GroupNotEmpty`, `RequestTimeout`, `OutcomeUnknown`.
     """
     rows = tuple(
-        Position(*partition, logs[partition], at) for partition, at in sorted(positions.items())
+        PartitionOffset(*partition, logs[partition], at)
+        for partition, at in sorted(positions.items())
     )
     within = producer or (UNSET, UNSET)
     request = CommitOffsets(group, member, session, epoch, number, rows, *within)

@@ -203,7 +203,7 @@ class Metadata:
         elif answer.listed is wire.Listed.ALL:
             covered = None
         if isinstance(answer.hidden, list):
-            self.has_acls = answer.sight != 0
+            self.has_acls = answer.acl_index != 0
             self._note_hidden(answer, answer.hidden, asked or (), covered is None)
         self._merge_topics(
             answer.topics, [*self.topics, *self._doubted] if covered is None else covered
@@ -222,7 +222,7 @@ class Metadata:
     ) -> None:
         """After a change of the rules, a topic that a whole list lacks counts as hidden until it is
         asked for by name. A producer that took it for deleted would repeat sequence numbers."""
-        if is_whole and isinstance(answer.sight, int) and answer.sight > self.current_at:
+        if is_whole and isinstance(answer.acl_index, int) and answer.acl_index > self.current_at:
             listed = {led.topic[0] for led in answer.topics if led.topic}
             known = [*self.topics, *self._doubted]
             self.hidden.update(dict.fromkeys(name for name in known if name not in listed))

@@ -70,7 +70,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.calls import ConsumerKey, SubscriptionCalls
     from aegis_cluster.client.subscriptions.settling import PendingSettlement
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.subscriptions import Opened, Polled, Run
+    from aegis_cluster.wire.messages.subscriptions import DeliveredRun, Opened, Polled
     from aegis_cluster.wire.records import Record
 
 POLL_S: Final = 3.0
@@ -175,7 +175,7 @@ class SubscriptionSession:
         self._answered_at = self._loop.time()
         self._is_all = False
         """Whether that reply had all messages that were available for this consumer."""
-        self._runs: deque[tuple[Run, float]] = deque()
+        self._runs: deque[tuple[DeliveredRun, float]] = deque()
         """Messages from replies that are not read yet, with the time of their delivery."""
         self._heard_over: object = None
         """The connection of the last reply."""
@@ -226,7 +226,7 @@ class SubscriptionSession:
         """Wait for messages, and return up to `count` of them; an empty list at the deadline or
         after `close`.
 
-        skips_suspects: also if the next message is suspect; see `Run`.
+        skips_suspects: also if the next message is suspect; see `DeliveredRun`.
 
         Raises `SubscriptionNotFound` or `TopicNotFound` at every call once the session has ended;
         `OffsetOutOfRange`, `Throttled` and `Corruption` whenever their cause is met again.
@@ -613,7 +613,7 @@ class SubscriptionSession:
 
     def _with_tasks(
         self,
-        run: Run,
+        run: DeliveredRun,
         records: Sequence[Record],
         locks: Sequence[MessageLock],
         messages: Sequence[Any],
@@ -636,7 +636,7 @@ class SubscriptionSession:
         self.settle_soon(EXPIRE, expired)
         return kept, left
 
-    async def _read(self, run: Run, since: float) -> None:
+    async def _read(self, run: DeliveredRun, since: float) -> None:
         """Read the messages of a run, so that they wait for the program."""
         now = self._loop.time()
         partition = self.partition_of(run.log)
@@ -695,7 +695,7 @@ class SubscriptionSession:
             # are replays of other subscriptions.
             self.settle_soon(REPLACED, [lock for lock in gone if lock.offset >= start])
 
-    def _without_keys(self, run: Run, records: Sequence[Record]) -> list[Record]:
+    def _without_keys(self, run: DeliveredRun, records: Sequence[Record]) -> list[Record]:
         """Return the records without a key, and give the others back with theirs. The coordinator
         then delivers those within the limits and the order of their keys."""
         for record in records:
@@ -722,7 +722,7 @@ class SubscriptionSession:
                 self.settle_soon(SettleDecision("nack", reason=reason, is_final=True), [lock])
         return good, messages
 
-    def _put_off(self, run: Run) -> None:
+    def _put_off(self, run: DeliveredRun) -> None:
         """Give messages back for a later delivery, so that a partition without a leader does not
         delay the others."""
         self.settle_soon(SettleDecision("release", PUT_OFF_MS), _locks(run))
@@ -784,7 +784,7 @@ async def _end(task: asyncio.Task[None] | None) -> None:
         await asyncio.wait({task})
 
 
-def _locks(run: Run, offsets: Iterable[int] | None = None) -> list[MessageLock]:
+def _locks(run: DeliveredRun, offsets: Iterable[int] | None = None) -> list[MessageLock]:
     """The locks of a run's messages.
 
     offsets: only of these; None: of all.

@@ -14,7 +14,7 @@ from aegis_cluster.wire.task_header import header_in
 
 if TYPE_CHECKING:
     from aegis_cluster.client.tasks.calls import TaskCalls
-    from aegis_cluster.wire.messages.delayed import Schedule, Waiting
+    from aegis_cluster.wire.messages.delayed import Schedule, WaitingMessage
     from aegis_cluster.wire.task_header import TaskHeader
     from aegis_cluster.wire.task_records import Submission
 
@@ -29,7 +29,7 @@ FIRST_PAGE: Final = 16
 class DelayedTask(NamedTuple):
     """The delayed message of a task."""
 
-    message: Waiting
+    message: WaitingMessage
     header: TaskHeader
     key: bytes | None
     is_due: bool
@@ -55,7 +55,7 @@ class DelayedTaskPage(NamedTuple):
     now_ms: int
 
 
-def task_in(message: Waiting, now_ms: int = 0) -> DelayedTask | None:
+def task_in(message: WaitingMessage, now_ms: int = 0) -> DelayedTask | None:
     """Return None for a message that is no task."""
     schedule: Schedule = SCHEDULE.decode(message.schedule)
     if (header := header_in(schedule.headers)) is None or not header.terms.name:
@@ -112,7 +112,7 @@ async def find(calls: TaskCalls, submission: Submission, deadline: float) -> Del
     return None
 
 
-async def withdraw(calls: TaskCalls, message: Waiting, deadline: float) -> bool:
+async def withdraw(calls: TaskCalls, message: WaitingMessage, deadline: float) -> bool:
     """Cancel a delayed message. Returns False if it is too late for that."""
     request = CancelLater(calls.topic, message.offset, message.stored_ms)
     return (await ask_coordinator(calls.cluster, request, deadline)).in_time

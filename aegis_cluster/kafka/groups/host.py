@@ -39,7 +39,7 @@ from aegis_cluster.limits import (
     KAFKA_GROUPS_MAX,
     KIB,
 )
-from aegis_cluster.wire.messages.hosted import AskMembers, Change, KeepMembers, Summary
+from aegis_cluster.wire.messages.hosted import AskMembers, KeepMembers, MembersChange, Summary
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Gateway
@@ -248,7 +248,7 @@ class Host:
             for row in stored.members
         }
 
-    def _change(self) -> Change | None:
+    def _change(self) -> MembersChange | None:
         """Return what the coordinator lacks, which counts as stored from now on."""
         group = self.group
         stored = self._stored
@@ -270,9 +270,9 @@ class Host:
             stored[row.name] = group.members[row.name], len(msgspec.msgpack.encode(row))
         self._heading = heading
         self._exists = True
-        return Change(heading, put, dropped)
+        return MembersChange(heading, put, dropped)
 
-    async def _pack(self, change: Change) -> list[bytes]:
+    async def _pack(self, change: MembersChange) -> list[bytes]:
         """Return the raw parts for a change: none unless it is large. Raises `Refusal`."""
         cluster = self._gateway.cluster
         stored = self._stored
@@ -292,7 +292,7 @@ class Host:
             raise _too_large(KAFKA_GROUP_PACKED_BYTES_MAX, " when it is compressed")
         return [packed]
 
-    async def _keep(self, change: Change | None, causes: list[_HostRequest]) -> None:
+    async def _keep(self, change: MembersChange | None, causes: list[_HostRequest]) -> None:
         try:
             parts = [] if change is None else await self._pack(change)
         except Refusal as refusal:

@@ -2,8 +2,8 @@
 idempotent.
 
 The idea: each batch names the unanswered one ahead of it, and the shard appends it only behind that
-(`broker.records.lines`). Once a batch has failed, the next one may have been sent before the client
-knew. Only its repeat proves that the client knows; otherwise the connection has to end.
+(`broker.records.write_order`). Once a batch has failed, the next one may have been sent before the
+client knew. Only its repeat proves that the client knows; otherwise the connection has to end.
 
 The rule it protects: no batch of a connection is stored behind one that its client will repeat.
 """

@@ -47,7 +47,7 @@ from aegis_cluster.kafka.shards import results_of, sub_requests_of
 from aegis_cluster.kafka.transactions.first_batches import FirstBatches, follows
 from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.layout import BATCH_HEADER_BYTES, batch_header
-from aegis_cluster.wire.messages.records import Batch, Line, Produce, Produced
+from aegis_cluster.wire.messages.records import Batch, Produce, Produced, WriteSequence
 from aegis_cluster.wire.protocol import Acks
 
 if TYPE_CHECKING:
@@ -279,7 +279,7 @@ class ProduceWriter:
         named = []
         batches = []
         any_sequence = True
-        line: Line | None = None
+        line: WriteSequence | None = None
         for slot, (index, route) in enumerate(sub.routes.items()):
             item = write.items[index]
             partition = write.partitions[index]
@@ -289,7 +289,7 @@ class ProduceWriter:
             if item.ahead is not None:
                 any_sequence = False
             elif item.header.producer_id < 0:
-                line = line or Line(self._peer.number, write.number, [0] * len(sub.routes))
+                line = line or WriteSequence(self._peer.number, write.number, [0] * len(sub.routes))
                 line.ahead[slot] = self._plain.sending(partition, write.number)
         request = write.request
         joins = _joins(write)  # such a transaction begins with sequence 0 in each partition

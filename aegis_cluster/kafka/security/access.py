@@ -109,7 +109,7 @@ class Rules:
         if self.copy.acls.mode is not Mode.OFF:
             name = user[:USER_NAME_CHARS_MAX]
             self._auditor.record(
-                audit.Event(audit.Kind.REFUSED, name, LISTENER, peer.host, "login")
+                audit.Event(audit.AuditKind.REFUSED, name, LISTENER, peer.host, "login")
             )
 
     def _wake(self) -> None:

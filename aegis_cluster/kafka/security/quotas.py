@@ -15,7 +15,7 @@ from aegis_cluster.kafka.messages import security as messages
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.limits import QUOTA_NAME_CHARS_MAX
 from aegis_cluster.security.acl.model import Kind
-from aegis_cluster.wire.messages.quotas import DEFAULT, Change, Direction, Entity
+from aegis_cluster.wire.messages.quotas import DEFAULT, Direction, Entity, QuotaChange
 from aegis_cluster.wire.protocol import NUMBER_MAX
 
 if TYPE_CHECKING:
@@ -122,14 +122,14 @@ async def alter_quotas(
     return messages.AlterClientQuotasResponse(entries=await together(alter, each))
 
 
-def _changes(entry: messages.AlterEntryData) -> list[Change]:
+def _changes(entry: messages.AlterEntryData) -> list[QuotaChange]:
     """Convert one entry of a request to changes of quotas. Raises `Refusal`."""
     if len({step.key for step in entry.ops}) < len(entry.ops):
         raise _invalid("The request names a quota of this entity twice.")
     if any(step.key not in KEYS and not step.remove for step in entry.ops):
         raise _invalid(f"The only quotas here are {' and '.join(KEYS)}.")
     steps = [step for step in entry.ops if step.key in KEYS]
-    return [Change(_entity(entry.entity), KEYS[step.key], _rate(step)) for step in steps]
+    return [QuotaChange(_entity(entry.entity), KEYS[step.key], _rate(step)) for step in steps]
 
 
 def _entity(parts: Sequence[messages.EntityData]) -> Entity:

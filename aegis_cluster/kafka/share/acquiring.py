@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.messages.share import ShareFetchRequest
     from aegis_cluster.kafka.share.holder import Holder
     from aegis_cluster.kafka.share.sessions import Partition, ShareSession
-    from aegis_cluster.wire.messages.subscriptions import Mark, Run
+    from aegis_cluster.wire.messages.subscriptions import DeliveredRun, Mark
 
 ROUND_S: Final = 0.5
 """The longest wait for new records. Those that others give back are found in the next round."""
@@ -244,9 +244,9 @@ class Acquiring:
 
     # ---- loading
 
-    async def _load(self, topic: bytes, holder: Holder, runs: Sequence[Run]) -> None:
+    async def _load(self, topic: bytes, holder: Holder, runs: Sequence[DeliveredRun]) -> None:
         """Read the batches of locked messages, and settle those that the member does not get."""
-        by_log: dict[int, list[Run]] = {}
+        by_log: dict[int, list[DeliveredRun]] = {}
         for run in sorted(runs, key=attrgetter("first")):
             by_log.setdefault(run.log, []).append(run)
         marks: list[Mark] = []

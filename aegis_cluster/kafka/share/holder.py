@@ -28,7 +28,7 @@ from aegis_cluster.wire.messages.subscriptions import (
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
     from aegis_cluster.kafka.gateway import Gateway
-    from aegis_cluster.wire.messages.subscriptions import Opened, Range, Run
+    from aegis_cluster.wire.messages.subscriptions import DeliveredRun, Opened, Range
 
 SETTLE_S: Final = 10.0
 KEPT_S: Final = 60.0
@@ -63,7 +63,9 @@ class Holder:
         """The number of each delivery, and when it is forgotten."""
         self._sweep_at = self._locked_until = 0.0
 
-    async def poll(self, offers: Sequence[Offer], want: int, *, whole: bool) -> Sequence[Run]:
+    async def poll(
+        self, offers: Sequence[Offer], want: int, *, whole: bool
+    ) -> Sequence[DeliveredRun]:
         """Lock messages of the offers' logs. `hold` or `settle` must follow."""
         want = min(want, SUBSCRIPTION_IN_FLIGHT_MAX)
         poll = PollSubscription(*self._key, self._client, next(self._numbers), want, (), "")
@@ -74,7 +76,7 @@ class Holder:
         self.queue.scans.update(zip((offer.log for offer in offers), reply.scans, strict=False))
         return reply.runs
 
-    def hold(self, runs: Iterable[Run | Mark]) -> None:
+    def hold(self, runs: Iterable[DeliveredRun | Mark]) -> None:
         """Remember messages that the member gets."""
         now = self._gateway.cluster.now()
         lock_end = now + self.queue.opened.rules.ack_timeout_ms / 1000
@@ -135,7 +137,7 @@ class Holder:
             await queues.ask(self._gateway, LeaveSubscription(*self._key))
 
 
-def marks_of(kind: str, runs: Iterable[Run], reason: str = "") -> list[Mark]:
+def marks_of(kind: str, runs: Iterable[DeliveredRun], reason: str = "") -> list[Mark]:
     return [Mark(kind, run.log, run.first, run.end, run.count, 0, reason) for run in runs]
 
 

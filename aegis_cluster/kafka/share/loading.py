@@ -19,7 +19,7 @@ from aegis_cluster.limits import KIB, MIB
 from aegis_cluster.wire.layout import batch_header
 
 if TYPE_CHECKING:
-    from aegis_cluster.wire.messages.subscriptions import Run
+    from aegis_cluster.wire.messages.subscriptions import DeliveredRun
 
     Read = Callable[[int, int], Awaitable[list[memoryview]]]
     """A function that returns the batches from an offset on, up to so many bytes, but at least
@@ -41,10 +41,10 @@ class Load:
     def __init__(self, read: Read, known_from: int, known: Iterable[memoryview]) -> None:
         self.batches: list[memoryview] = []
         self.size = 0
-        self.read: list[Run] = []
-        self.replaced: list[Run] = []
-        self.lost: list[Run] = []
-        self.left: list[Run] = []
+        self.read: list[DeliveredRun] = []
+        self.replaced: list[DeliveredRun] = []
+        self.lost: list[DeliveredRun] = []
+        self.left: list[DeliveredRun] = []
         self.error: AegisError | None = None
         self._fetch_at = read
         self._known_from = known_from
@@ -53,7 +53,7 @@ class Load:
         self._message_bytes = KIB // 4
         self._is_over = False
 
-    async def add(self, runs: Sequence[Run], capacity: int, *, is_first: bool) -> None:
+    async def add(self, runs: Sequence[DeliveredRun], capacity: int, *, is_first: bool) -> None:
         """Add records.
 
         runs: in order.
@@ -70,7 +70,7 @@ class Load:
                 self._is_over = True
             _extend(self.left, run, offset, run.end)
 
-    async def _step(self, run: Run, offset: int, capacity: int, is_first: bool) -> int:
+    async def _step(self, run: DeliveredRun, offset: int, capacity: int, is_first: bool) -> int:
         """Deal with the next messages of a run, and return the offset after them."""
         if offset < self._start:
             return _extend(self.lost, run, offset, self._start)
@@ -113,7 +113,7 @@ class Load:
         self._message_bytes = (len(last) + FRAME_BYTES) // max(1, batch_header(last).count) + 1
 
 
-def _extend(runs: list[Run], run: Run, first: int, end: int) -> int:
+def _extend(runs: list[DeliveredRun], run: DeliveredRun, first: int, end: int) -> int:
     """Append a part of a run, and return the offset after it."""
     end = min(end, run.end)
     if first < end:
@@ -124,5 +124,5 @@ def _extend(runs: list[Run], run: Run, first: int, end: int) -> int:
     return end
 
 
-def _delivery(run: Run) -> tuple[int, int]:
+def _delivery(run: DeliveredRun) -> tuple[int, int]:
     return run.count, run.deliveries

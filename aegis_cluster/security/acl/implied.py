@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.limits import DEAD_LETTER_ID_NAME_CHARS
 from aegis_cluster.security.acl.model import ANY, BACK_UP, Kind, Need, Operation
-from aegis_cluster.security.acl.rules import Decision, decide, decide_for_any
+from aegis_cluster.security.acl.rules import AclDecision, decide, decide_for_any
 
 if TYPE_CHECKING:
     from aegis_cluster.security.acl.model import Caller
@@ -23,7 +23,7 @@ _FORMER_WORKER: Final = re.compile(r"(.+-)([0-9a-f]{32})")
 """The worker name of a processor whose state directory is from a release up to 0.3."""
 
 
-def decide_implied(rules: RuleSet, caller: Caller, need: Need) -> Decision:
+def decide_implied(rules: RuleSet, caller: Caller, need: Need) -> AclDecision:
     """Decide as `decide` does. Where no ACL is about the need, one that implies it allows it."""
     decision = decide(rules, caller, need)
     if decision.is_allowed or decision.rule is not None:
@@ -32,18 +32,18 @@ def decide_implied(rules: RuleSet, caller: Caller, need: Need) -> Decision:
     return implying if implying.is_allowed else decision
 
 
-def may_produce(rules: RuleSet, caller: Caller) -> Decision:
+def may_produce(rules: RuleSet, caller: Caller) -> AclDecision:
     """Decide about `WRITE_ANY`."""
     on_topic = decide_for_any(rules, caller, Operation.WRITE, Kind.TOPIC)
     on_cluster = Need(Operation.IDEMPOTENT_WRITE, Kind.CLUSTER)
     return on_topic if on_topic.is_allowed else decide(rules, caller, on_cluster)
 
 
-def _implying(rules: RuleSet, caller: Caller, need: Need) -> Decision:
+def _implying(rules: RuleSet, caller: Caller, need: Need) -> AclDecision:
     if need[:2] == (Operation.READ, Kind.GROUP) and need.name.startswith(BACKUP_LEASES):
         return decide(rules, caller, BACK_UP)
     if need[:2] != (Operation.WRITE, Kind.TRANSACTIONAL_ID):
-        return Decision(False)
+        return AclDecision(False)
     if EVENTS.fullmatch(need.name):
         return may_produce(rules, caller)
     if found := DEAD_LETTERS.fullmatch(need.name):
@@ -51,10 +51,10 @@ def _implying(rules: RuleSet, caller: Caller, need: Need) -> Decision:
         return _may_read(rules, caller, Kind.QUEUE, found[2]) if on_topic.is_allowed else on_topic
     if found := _FORMER_WORKER.fullmatch(need.name):
         return decide(rules, caller, need._replace(name=f"{found[1]}/{found[2]}"))
-    return Decision(False)
+    return AclDecision(False)
 
 
-def _may_read(rules: RuleSet, caller: Caller, kind: Kind, start: str) -> Decision:
+def _may_read(rules: RuleSet, caller: Caller, kind: Kind, start: str) -> AclDecision:
     """Decide whether a caller may read the resource with this name.
 
     start: a name, or the beginning of a long one.

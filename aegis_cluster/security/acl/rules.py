@@ -34,7 +34,7 @@ IMPLIED_BY: Final = {
 """A rule that allows one of these allows the key, too. Rules that deny imply nothing."""
 
 
-class Decision(NamedTuple):
+class AclDecision(NamedTuple):
     """An ACL decision.
 
     rule: the one that decides; None: no rule allows it, or the caller is trusted.
@@ -138,11 +138,11 @@ class RuleSet:
                         yield rule
 
 
-def decide(rules: RuleSet, caller: Caller, need: Need) -> Decision:
+def decide(rules: RuleSet, caller: Caller, need: Need) -> AclDecision:
     """Whether the rules let the caller do this. If several would decide alike, the least is named,
     so that the answer does not depend on the order in which they were added."""
     if caller.is_trusted:
-        return Decision(True)
+        return AclDecision(True)
     exact = (need.operation, Operation.ALL)
     enough = exact + IMPLIED_BY.get(need.operation, ())
     denying = []
@@ -153,18 +153,18 @@ def decide(rules: RuleSet, caller: Caller, need: Need) -> Decision:
         elif rule.effect is Effect.ALLOW and rule.operation in enough:
             allowing.append(rule)
     if denying:
-        return Decision(False, min(denying))
+        return AclDecision(False, min(denying))
     if need.kind is Kind.TOPIC and role_by_name(need.name).needs_exact_acl:
         allowing = [r for r in allowing if r.pattern is Pattern.LITERAL and r.name == need.name]
         if not allowing:
             return decide(rules, caller, ADMINISTER)
-    return Decision(bool(allowing), min(allowing, default=None))
+    return AclDecision(bool(allowing), min(allowing, default=None))
 
 
-def decide_for_any(rules: RuleSet, caller: Caller, operation: Operation, kind: Kind) -> Decision:
+def decide_for_any(rules: RuleSet, caller: Caller, operation: Operation, kind: Kind) -> AclDecision:
     """Whether the caller may do this to at least one resource of a kind, which need not exist."""
     if caller.is_trusted:
-        return Decision(True)
+        return AclDecision(True)
     for rule in rules.about(caller, kind, None):
         if rule.effect is Effect.ALLOW and rule.operation in (operation, Operation.ALL):
             # No rule has a name with this ending, so only a prefix can deny all that it stands for.
@@ -174,4 +174,4 @@ def decide_for_any(rules: RuleSet, caller: Caller, operation: Operation, kind: K
             decision = decide(rules, caller, Need(operation, kind, name))
             if decision.is_allowed:
                 return decision
-    return Decision(False)
+    return AclDecision(False)

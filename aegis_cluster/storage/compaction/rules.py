@@ -14,7 +14,7 @@ from aegis_cluster.wire.event_frames import decode_annotation
 if TYPE_CHECKING:
     from aegis_cluster.ids import RecordOffset
     from aegis_cluster.storage.compaction.job import Hidden
-    from aegis_cluster.storage.files.runs import Run
+    from aegis_cluster.storage.files.runs import SortedRun
     from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.layout import BatchHeader, Bytes
     from aegis_cluster.wire.records import Record
@@ -76,7 +76,7 @@ class Scavenging(Rule):
     """
 
     hidden: Hidden
-    runs: Sequence[Run] = ()
+    runs: Sequence[SortedRun] = ()
     """The runs of `hidden`, opened."""
 
     def kept(

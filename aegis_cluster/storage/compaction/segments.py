@@ -31,7 +31,7 @@ from aegis_cluster.storage.compaction.job import (
 )
 from aegis_cluster.storage.compaction.replaced import Replaced, temporary_paths
 from aegis_cluster.storage.compaction.rules import Outcomes, Rule, Scavenging
-from aegis_cluster.storage.compaction.writer import Writer, may_share_gap
+from aegis_cluster.storage.compaction.writer import SegmentWriter, may_share_gap
 from aegis_cluster.storage.files.reserve import NO_SPACE
 from aegis_cluster.storage.files.runs import open_run
 from aegis_cluster.storage.log.scan import FrameScanner, segment_start
@@ -199,7 +199,7 @@ class _Rewriting:
         self._disk = disk
         self._job = job
         self._rule = rule
-        self._writer: Writer | None = None
+        self._writer: SegmentWriter | None = None
         self._with_records: set[int] = set()
         """The producers that keep records of the transaction that the pass is in."""
 
@@ -221,7 +221,7 @@ class _Rewriting:
             if self._writer is not None:
                 self._writer.specs.append(spec)
             elif self._joins(spec, spec.end, following):
-                self._writer = Writer(self._disk, job, spec)
+                self._writer = SegmentWriter(self._disk, job, spec)
             self._rewrite(spec)
             writer = self._writer
             if writer is not None and not self._joins(writer.specs[0], writer.size, following):
@@ -281,9 +281,9 @@ class _Rewriting:
             return shrinking is not None
         return position > HEADER_BYTES or (writer is not None and writer.specs[0] is not spec)
 
-    def _begin(self, spec: SegmentSpec, position: int) -> Writer:
+    def _begin(self, spec: SegmentSpec, position: int) -> SegmentWriter:
         """Begin a file with the frames before the first one that changes."""
-        writer = self._writer = Writer(self._disk, self._job, spec)
+        writer = self._writer = SegmentWriter(self._disk, self._job, spec)
         for at, header, frame, end_offset in _frames(self._disk, self._job, spec):
             if at >= position:
                 break

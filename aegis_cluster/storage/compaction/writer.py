@@ -31,7 +31,7 @@ def may_share_gap(job: CompactionJob, header: FrameHeader, following: FrameHeade
     return header.term == following.term or following.index <= held
 
 
-class Writer:
+class SegmentWriter:
     """Writes a segment's file and index, with one gap for each run of frames that are left out."""
 
     def __init__(self, disk: Disk, job: CompactionJob, first: SegmentSpec) -> None:

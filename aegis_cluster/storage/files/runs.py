@@ -72,7 +72,7 @@ def _index_layout(blocks: int) -> struct.Struct:
     return struct.Struct(f"<{blocks + 1}Q{blocks + 1}Q{blocks}I")
 
 
-class Run:
+class SortedRun:
     """An open run. All reads block, and raise `CorruptLog` or `OSError`."""
 
     def __init__(self, file: File, path: str, ref: RunRef) -> None:
@@ -124,13 +124,13 @@ class Run:
         return rows
 
 
-def open_run(disk: Disk, directory: str, ref: RunRef) -> Run:
+def open_run(disk: Disk, directory: str, ref: RunRef) -> SortedRun:
     """Open a run and check its index. Raises `CorruptLog` and `OSError`."""
     path = run_path(directory, ref.number)
-    return Run(disk.open(path), path, ref)
+    return SortedRun(disk.open(path), path, ref)
 
 
-def find(runs: Sequence[Run], key: bytes) -> Any:
+def find(runs: Sequence[SortedRun], key: bytes) -> Any:
     """Return the value in the newest run that has the key, or None. The oldest run comes first."""
     rank = rank_of_key(key)
     for run in reversed(runs):
@@ -174,11 +174,11 @@ class RunWriter:
             self.file.pwrite(b"".join(blocks), position)
             self.rows += len(keys)
 
-    def finish(self) -> Run:
+    def finish(self) -> SortedRun:
         """Write the index, and return the run."""
         blocks = len(self._ranks)
         numbers = (*self._ranks, self._last_rank, *self._positions, *self._checksums)
         index = _index_layout(blocks).pack(*numbers)
         self.file.pwrite(index, self._positions[-1])
         ref = RunRef(self.number, self.rows, blocks, self._positions[-1], crc32c(index))
-        return Run(self.file, self._path, ref)
+        return SortedRun(self.file, self._path, ref)

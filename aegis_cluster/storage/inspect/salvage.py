@@ -50,7 +50,7 @@ class Loss(NamedTuple):
     end_offset: int | None
 
 
-class _Source(NamedTuple):
+class _FrameSource(NamedTuple):
     term: int
     path: str
     """The frame's file; empty if `data` is the frame itself."""
@@ -100,9 +100,9 @@ def _lost_tail(
     return hole._replace(end_offset=state.durable.offset) if is_known else hole
 
 
-def _newest(sources: dict[int, _Source]) -> dict[int, _Source]:
+def _newest(sources: dict[int, _FrameSource]) -> dict[int, _FrameSource]:
     """Sort by index, without frames of older leaders: terms never fall along a log."""
-    kept: dict[int, _Source] = {}
+    kept: dict[int, _FrameSource] = {}
     term = 0
     for index in sorted(sources):
         if sources[index].term >= term:
@@ -111,8 +111,8 @@ def _newest(sources: dict[int, _Source]) -> dict[int, _Source]:
     return kept
 
 
-def _all_sources(replica: LogFiles) -> dict[int, _Source]:
-    sources: dict[int, _Source] = {}
+def _all_sources(replica: LogFiles) -> dict[int, _FrameSource]:
+    sources: dict[int, _FrameSource] = {}
     log_id = replica.entry.log_id
     for path in segment_paths(replica):
         for seen in frames_of(read_segment(path, log_id)):
@@ -125,7 +125,7 @@ def _all_sources(replica: LogFiles) -> dict[int, _Source]:
         data = bytes(frame)
         header = _proved(log_id, data)
         if header is not None:
-            sources[header.index] = _Source(header.term, "", 0, header.size, data)
+            sources[header.index] = _FrameSource(header.term, "", 0, header.size, data)
     for path in _put_aside(replica):
         for part in walk(log_id, read_file(DISK, path), 0, None):
             if isinstance(part, Good):
@@ -133,10 +133,10 @@ def _all_sources(replica: LogFiles) -> dict[int, _Source]:
     return sources
 
 
-def _note(sources: dict[int, _Source], header: FrameHeader, path: str, position: int) -> None:
+def _note(sources: dict[int, _FrameSource], header: FrameHeader, path: str, position: int) -> None:
     known = sources.get(header.index)
     if known is None or known.term < header.term:
-        sources[header.index] = _Source(header.term, path, position, header.size)
+        sources[header.index] = _FrameSource(header.term, path, position, header.size)
 
 
 def _put_aside(replica: LogFiles) -> list[str]:
@@ -156,7 +156,7 @@ def _proved(log_id: LogId, frame: bytes) -> FrameHeader | None:
         return None
 
 
-def _content(log_id: LogId, source: _Source) -> tuple[int, range | None, bytes | None]:
+def _content(log_id: LogId, source: _FrameSource) -> tuple[int, range | None, bytes | None]:
     """Return the first index that a frame stands for, and its offsets and batch if it has any."""
     data = source.data or DISK.open(source.path).pread(source.size, source.position)
     header = check_frame(log_id, data, previous_chain=None)

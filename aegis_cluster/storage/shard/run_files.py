@@ -20,7 +20,7 @@ from aegis_cluster.storage.files.runs import RunWriter, open_run, parse_run_name
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk, File
-    from aegis_cluster.storage.files.runs import Run
+    from aegis_cluster.storage.files.runs import SortedRun
     from aegis_cluster.storage.types import RunRef
 
 DAMAGED_SUFFIX: Final = ".damaged"
@@ -61,20 +61,20 @@ class RunFiles:
         self._in_use[number] = writer
         return writer
 
-    def finish(self, writer: RunWriter) -> Run:
+    def finish(self, writer: RunWriter) -> SortedRun:
         run = writer.finish()
         self._in_use[writer.number] = run.ref
         self._unsynced[writer.number] = writer.file
         return run
 
-    def open(self, number: int) -> Run:
+    def open(self, number: int) -> SortedRun:
         """Open a run of the stored snapshot. Raises `CorruptLog`."""
         if number not in self._kept:
             raise CorruptLog(f"{self.directory}: the snapshot has no run {number}")
         self._listed()
         return self.reopen(self._kept[number])
 
-    def reopen(self, ref: RunRef) -> Run:
+    def reopen(self, ref: RunRef) -> SortedRun:
         """Open a run, and check its index. Any thread may call it."""
         return open_run(self._disk, self.directory, ref)
 

@@ -18,7 +18,7 @@ from aegis_cluster.testing.simulator.scheduler import MS, START_MS
 if TYPE_CHECKING:
     import random
 
-    from aegis_cluster.broker.network.supervisor_line import SupervisorLine
+    from aegis_cluster.broker.network.supervisor_channel import SupervisorChannel
     from aegis_cluster.cluster.address_book import AddressBook
     from aegis_cluster.storage.types import StoreLimits
     from aegis_cluster.testing.simulator.network import Network
@@ -72,7 +72,7 @@ class Machine:
         """Whether no sync returns for now."""
         self.syncs_in_loop = False
         """Whether a shard's loop waits for such a sync, as it does with a quick disk."""
-        self.supervisor: SupervisorLine | None = None
+        self.supervisor: SupervisorChannel | None = None
         self.group_retention_ms: int | None = None
         self.listeners: tuple[Listener, ...] = ()
         """Where Kafka clients reach it, from its next start on."""

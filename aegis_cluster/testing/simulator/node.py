@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from aegis_cluster import versions
+from aegis_cluster.broker.disk_rollback import DiskWentBack
 from aegis_cluster.broker.metadata.removal import NodeRemoved
-from aegis_cluster.broker.witness import DiskWentBack
 from aegis_cluster.config import NodeAddress, control_endpoint
 from aegis_cluster.errors import Corruption, StorageFailed
 from aegis_cluster.ids import LogId, Member, NodeId

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from aegis_cluster.broker.network.supervisor_line import SupervisorLine
+from aegis_cluster.broker.network.supervisor_channel import SupervisorChannel
 from aegis_cluster.errors import NotReady
 from aegis_cluster.wire.protocol import Api
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from aegis_cluster.testing.simulator.node import SimulatedNode
 
 
-class SimulatedSupervisor(SupervisorLine):
+class SimulatedSupervisor(SupervisorChannel):
     """Answers at once, and only to the gateways of its node."""
 
     def __init__(self, node: SimulatedNode, nodes: Sequence[SimulatedNode]) -> None:

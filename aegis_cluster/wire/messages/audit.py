@@ -16,7 +16,7 @@ ENTRIES_MAX: Final = 64
 _Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
 
 
-class Kind(StrEnum):
+class AuditKind(StrEnum):
     CHANGE = "act"
     """An administrative request that was allowed."""
     REFUSED = "refused"
@@ -35,7 +35,7 @@ class Event(NamedTuple):
     detail: never a secret.
     """
 
-    kind: Kind
+    kind: AuditKind
     user: _Text
     door: _Text
     host: _Text = ""
@@ -46,7 +46,7 @@ class Event(NamedTuple):
     detail: Annotated[str, Meta(max_length=DETAIL_CHARS_MAX)] = ""
 
 
-class Entry(NamedTuple):
+class AuditEntry(NamedTuple):
     """An audit entry.
 
     times: how often the event has happened since its last entry.
@@ -62,4 +62,4 @@ class RecordAudit(Request[Nothing]):
     """A gateway hands entries to its node, or a shard to the leader of the audit topic."""
 
     api = Api.AUDIT_RECORD
-    entries: Annotated[list[Entry], Meta(max_length=ENTRIES_MAX)]
+    entries: Annotated[list[AuditEntry], Meta(max_length=ENTRIES_MAX)]

@@ -92,7 +92,7 @@ class CancelLater(AboutLater[Cancelled]):
     stored_ms: Number
 
 
-class Waiting(Message):
+class WaitingMessage(Message):
     """One message.
 
     due_ms: on the clock of its log.
@@ -110,7 +110,7 @@ class WaitingPage(Message):
     now_ms, wall_ms: the same moment on the clock of the log, and as the time of day.
     """
 
-    messages: list[Waiting]
+    messages: list[WaitingMessage]
     now_ms: Number
     wall_ms: Number
 

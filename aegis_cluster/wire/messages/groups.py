@@ -114,7 +114,7 @@ class LeaveGroup(GroupRequest[Nothing]):
     unacknowledged: Number = 0
 
 
-class Position(OfPartition):
+class PartitionOffset(OfPartition):
     """A committed offset.
 
     log: the log that was read. A topic that was deleted and created again has other logs.
@@ -138,7 +138,7 @@ class CommitOffsets(GroupRequest[Nothing]):
     session: Text
     epoch: Number
     number: Number
-    positions: Annotated[tuple[Position, ...], Meta(max_length=GROUP_COMMIT_POSITIONS_MAX)]
+    positions: Annotated[tuple[PartitionOffset, ...], Meta(max_length=GROUP_COMMIT_POSITIONS_MAX)]
     producer_id: Number | UnsetType = UNSET
     producer_epoch: ProducerEpoch | UnsetType = UNSET
 

@@ -101,7 +101,7 @@ class Heading(Message):
     state: bytes = b""
 
 
-class Change(Message):
+class MembersChange(Message):
     """A new heading, the members that are new or have changed, and the names of those that left."""
 
     heading: Heading
@@ -143,7 +143,7 @@ class AskMembers(GroupRequest[MembersState]):
     is_read = True
 
 
-class Kept(Message):
+class KeptMembers(Message):
     """A coordinator's stored state of a group.
 
     coordinator: number of its node.
@@ -152,19 +152,19 @@ class Kept(Message):
     coordinator: Number
 
 
-class KeepMembers(GroupRequest[Kept]):
+class KeepMembers(GroupRequest[KeptMembers]):
     """Change the members and become their host or, without a change, show that the host is alive.
 
     host: chosen by a gateway each time that it takes up a group.
     last_host, revision: as the sender knows them.
-    is_packed: the change is the raw part instead; see `Change.packed`.
+    is_packed: the change is the raw part instead; see `MembersChange.packed`.
     """
 
     api = Api.MEMBERS_KEEP
     host: Annotated[Token, Meta(min_length=1)]
     last_host: Token
     revision: Number
-    change: Change | None
+    change: MembersChange | None
     is_packed: bool | UnsetType = UNSET
 
 

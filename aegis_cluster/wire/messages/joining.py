@@ -18,13 +18,13 @@ class Added(Message):
 
     node: the id of the node.
     is_new: it replaces none.
-    keepers: the number of replicas that the cluster's own logs are to have with it.
+    internal_replicas: the number of replicas that the cluster's own logs are to have with it.
     """
 
     index: Number
     node: Number
     is_new: bool
-    keepers: Number
+    internal_replicas: Number
 
 
 class AddNode(Request[Added]):

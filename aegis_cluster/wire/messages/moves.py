@@ -224,7 +224,7 @@ class Tie(Message):
     what: Text
 
 
-class Held(Message):
+class ShardHoldings(Message):
     """A shard's report on the logs that it holds.
 
     index: of the shard's metadata.
@@ -238,7 +238,7 @@ class Held(Message):
     ties: list[Tie]
 
 
-class AskHeld(Request[Held]):
+class AskHeld(Request[ShardHoldings]):
     """The controller asks a shard about those of these logs that it leads, and about the nodes that
     leave or are drained.
 

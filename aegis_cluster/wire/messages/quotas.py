@@ -43,7 +43,7 @@ class Quota(NamedTuple):
         return self.write if direction is Direction.WRITE else self.read
 
 
-class Change(NamedTuple):
+class QuotaChange(NamedTuple):
     """A change of a quota.
 
     rate: None removes the limit.
@@ -103,7 +103,7 @@ class ChangeQuotas(Request[Changed]):
     """Make all of these changes, in order, or none."""
 
     api = Api.QUOTA_CHANGE
-    changes: Annotated[list[Change], Meta(max_length=1_000)]
+    changes: Annotated[list[QuotaChange], Meta(max_length=1_000)]
 
 
 class Quotas(Message):

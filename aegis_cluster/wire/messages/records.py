@@ -64,7 +64,7 @@ class Metadata(Message):
     release: the release at which the cluster is finalized.
     deleted: the changed topics that do not exist now.
     hidden: those in the request that its sender may not see, whether they exist or not.
-    sight: the index at which the sender may last have lost the sight of a topic.
+    acl_index: the index at which the sender may last have lost the right to see a topic.
     user: the sender.
     unreadable: the topics in this reply that it may not read.
     """
@@ -78,7 +78,7 @@ class Metadata(Message):
     listed: Listed | UnsetType = UNSET
     deleted: list[Text] | UnsetType = UNSET
     hidden: list[Text] | UnsetType = UNSET
-    sight: Number | UnsetType = UNSET
+    acl_index: Number | UnsetType = UNSET
     user: Text | UnsetType = UNSET
     unreadable: list[Text] | UnsetType = UNSET
 
@@ -367,7 +367,7 @@ class FoundHistory(FoundOffsets):
     unread_end: Number = 0
     """Where that batch ends, if no reader gets it: a marker, or aborted. Since release 0.5."""
     age_ms: Number | None = None
-    """The age by the log's clock. Since release 0.5."""
+    """The age of that batch by the log's clock. Since release 0.5."""
 
 
 class ListOffsets(Request[Results]):
@@ -517,7 +517,7 @@ class Batch(Message):
     partition: Number = 0
 
 
-class Line(Message):
+class WriteSequence(Message):
     """The place of a write among those of one connection to a gateway.
 
     write: its number, from 1 on.
@@ -544,7 +544,7 @@ class Produce(Request[Results]):
     transactional_id: TransactionalId | UnsetType | None = UNSET
     any_sequence: bool | UnsetType = UNSET
     joins: bool = False
-    line: Line | UnsetType | None = UNSET
+    line: WriteSequence | UnsetType | None = UNSET
 
 
 class Produced(Message):

@@ -210,7 +210,7 @@ class Range(Message):
     end: Number
 
 
-class Run(Range):
+class DeliveredRun(Range):
     """Messages with offsets in [first, end) that were delivered together.
 
     count: number of this delivery; acknowledgements refer to it.
@@ -241,7 +241,7 @@ class Run(Range):
 class Letter(Start):
     """A message that becomes a dead letter.
 
-    count: see `Run`.
+    count: see `DeliveredRun`.
     """
 
     count: Number
@@ -250,7 +250,7 @@ class Letter(Start):
 class DeadLetter(Letter):
     """A message that this consumer moves to the dead letters.
 
-    deliveries: see `Run`.
+    deliveries: see `DeliveredRun`.
     error, trace: why its last attempt has failed, as far as that is known.
     """
 
@@ -278,7 +278,7 @@ class Polled(Message):
     """
 
     reading: tuple[Number, ...]
-    runs: tuple[Run, ...]
+    runs: tuple[DeliveredRun, ...]
     dead_letters: tuple[DeadLetter, ...]
     delivery_epoch: Text
     rules: Rules
@@ -407,12 +407,12 @@ HEARD: Final = "cancelled"
 class Mark(Message):
     """The outcome of the messages with offsets in [first, end).
 
-    count: see `Run`.
+    count: see `DeliveredRun`.
     reason: why they are parked, or have failed.
     trace: the traceback of that.
     is_final: they get no further try.
     error_class: the path of the exception's class.
-    key, digest: the hash and the digest of their key; see `Run.lacks_keys`.
+    key, digest: the hash and the digest of their key; see `DeliveredRun.lacks_keys`.
     """
 
     kind: Annotated[str, Meta(pattern=r"\A(ack|nack|release|extend|park)\Z")]

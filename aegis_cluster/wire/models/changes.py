@@ -36,13 +36,13 @@ def narrowings(reader: Any, writer: Any) -> list[str]:
     problems: list[str] = []
     if isinstance(reader, dict) and isinstance(writer, dict) and MODEL_KEY in reader:
         try:
-            problems += _Comparison(reader, writer).of(reader, writer, "#")
+            problems += _ModelComparison(reader, writer).of(reader, writer, "#")
         except (LookupError, TypeError, AttributeError, RecursionError):
             problems.append(f"A schema with {MODEL_KEY!r} cannot be compared with this one.")
     return problems
 
 
-class _Comparison:
+class _ModelComparison:
     def __init__(self, reader: Schema, writer: Schema) -> None:
         self._roots = reader, writer
         self._is_annotated = MODEL_KEY in writer

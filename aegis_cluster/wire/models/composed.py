@@ -105,10 +105,10 @@ def reader_of(kind: Any, *, takes_nan: bool = False) -> Reader:
 
     takes_nan: a float may be the text "nan", "inf" or "-inf".
     """
-    return _Readers(takes_nan).of(kind)
+    return _ReaderBuilder(takes_nan).of(kind)
 
 
-class _Readers:
+class _ReaderBuilder:
     def __init__(self, takes_nan: bool) -> None:
         self._takes_nan = takes_nan
         self._named: dict[Any, Reader] = {}

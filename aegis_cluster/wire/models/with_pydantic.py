@@ -87,12 +87,12 @@ def schema_of(kind: Any) -> dict[str, Any]:
             return {"type": "string", "format": "decimal"}
 
         def generate_inner(self, schema: Any) -> dict[str, Any]:
-            made = super().generate_inner(schema)
-            if made.get("type") == "string" and (limits := _limits(schema)):
-                made[LIMITS_KEY] = made.get(LIMITS_KEY, {}) | limits
+            generated = super().generate_inner(schema)
+            if generated.get("type") == "string" and (limits := _limits(schema)):
+                generated[LIMITS_KEY] = generated.get(LIMITS_KEY, {}) | limits
             if (keys := schema.get("keys_schema", {}).get("type")) in KEY_TYPES:
-                made[LIMITS_KEY] = {"keys": keys}
-            return made
+                generated[LIMITS_KEY] = {"keys": keys}
+            return generated
 
     schema: dict[str, Any] = _adapter(kind).json_schema(
         mode="serialization", schema_generator=WithLimits
@@ -152,7 +152,10 @@ def _has_two_names(node: dict[str, Any]) -> bool:
 def _is_choice(node: dict[str, Any]) -> bool:
     """Whether it is a union of several models without a discriminator."""
     choices = node["choices"] if node.get("type") == "union" else ()
-    return sum(any(part.get("type") in _WITH_FIELDS for part in _nodes(own)) for own in choices) > 1
+    return (
+        sum(any(part.get("type") in _WITH_FIELDS for part in _nodes(choice)) for choice in choices)
+        > 1
+    )
 
 
 def _mismatch(error: Any) -> Mismatch:
@@ -187,7 +190,7 @@ def _as_read(value: Any, kind: Any) -> Any:
 def _moved(value: dict[str, Any], kind: Any) -> dict[str, Any]:
     fields = declared_fields(kind)
     paths = paths_read(kind)
-    read = {path[0] for own in paths.values() for path in own}
+    read = {path[0] for field_paths in paths.values() for path in field_paths}
     is_input = any(key in read and key not in fields for key in value)  # not written by this class
     moving = [key for key in value if key in fields and not (is_input and key in read)]
     moved = {key: item for key, item in value.items() if key not in moving}
@@ -218,9 +221,9 @@ def _check_members(result: Any, value: Any, kind: Any) -> None:
     kind = _member_made(result, value, kind)
     if is_root_model(kind) and isinstance(result, kind):
         return _check_members(result.root, value, declared_fields(kind)["root"].kind)
-    for place, made in _made_at(result, value, kind):
+    for place, instance in _made_at(result, value, kind):
         try:
-            _check_members(made, value[place], kind_at(kind, place))
+            _check_members(instance, value[place], kind_at(kind, place))
         except Mismatch as misfit:
             raise misfit.within(_step(place)) from None
 
@@ -254,7 +257,7 @@ def _fits(value: Any, member: Any) -> bool:
 def _made_at(result: Any, value: Any, kind: Any) -> Iterable[tuple[Any, Any]]:
     """The keys or indexes of a JSON value, with what was made of each."""
     if has_fields(kind):
-        made = (
+        attributes = (
             result
             if isinstance(result, dict)
             else fields_of(result)
@@ -262,7 +265,11 @@ def _made_at(result: Any, value: Any, kind: Any) -> Iterable[tuple[Any, Any]]:
             else {}
         )
         fields = declared_fields(kind).items()
-        return [(key, made[own.name]) for key, own in fields if key in value and own.name in made]
+        return [
+            (key, attributes[declared.name])
+            for key, declared in fields
+            if key in value and declared.name in attributes
+        ]
     if not isinstance(result, dict | list | tuple) or len(result) != len(value):
         return ()
     pairs = zip(places_of(value), places_of(result), strict=True)

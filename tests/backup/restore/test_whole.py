@@ -32,7 +32,7 @@ from aegis_cluster.security.tokens import new_token
 from aegis_cluster.storage.files.checked_file import unpack_body
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.machine import new_disk
-from aegis_cluster.wire.messages.quotas import Change, Direction, Entity
+from aegis_cluster.wire.messages.quotas import Direction, Entity, QuotaChange
 from aegis_cluster.wire.messages.records import DeleteRecords
 from chaos.backups.memory_archive import MemoryArchive
 from chaos.restore.run import ask, restore, start_from
@@ -133,7 +133,7 @@ class Life:
         await add_token(cluster, new_token(name, 0)[1], deadline)
         await change_rules(cluster, allow(name, "read", "topic", self.name()), [], deadline)
         await set_quotas(
-            cluster, [Change(Entity(name), self.rng.choice([*Direction]), 10**6)], deadline
+            cluster, [QuotaChange(Entity(name), self.rng.choice([*Direction]), 10**6)], deadline
         )
 
     async def live(self, archive, *, is_busy):

@@ -6,7 +6,15 @@ from types import SimpleNamespace
 
 from aegis_cluster.broker.delayed import planning
 from aegis_cluster.broker.delayed.clock import due_of
-from aegis_cluster.broker.delayed.commands import CODEC, Cancel, Entry, Keep, Note, Send, Sent
+from aegis_cluster.broker.delayed.commands import (
+    CODEC,
+    Cancel,
+    Keep,
+    Note,
+    Send,
+    Sent,
+    TimetableEntry,
+)
 from aegis_cluster.broker.delayed.timetable import CANCELLED, OPEN, SENDING, WAITING
 from aegis_cluster.storage.types import LOG_BEGIN
 from aegis_cluster.wire.batch import batch_header, encode_batch
@@ -109,7 +117,7 @@ class Model:
             due_ms, doubted_ms, least_ms = due_of(given, now)
             spread = offset if given.key is None else partition_for(given.key, 2**31)
             fields = (target, topic, due_ms, spread, OPEN if producer else WAITING, value)
-            self.entries[offset] = Entry(
+            self.entries[offset] = TimetableEntry(
                 offset, 7 * self.log.last_index, *fields, None, 0, 0, doubted_ms, least_ms
             )
             self.positions[offset], self.producers[offset] = offset, producer
@@ -143,7 +151,7 @@ class Model:
 
     def plan(self, inputs, targets):
         """targets: as the timetable has them, for the partitions of topics that are gone."""
-        plan = planning.Plan(targets, self.needed_from, [], [], [], 0, 2**63 - 1)
+        plan = planning.RoundPlan(targets, self.needed_from, [], [], [], 0, 2**63 - 1)
         old = self.having(WAITING, SENDING, CANCELLED)
         old = [e for e in old if self.positions[e.id] < inputs.horizon]
         old.sort(key=lambda e: self.positions[e.id])

@@ -81,8 +81,8 @@ class Leader:
         self.seen["a seal is written"] += 1
         return self.write(stamp)
 
-    def on_commit(self, index, then, otherwise, *, own):
-        assert not own, "a reader has changed nothing, and may ask again"
+    def on_commit(self, index, then, otherwise, *, is_proposer):
+        assert not is_proposer, "a reader has changed nothing, and may ask again"
         then.has_turn()
         self.waiters.append((index, then, otherwise))
         self.apply(self.applied)
@@ -172,13 +172,13 @@ class Leader:
         self.enter(Call("append", stamp, stamp, is_in_time=True))
 
     def append_reserved(self, reserved, stamp):
-        own = [c for c in self.calls if (c.kind, c.stamp) == ("reservation", reserved)]
+        is_proposer = [c for c in self.calls if (c.kind, c.stamp) == ("reservation", reserved)]
         self.sequencer.observe(stamp)
         self.highest = max(self.highest, stamp)
         until_ms = self.sequencer.release(reserved)
-        is_in_time = any(map(self.holds_up, own))
-        assert until_ms == own[0].until_ms if is_in_time else until_ms <= self.world.now_ms
-        self.calls = [call for call in self.calls if call not in own]
+        is_in_time = any(map(self.holds_up, is_proposer))
+        assert until_ms == is_proposer[0].until_ms if is_in_time else until_ms <= self.world.now_ms
+        self.calls = [call for call in self.calls if call not in is_proposer]
         self.enter(Call("append", stamp, stamp, until_ms, is_in_time=is_in_time))
 
     def enter(self, call):

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from aegis_cluster.broker.events.table import Decision, EventStateMachine
+from aegis_cluster.broker.events.table import AppendDecision, EventStateMachine
 from aegis_cluster.errors import StreamHeld, WrongExpectedVersion
 from aegis_cluster.ids import LogIndex, ProducerId, RecordOffset, Term
 from aegis_cluster.wire.batch import batch_header, encode_batch
@@ -34,7 +34,7 @@ class Log:
     committed: int = 0
     end: int = 0
 
-    def append(self, *appends: Append, by: ProducerId | None = None) -> Decision:
+    def append(self, *appends: Append, by: ProducerId | None = None) -> AppendDecision:
         decision = self.state_machine.decide(appends, transaction=by is not None)
         if decision.numbered:
             index, offset = LogIndex(len(self.frames) + 1), RecordOffset(self.end)

@@ -16,11 +16,11 @@ from aegis_cluster.broker.groups import decisions
 from aegis_cluster.broker.groups.commands import (
     CODEC,
     CommitOffsets,
+    OffsetToCommit,
     PendOffsets,
-    Position,
 )
-from aegis_cluster.broker.groups.decisions import Seen, Topic, Topics
-from aegis_cluster.broker.groups.table import Group, GroupTable
+from aegis_cluster.broker.groups.decisions import SeenState, SubscribedTopic, Topics
+from aegis_cluster.broker.groups.table import GroupTable, StoredGroup
 from aegis_cluster.errors import MemberFenced, MemberInUse
 from aegis_cluster.ids import LogId, ProducerId, RecordOffset, TopicPartition
 from aegis_cluster.wire.messages import groups as messages
@@ -28,19 +28,21 @@ from aegis_cluster.wire.messages.groups import Beat, numbers_by_topic, partition
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.groups.commands import Partitions
-    from aegis_cluster.broker.groups.decisions import Decision
+    from aegis_cluster.broker.groups.decisions import GroupDecision
 
 TOPICS = {"orders": 6}
 NOTHING: Partitions = frozenset()
 
 
-def beat_of(name: str, seen: Seen, *, session: str = "s", topics: tuple[str, ...] = ()) -> Beat:
+def beat_of(
+    name: str, seen: SeenState, *, session: str = "s", topics: tuple[str, ...] = ()
+) -> Beat:
     about = False, topics or ("orders",), 10_000, "here"
     return Beat("g", name, session, *about, seen.version, numbers_by_topic(seen.owned))
 
 
 def commit_of(name: str, session: str, epoch: int, places: Partitions) -> messages.CommitOffsets:
-    positions = tuple(messages.Position(*place, LogId(1), 5) for place in places)
+    positions = tuple(messages.PartitionOffset(*place, LogId(1), 5) for place in places)
     return messages.CommitOffsets("g", name, session, epoch, 1, positions)
 
 
@@ -56,20 +58,21 @@ class Coordinator:
     next_log: int = 100
 
     @property
-    def group(self) -> Group:
+    def group(self) -> StoredGroup:
         return self.table.group("g")
 
     @property
     def known(self) -> Topics:
         """The topics in this node's metadata."""
         known = {
-            name: Topic(LogId(self.logs.get(name, 1)), count) for name, count in self.topics.items()
+            name: SubscribedTopic(LogId(self.logs.get(name, 1)), count)
+            for name, count in self.topics.items()
         }
         return Topics(known, LogId(self.next_log))
 
     def hear(self, beat: Beat) -> tuple[int, Partitions]:
         """Answers a heartbeat with the member's version and its assigned partitions."""
-        seen = {beat.member: Seen(beat.version, partitions_from(beat.owned))}
+        seen = {beat.member: SeenState(beat.version, partitions_from(beat.owned))}
         decision = decisions.beat(
             self.group, beat, self.known, lambda member: member.name in self.alive, seen
         )
@@ -80,7 +83,7 @@ class Coordinator:
     def drop(self, name: str) -> None:
         self.carry_out(decisions.leave(self.group, [name], self.known, {}))
 
-    def carry_out(self, decision: Decision) -> None:
+    def carry_out(self, decision: GroupDecision) -> None:
         for command in decision.commands:
             self.table.apply(CODEC.decode(CODEC.encode(command)), 0)
 
@@ -96,7 +99,7 @@ class Reader:
     told: Partitions = NOTHING
 
     def says(self) -> Beat:
-        return beat_of(self.name, Seen(self.version, self.owned), session=self.session)
+        return beat_of(self.name, SeenState(self.version, self.owned), session=self.session)
 
     def hears(self, version: int, places: Partitions) -> None:
         """Gives up revoked partitions at once; `takes` adds the new ones later."""
@@ -109,50 +112,50 @@ class Reader:
 
 def test_one_member_gets_everything() -> None:
     one = Coordinator()
-    assert one.hear(beat_of("a", Seen(0, NOTHING))) == (2, frozenset(_all()))
+    assert one.hear(beat_of("a", SeenState(0, NOTHING))) == (2, frozenset(_all()))
 
 
 def test_a_partition_moves_only_after_its_old_reader_has_given_it_up() -> None:
     one = Coordinator()
-    version, everything = one.hear(beat_of("a", Seen(0, NOTHING)))
-    assert one.hear(beat_of("b", Seen(0, NOTHING)))[1] == NOTHING
-    version, kept = one.hear(beat_of("a", Seen(version, everything)))
+    version, everything = one.hear(beat_of("a", SeenState(0, NOTHING)))
+    assert one.hear(beat_of("b", SeenState(0, NOTHING)))[1] == NOTHING
+    version, kept = one.hear(beat_of("a", SeenState(version, everything)))
     assert len(kept) == 3
-    seen_b = Seen(one.group.members["b"].version, NOTHING)
+    seen_b = SeenState(one.group.members["b"].version, NOTHING)
     assert one.hear(beat_of("b", seen_b))[1] == NOTHING
     # It has seen the new assignment, but still reads everything.
-    assert one.hear(beat_of("a", Seen(version, everything)))[1] == kept
+    assert one.hear(beat_of("a", SeenState(version, everything)))[1] == kept
     assert one.hear(beat_of("b", seen_b))[1] == NOTHING
-    one.hear(beat_of("a", Seen(version, kept)))
+    one.hear(beat_of("a", SeenState(version, kept)))
     assert one.hear(beat_of("b", seen_b))[1] == everything - kept
     assert one.group.is_settled or one.group.members["b"].epoch == one.group.epoch
 
 
 def test_a_late_heartbeat_from_before_an_assignment_gives_nothing_up() -> None:
     one = Coordinator()
-    old_version, everything = one.hear(beat_of("a", Seen(0, NOTHING)))
-    one.hear(beat_of("b", Seen(0, NOTHING)))
-    one.hear(beat_of("a", Seen(old_version, everything)))
+    old_version, everything = one.hear(beat_of("a", SeenState(0, NOTHING)))
+    one.hear(beat_of("b", SeenState(0, NOTHING)))
+    one.hear(beat_of("a", SeenState(old_version, everything)))
     # A heartbeat that was sent before "a" had any partition arrives late.
-    one.hear(beat_of("a", Seen(old_version - 1, NOTHING)))
-    seen_b = Seen(one.group.members["b"].version, NOTHING)
+    one.hear(beat_of("a", SeenState(old_version - 1, NOTHING)))
+    seen_b = SeenState(one.group.members["b"].version, NOTHING)
     assert one.hear(beat_of("b", seen_b))[1] == NOTHING
 
 
 def test_another_process_cannot_take_the_name_of_a_living_member() -> None:
     one = Coordinator(alive={"a"})
-    one.hear(beat_of("a", Seen(0, NOTHING)))
+    one.hear(beat_of("a", SeenState(0, NOTHING)))
     with pytest.raises(MemberInUse):
-        one.hear(beat_of("a", Seen(0, NOTHING), session="other"))
+        one.hear(beat_of("a", SeenState(0, NOTHING), session="other"))
     with pytest.raises(MemberFenced):
-        one.hear(beat_of("a", Seen(7, NOTHING), session="other"))
+        one.hear(beat_of("a", SeenState(7, NOTHING), session="other"))
 
 
 def test_a_restarted_member_takes_over_the_partitions_of_its_dead_process() -> None:
     one = Coordinator()
-    _, everything = one.hear(beat_of("a", Seen(0, NOTHING)))
+    _, everything = one.hear(beat_of("a", SeenState(0, NOTHING)))
     epoch = one.group.epoch
-    assert one.hear(beat_of("a", Seen(0, NOTHING), session="next"))[1] == everything
+    assert one.hear(beat_of("a", SeenState(0, NOTHING), session="next"))[1] == everything
     assert one.group.epoch == epoch
     with pytest.raises(MemberFenced):
         decisions.check_commit(one.group, commit_of("a", "s", epoch, everything))
@@ -160,7 +163,7 @@ def test_a_restarted_member_takes_over_the_partitions_of_its_dead_process() -> N
 
 def test_commits_are_fenced() -> None:
     one = Coordinator()
-    _, everything = one.hear(beat_of("a", Seen(0, NOTHING)))
+    _, everything = one.hear(beat_of("a", SeenState(0, NOTHING)))
     epoch = one.group.members["a"].epoch
     decisions.check_commit(one.group, commit_of("a", "s", epoch, everything))
     with pytest.raises(MemberFenced) as stale:
@@ -182,7 +185,7 @@ def test_a_late_commit_does_not_move_the_position_back() -> None:
     place = TopicPartition("orders", 0)
 
     def commit(session: str, number: int, offset: int) -> int:
-        row = Position(*place, LogId(1), RecordOffset(offset))
+        row = OffsetToCommit(*place, LogId(1), RecordOffset(offset))
         table.apply(CommitOffsets("g", session, number, (row,)), 0)
         return table.positions("g")[place].offset
 
@@ -201,7 +204,7 @@ def test_a_reset_position_outlives_an_open_transaction() -> None:
     here, there = TopicPartition("orders", 0), TopicPartition("orders", 1)
 
     def rows(offset: int, *places: TopicPartition) -> Any:
-        return tuple(Position(*place, LogId(1), RecordOffset(offset)) for place in places)
+        return tuple(OffsetToCommit(*place, LogId(1), RecordOffset(offset)) for place in places)
 
     table.apply(PendOffsets("g", "s", 1, ProducerId(7), 3, rows(10, here, there)), 0)
     table.apply(CommitOffsets("g", "", 0, rows(2, here)), 0)
@@ -217,24 +220,24 @@ def test_a_reset_position_outlives_an_open_transaction() -> None:
 
 def test_added_partitions_are_assigned_and_deleted_topics_are_revoked() -> None:
     one = Coordinator()
-    one.hear(beat_of("a", Seen(0, NOTHING)))
+    one.hear(beat_of("a", SeenState(0, NOTHING)))
     one.topics = {"orders": 8}
     one.carry_out(decisions.topics_changed(one.group, one.known, {}))
     member = one.group.members["a"]
-    assert len(one.hear(beat_of("a", Seen(member.version, member.assigned)))[1]) == 8
+    assert len(one.hear(beat_of("a", SeenState(member.version, member.assigned)))[1]) == 8
     assert one.group.is_later(TopicPartition("orders", 6))
     assert not one.group.is_later(TopicPartition("orders", 5))
     one.topics = {}
     one.carry_out(decisions.topics_changed(one.group, one.known, {}))
     member = one.group.members["a"]
-    assert one.hear(beat_of("a", Seen(member.version, member.assigned)))[1] == NOTHING
+    assert one.hear(beat_of("a", SeenState(member.version, member.assigned)))[1] == NOTHING
 
 
 def test_a_subscribed_topic_existed_before_this_node_learned_of_it() -> None:
     """Otherwise a group that starts at the latest record would start at the first one, because
     another node learned of the topic sooner."""
     one = Coordinator(topics={})
-    one.hear(beat_of("a", Seen(0, NOTHING)))
+    one.hear(beat_of("a", SeenState(0, NOTHING)))
     one.topics = {"orders": 1}
     one.carry_out(decisions.topics_changed(one.group, one.known, {}))
     assert one.group.partitions == {"orders": 1}
@@ -248,12 +251,12 @@ def test_a_node_with_old_metadata_takes_no_topic_from_members() -> None:
     """Members keep topics and partitions that the node does not know yet, and recreated topics."""
     one = Coordinator(topics={"orders": 6, "late": 2, "anew": 2}, logs={"late": 50, "anew": 60})
     names = ("orders", "late", "anew")
-    one.hear(beat_of("a", Seen(0, NOTHING), topics=names))
+    one.hear(beat_of("a", SeenState(0, NOTHING), topics=names))
     before = one.group.copy()
     one.topics, one.logs, one.next_log = {"orders": 4, "anew": 3}, {}, 40
     assert not decisions.topics_changed(one.group, one.known, {}).commands
     member = one.group.members["a"]
-    one.hear(beat_of("a", Seen(member.version, member.assigned), topics=names))
+    one.hear(beat_of("a", SeenState(member.version, member.assigned), topics=names))
     assert one.group == before
     one.next_log = 100
     one.carry_out(decisions.topics_changed(one.group, one.known, {}))
@@ -264,14 +267,14 @@ def test_a_recreated_topic_is_revoked_and_assigned_again() -> None:
     """This holds even if the partition count is the same and no other member wants them."""
     one = Coordinator(topics={"orders": 2, "other": 1})
     names = ("orders", "other")
-    version, everything = one.hear(beat_of("a", Seen(0, NOTHING), topics=names))
+    version, everything = one.hear(beat_of("a", SeenState(0, NOTHING), topics=names))
     one.logs["orders"] = 50
     one.carry_out(decisions.topics_changed(one.group, one.known, {}))
     old, other = TopicPartition("orders", 0), TopicPartition("other", 0)
-    version, kept = one.hear(beat_of("a", Seen(version, everything), topics=names))
+    version, kept = one.hear(beat_of("a", SeenState(version, everything), topics=names))
     assert kept == {other}
-    assert one.hear(beat_of("a", Seen(version, everything), topics=names)) == (version, kept)
-    assert one.hear(beat_of("a", Seen(version, kept), topics=names))[1] == everything
+    assert one.hear(beat_of("a", SeenState(version, everything), topics=names)) == (version, kept)
+    assert one.hear(beat_of("a", SeenState(version, kept), topics=names))[1] == everything
     assert one.group.has_left(old, LogId(1))
     assert not one.group.has_left(old, LogId(50))
     assert one.group.is_later(old), "a recreated topic is read from its beginning"
@@ -279,7 +282,7 @@ def test_a_recreated_topic_is_revoked_and_assigned_again() -> None:
 
 def test_a_pattern_follows_new_topics_from_their_beginning() -> None:
     one = Coordinator(topics={"orders.eu": 1})
-    one.hear(beat_of("a", Seen(0, NOTHING), topics=("orders.*",)))
+    one.hear(beat_of("a", SeenState(0, NOTHING), topics=("orders.*",)))
     one.topics = {"orders.eu": 1, "orders.us": 1, "invoices": 1}
     one.carry_out(decisions.topics_changed(one.group, one.known, {}))
     assert set(one.group.partitions) == {"orders.eu", "orders.us"}

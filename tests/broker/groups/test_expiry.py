@@ -11,7 +11,7 @@ from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.broker.groups.commands import CODEC, ChangeMembers, NoteUnused
 from aegis_cluster.broker.groups.table import GroupTable
 from aegis_cluster.testing import simulated
-from aegis_cluster.wire.messages.hosted import Change, Heading
+from aegis_cluster.wire.messages.hosted import Heading, MembersChange
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
@@ -107,5 +107,5 @@ def test_the_note_is_in_snapshots_and_members_of_kafka_take_it_away():
         loaded.add(chunk)
     assert loaded.get("g") == table.get("g")
     assert loaded.get("g").unused_ms == 7
-    loaded.apply(ChangeMembers("g", "host", Change(Heading(), (), ())), 8)
+    loaded.apply(ChangeMembers("g", "host", MembersChange(Heading(), (), ())), 8)
     assert not loaded.get("g").unused_ms

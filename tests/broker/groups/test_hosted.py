@@ -9,8 +9,8 @@ from aegis_cluster.broker.groups.commands import (
     ChangeMembers,
     CommitOffsets,
     Note,
+    OffsetToCommit,
     PendOffsets,
-    Position,
 )
 from aegis_cluster.broker.groups.table import GroupTable
 from aegis_cluster.errors import GroupNotEmpty, MemberFenced, MemberInUse
@@ -19,11 +19,11 @@ from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.groups import Beat, DeleteGroup
 from aegis_cluster.wire.messages.hosted import (
     AskMembers,
-    Change,
     CommitHosted,
     Heading,
     HostedMember,
     KeepMembers,
+    MembersChange,
     NotedPosition,
 )
 from tests.broker.groups.test_failover import TICK_MS, TIMEOUT_MS, Group, ready
@@ -43,11 +43,11 @@ def ask(group: Group, request):
     return read(request.reply(), reply.fields)
 
 
-def at_epoch(epoch: int) -> Change:
+def at_epoch(epoch: int) -> MembersChange:
     member = HostedMember(
         "m", epoch, TIMEOUT_MS, "here", False, ("t",), {"t": (0, 1)}, state=b"\xff"
     )
-    return Change(Heading(epoch, True, b"\0"), (member,))
+    return MembersChange(Heading(epoch, True, b"\0"), (member,))
 
 
 def commit(group: Group, host: str, epoch: int, offset: int, member: str = "m") -> None:
@@ -64,7 +64,7 @@ def test_only_the_last_host_commits_and_only_for_the_last_epoch(group):
     group.cluster.kill(group.coordinator)
     stored = ask(group, AskMembers("g"))
     assert (stored.host, stored.revision, stored.members) == ("a", 1, at_epoch(1).put)
-    ask(group, KeepMembers("g", "b", "a", 1, Change(stored.heading)))
+    ask(group, KeepMembers("g", "b", "a", 1, MembersChange(stored.heading)))
     for late in (None, at_epoch(2)):
         with pytest.raises(MemberFenced):
             ask(group, KeepMembers("g", "a", "a", 1, late))
@@ -104,7 +104,7 @@ def test_hosted_members_keep_ours_out_until_their_host_has_been_silent_for_a_ses
 
 def test_members_and_notes_survive_the_log_and_snapshots():
     def rows(partition: int):
-        return (Position("t", partition, 7, 5),), (Note(3, "nöte"),)
+        return (OffsetToCommit("t", partition, 7, 5),), (Note(3, "nöte"),)
 
     table = GroupTable()
     for command in (

@@ -5,7 +5,12 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aegis_cluster.broker.groups.commands import CommitOffsets, Note, Position, shared_partition
+from aegis_cluster.broker.groups.commands import (
+    CommitOffsets,
+    Note,
+    OffsetToCommit,
+    shared_partition,
+)
 from aegis_cluster.broker.groups.positions import Committed, committed, pack, unpack
 from aegis_cluster.broker.groups.table import GroupTable
 from aegis_cluster.ids import LogId, RecordOffset, TopicPartition
@@ -13,7 +18,7 @@ from aegis_cluster.ids import LogId, RecordOffset, TopicPartition
 PLACES = st.builds(TopicPartition, st.sampled_from(["orders", "refunds", "ä"]), st.integers(0, 9))
 COMMITS = st.builds(
     lambda group, session, number, place, offset: CommitOffsets(
-        group, session, number, (Position(*place, LogId(7), RecordOffset(offset)),)
+        group, session, number, (OffsetToCommit(*place, LogId(7), RecordOffset(offset)),)
     ),
     st.sampled_from(["g", "h"]),
     st.sampled_from(["", "s", "t"]),
@@ -51,7 +56,7 @@ def test_a_group_table_keeps_its_positions_over_snapshots_and_restarts(
 def test_a_snapshot_holds_the_positions_at_its_capture() -> None:
     def commit(offset: int) -> CommitOffsets:
         place = TopicPartition("orders", 0)
-        return CommitOffsets("g", "", 0, (Position(*place, LogId(7), RecordOffset(offset)),))
+        return CommitOffsets("g", "", 0, (OffsetToCommit(*place, LogId(7), RecordOffset(offset)),))
 
     table = GroupTable()
     table.apply(commit(1), 1)

@@ -112,7 +112,7 @@ class FakePartition:
         then: Callable[[], None],
         otherwise: Callable[[AegisError], None],
         *,
-        own: bool = True,
+        is_proposer: bool = True,
     ) -> None:
         if index <= self.applied:
             then()

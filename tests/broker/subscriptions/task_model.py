@@ -8,9 +8,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from aegis_cluster.broker.subscriptions.commands import CODEC, Flushed, Key, Run
+from aegis_cluster.broker.subscriptions.commands import CODEC, Flushed, Key, OffsetRun
 from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
-from aegis_cluster.broker.subscriptions.tasks.machine import Status, TaskMachine, keys_for_enqueue
+from aegis_cluster.broker.subscriptions.tasks.machine import (
+    TaskMachine,
+    TaskMoment,
+    keys_for_enqueue,
+)
 from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
 from aegis_cluster.limits import TASK_KEPT_MS_MAX, TASK_RESULT_MS_DEFAULT
 from aegis_cluster.wire.messages.tasks import NamedTask, State, key_at, key_named
@@ -93,7 +97,7 @@ class ToyCluster:
             "parked": State.FAILED,
             "settled": State.EXPIRED,
         }.get(task.stage, State.RETRYING if task.tries else State.WAITING)
-        return Status(state, task.tries, is_held=task.stage in HELD, is_replay=task.is_replay)
+        return TaskMoment(state, task.tries, is_held=task.stage in HELD, is_replay=task.is_replay)
 
     def is_past(self, position):
         return all(task.stage in ("settled", "parked") for task in self.log[: position[1] + 1])
@@ -359,7 +363,7 @@ class ToyCluster:
             return
         queued = [task for task in self.log if task.stage == "queued"]
         prefetched = [task for task in self.log if task.stage == "prefetched"]
-        runs = [Run(LOG, task.offset, task.offset + 1) for task in queued]
+        runs = [OffsetRun(LOG, task.offset, task.offset + 1) for task in queued]
         self._decide(lambda machine: machine.purge(runs, [task.position for task in prefetched]))
         for task in (*queued, *prefetched):
             task.stage = "settled" if task in queued else task.stage

@@ -18,11 +18,11 @@ from aegis_cluster.broker.subscriptions.commands import (
     Handed,
     HandOut,
     Later,
+    OffsetRun,
     Park,
     Replay,
     Reset,
     Rules,
-    Run,
     Settle,
     SettleOnCommit,
 )
@@ -98,7 +98,7 @@ def test_an_acknowledgement_with_a_current_and_an_expired_lock_is_accepted(
     marks = [*(marks if good_first else reversed(marks)), Mark("ack", LOG, 1, 2, 1, 0, "")]
     exchange = model.settle_all("a", 1, *marks)
     model.partition.commit()
-    assert exchange.answer == [[Run(LOG, 1, 2)], []]
+    assert exchange.answer == [[OffsetRun(LOG, 1, 2)], []]
 
 
 @given(st.lists(st.tuples(st.integers(0, 30), st.integers(1, 6))))
@@ -122,7 +122,9 @@ def test_ranges_are_a_set(added: list[tuple[int, int]]) -> None:
         Configure(KEY, ORDERED),
         Drop(KEY),
         HandOut(KEY, (Handed(LOG, 1, 3, (None, 4)), Handed(LOG, 5, 6))),
-        Settle(KEY, "s", 1, (Run(LOG, 1, 2),), (Later(LOG, 2, 9, 1),), (Park(LOG, 5, "why"),), ()),
+        Settle(
+            KEY, "s", 1, (OffsetRun(LOG, 1, 2),), (Later(LOG, 2, 9, 1),), (Park(LOG, 5, "why"),), ()
+        ),
         SettleOnCommit(KEY, ProducerId(5), 3, (Letter(LOG, 1, 2),)),
         Reset(KEY, "u", ((LOG, 3),)),
         Replay(KEY, 9, ((LOG, 5),)),

@@ -9,7 +9,7 @@ import pytest
 
 from aegis_cluster.broker.subscriptions import turns
 from aegis_cluster.broker.subscriptions.allowance import MARGIN_MS, Allowance
-from aegis_cluster.broker.subscriptions.commands import HandOut, Key, Rules, Run, Settle
+from aegis_cluster.broker.subscriptions.commands import HandOut, Key, OffsetRun, Rules, Settle
 from aegis_cluster.broker.subscriptions.consumers import Consumers
 from aegis_cluster.broker.subscriptions.packed_queue import PackedQueue
 from aegis_cluster.broker.subscriptions.table import Subscription
@@ -45,7 +45,7 @@ class Queue:
 
     def ack(self, offset):
         self.dispatcher.settled(1, offset)
-        self.state.apply(Settle(KEY, done=(Run(1, offset, offset + 1),)), 0)
+        self.state.apply(Settle(KEY, done=(OffsetRun(1, offset, offset + 1),)), 0)
 
     def nack(self, offset):
         later = self.dispatcher.failed(1, offset, counted=True, delay_ms=0, now_ms=0, log_ms=1)

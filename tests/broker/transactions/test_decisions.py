@@ -8,7 +8,12 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster.broker.groups.commands import CODEC as GROUP_CODEC
-from aegis_cluster.broker.groups.commands import CommitOffsets, DropGroup, PendOffsets, Position
+from aegis_cluster.broker.groups.commands import (
+    CommitOffsets,
+    DropGroup,
+    OffsetToCommit,
+    PendOffsets,
+)
 from aegis_cluster.broker.groups.table import GroupTable
 from aegis_cluster.broker.transactions import decisions
 from aegis_cluster.broker.transactions.commands import CODEC, Begin, Finish, Participant
@@ -244,7 +249,7 @@ PLACE = TopicPartition("t", 0)
 
 
 def pend(offset: int, *, epoch: int = 3, number: int = 1, log_id: str = "g") -> PendOffsets:
-    positions = (Position(*PLACE, LogId(5), RecordOffset(offset)),)
+    positions = (OffsetToCommit(*PLACE, LogId(5), RecordOffset(offset)),)
     return PendOffsets(log_id, "s", number, ProducerId(7), epoch, positions)
 
 
@@ -264,7 +269,7 @@ def table_with(*commands: PendOffsets | CommitOffsets) -> GroupTable:
 
 @pytest.mark.parametrize("committed", [True, False])
 def test_transactional_offsets_are_applied_by_their_own_marker(committed: bool) -> None:
-    before = CommitOffsets("g", "", 0, (Position(*PLACE, LogId(5), RecordOffset(2)),))
+    before = CommitOffsets("g", "", 0, (OffsetToCommit(*PLACE, LogId(5), RecordOffset(2)),))
     table = table_with(before, pend(9, number=2), pend(4, number=1))
     assert table.positions("g")[PLACE].offset == 2
     assert table.pending_partitions("g") == {PLACE}

@@ -17,7 +17,7 @@ from aegis_cluster.event import AggregateRoot, Event, SubjectKeys
 from aegis_cluster.event.codec import from_record, to_rows
 from aegis_cluster.stream import Avg, DatabaseSink, StreamProcessor, Sum
 from aegis_cluster.testing import TopologyTestDriver
-from aegis_cluster.wire.declared import Column, of_change
+from aegis_cluster.wire.declared import FeedColumn, of_change
 from aegis_cluster.wire.payload import (
     IS_JSON,
     TYPES_HEADER,
@@ -127,10 +127,10 @@ def test_a_table_keeps_unchanged_values_and_a_database_gets_no_placeholder():
 @pytest.mark.parametrize(
     ("connector", "declared", "column"),
     [
-        ("postgresql", "numeric(10,2)[]", Column("decimal", (10, 2), 1)),
-        ("postgresql", "timestamp(3) with time zone", Column("timestamptz")),
+        ("postgresql", "numeric(10,2)[]", FeedColumn("decimal", (10, 2), 1)),
+        ("postgresql", "timestamp(3) with time zone", FeedColumn("timestamptz")),
         ("postgresql", "bit(3)", None),
-        ("mysql", "int(11) unsigned", Column("integer")),
+        ("mysql", "int(11) unsigned", FeedColumn("integer")),
         ("mysql", "time(0)", None),
     ],
 )

@@ -4,9 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from aegis_cluster.broker.groups.commands import CODEC, ChangeMembers, CommitOffsets, Note, Position
+from aegis_cluster.broker.groups.commands import (
+    CODEC,
+    ChangeMembers,
+    CommitOffsets,
+    Note,
+    OffsetToCommit,
+)
 from aegis_cluster.kafka.groups.consumer import ConsumerGroup, ConsumerMember
-from aegis_cluster.wire.messages.hosted import Change, Heading
+from aegis_cluster.wire.messages.hosted import Heading, MembersChange
 from tests.kafka.groups.test_classic import member, stable
 from tests.kafka.groups.test_consumer import Process, settle
 
@@ -21,10 +27,10 @@ def commands() -> list:
     consumers = ConsumerGroup(Heading(), (), 0)
     settle(consumers, [Process("m", "static", "range")])
     changes = [
-        Change(group.heading(), tuple(map(group.row_of, group.members.values())), ("left",))
+        MembersChange(group.heading(), tuple(map(group.row_of, group.members.values())), ("left",))
         for group in (stable(member("m", "static")), consumers)
     ]
-    commit = CommitOffsets("g", "host", 1, (Position("t", 0, 7, 5),), (Note(3, "note"),))
+    commit = CommitOffsets("g", "host", 1, (OffsetToCommit("t", 0, 7, 5),), (Note(3, "note"),))
     return [*(ChangeMembers("g", "host", change) for change in changes), commit]
 
 

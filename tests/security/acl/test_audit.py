@@ -13,8 +13,8 @@ from aegis_cluster.errors import Forbidden, InvalidTopic, TopicNotFound
 from aegis_cluster.ids import AUDIT_TOPIC
 from aegis_cluster.security.acl.model import Mode
 from aegis_cluster.wire import audit_trail
-from aegis_cluster.wire.messages.audit import Entry, Event, Kind, RecordAudit
-from aegis_cluster.wire.messages.quotas import Change, Direction, Entity
+from aegis_cluster.wire.messages.audit import AuditEntry, AuditKind, Event, RecordAudit
+from aegis_cluster.wire.messages.quotas import Direction, Entity, QuotaChange
 from tests.security.acl.world import allow, everything, keyed
 
 
@@ -22,21 +22,23 @@ def test_a_flood_is_bounded_and_counted_and_leaves_room_for_acts_and_other_users
     trail, entries, per_second = audit_trail.AuditQueue(), [], Counter()
     for now_ms in range(0, 60_000, 50):
         for number in range(100 if now_ms < 5_000 else 0):
-            trail.record(Event(Kind.REFUSED, "loud", "kafka", name=f"{now_ms}.{number}"), now_ms)
-            trail.record(Event(Kind.REFUSED, "stuck", "kafka", name="\ud800" * 999), now_ms)
+            trail.record(
+                Event(AuditKind.REFUSED, "loud", "kafka", name=f"{now_ms}.{number}"), now_ms
+            )
+            trail.record(Event(AuditKind.REFUSED, "stuck", "kafka", name="\ud800" * 999), now_ms)
         if now_ms == 4_000:
-            trail.record(Event(Kind.CHANGE, "admin", "native"), now_ms)
-            trail.record(Event(Kind.REFUSED, "quiet", "http"), now_ms)
+            trail.record(Event(AuditKind.CHANGE, "admin", "native"), now_ms)
+            trail.record(Event(AuditKind.REFUSED, "quiet", "http"), now_ms)
         taken = trail.take(now_ms)
         entries += taken
-        per_second[now_ms // 1_000] += sum(entry.event.kind is Kind.REFUSED for entry in taken)
+        per_second[now_ms // 1_000] += sum(entry.event.kind is AuditKind.REFUSED for entry in taken)
     times = Counter()
     for event, count, _ in entries:
         times[event.user or event.kind] += count
     assert max(per_second.values()) == audit_trail.REFUSALS_PER_S
-    assert times["loud"] + times[Kind.LEFT_OUT] == times["stuck"] == 10_000
+    assert times["loud"] + times[AuditKind.LEFT_OUT] == times["stuck"] == 10_000
     assert (times["admin"], times["quiet"], bool(trail)) == (1, 1, False)
-    assert [entry.age_ms for entry in entries if entry.event.kind is Kind.CHANGE] == [0]
+    assert [entry.age_ms for entry in entries if entry.event.kind is AuditKind.CHANGE] == [0]
     assert sum(entry.event.user == "stuck" for entry in entries) == 2
 
 
@@ -67,7 +69,7 @@ def test_refusals_and_acts_are_recorded_also_after_the_leader_has_died():
         cluster.world.nodes[leader.node - 1].kill()
         cluster.set_mode(Mode.ENFORCE)
         cluster.run("ann", try_all)
-        quota = [Change(Entity("ann"), Direction.READ, 5)]
+        quota = [QuotaChange(Entity("ann"), Direction.READ, 5)]
         cluster.run("admin", lambda e: set_quotas(e.cluster, quota, e.deadline(None)))
         many = [
             rule for number in range(40) for rule in allow("bob", "read", "topic", f"t{number}")
@@ -90,7 +92,7 @@ def test_refusals_and_acts_are_recorded_also_after_the_leader_has_died():
 @pytest.mark.usefixtures("quiet")
 def test_nobody_forges_entries_and_a_right_on_all_topics_does_not_read_them():
     def forge(engine):
-        entry = Entry(Event(Kind.CHANGE, "bob", "kafka"), 1, 0)
+        entry = AuditEntry(Event(AuditKind.CHANGE, "bob", "kafka"), 1, 0)
         return engine.cluster.ask_any(RecordAudit([entry]), engine.deadline(None))
 
     with keyed() as cluster:

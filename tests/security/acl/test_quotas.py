@@ -15,10 +15,10 @@ from aegis_cluster.http.metrics.quotas import quota_metrics
 from aegis_cluster.stream import StreamProcessor
 from aegis_cluster.wire.messages.quotas import (
     DEFAULT,
-    Change,
     Direction,
     Entity,
     Quota,
+    QuotaChange,
     budget_of,
 )
 from tests.security.acl.world import keyed
@@ -53,7 +53,7 @@ def cluster(quiet):
 
 
 def limit(cluster, direction, rate=RATE):
-    changes = [Change(Entity("ann"), Direction(direction), rate)]
+    changes = [QuotaChange(Entity("ann"), Direction(direction), rate)]
     cluster.run("admin", lambda e: set_quotas(e.cluster, changes, e.deadline(None)))
 
 

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from aegis_cluster.broker.subscriptions.commands import AttemptFailure as LetterFailure
 from aegis_cluster.broker.subscriptions.commands import Fail
-from aegis_cluster.broker.subscriptions.commands import Failure as LetterFailure
-from aegis_cluster.broker.subscriptions.tasks.machine import NOT_DELIVERED, SETTLED, Status
+from aegis_cluster.broker.subscriptions.tasks.machine import NOT_DELIVERED, SETTLED, TaskMoment
 from aegis_cluster.wire.messages.subscriptions import NO_RESULT, TOO_LATE
 from aegis_cluster.wire.messages.tasks import State, key_at
 from aegis_cluster.wire.task_header import is_task
@@ -49,21 +49,21 @@ class Deliveries:
     def result_ttl_ms(self) -> int:
         return self.state.rules.result_ttl_ms
 
-    def status_of(self, position: Position) -> Status:
+    def status_of(self, position: Position) -> TaskMoment:
         log, offset = position
         progress = self.state.progress.get(log)
         if progress is None:
             return NOT_DELIVERED
         if offset not in progress.open:
             if offset in progress.parked:
-                return Status(State.FAILED, progress.parked[offset].count)
+                return TaskMoment(State.FAILED, progress.parked[offset].count)
             if offset in progress.spilled:
-                return Status(State.RETRYING, is_replay=progress.is_replayed(offset))
+                return TaskMoment(State.RETRYING, is_replay=progress.is_replayed(offset))
             return SETTLED if progress.is_settled(offset) else NOT_DELIVERED
         dispatcher = self.dispatcher
         lock = dispatcher.lock_of(log, offset)
         is_prefetched = lock is not None and lock.unseen
-        status = Status(
+        status = TaskMoment(
             State.RETRYING if progress.open[offset].tries > is_prefetched else State.WAITING,
             progress.deliveries(offset) - is_prefetched,
             is_held=lock is not None,

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.subscriptions.commands import Purge, Run
+    from aegis_cluster.broker.subscriptions.commands import OffsetRun, Purge
     from aegis_cluster.broker.subscriptions.tasks.claims import ClaimChanges
     from aegis_cluster.wire.messages.tasks import Position
     from aegis_cluster.wire.task_records import TaskRecord
@@ -23,7 +23,7 @@ class Effects:
 
     claims: ClaimChanges
     records: list[TaskRecord] = field(default_factory=list)
-    cancelled: list[Run] = field(default_factory=list)
+    cancelled: list[OffsetRun] = field(default_factory=list)
     purge: Purge | None = None
     dropped: list[Position] = field(default_factory=list)
     schedules: list[bytes] = field(default_factory=list)

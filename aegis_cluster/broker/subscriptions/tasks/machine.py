@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from aegis_cluster.broker.subscriptions.commands import Claim, Purge, Run
+from aegis_cluster.broker.subscriptions.commands import Claim, OffsetRun, Purge
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.broker.subscriptions.tasks.claims import ClaimChanges
 from aegis_cluster.broker.subscriptions.tasks.effects import Effects
@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 UNFINISHED: Final = frozenset({State.WAITING, State.RUNNING, State.RETRYING})
 
 
-class Status(NamedTuple):
+class TaskMoment(NamedTuple):
     """A task at one moment.
 
     worker, started_ms: of the attempt that runs.
@@ -81,8 +81,8 @@ class Status(NamedTuple):
     implied: Outcome | Placement | None = None
 
 
-NOT_DELIVERED: Final = Status(State.WAITING)
-SETTLED: Final = Status(State.EXPIRED)
+NOT_DELIVERED: Final = TaskMoment(State.WAITING)
+SETTLED: Final = TaskMoment(State.EXPIRED)
 
 
 class QueueView(Protocol):
@@ -91,7 +91,7 @@ class QueueView(Protocol):
     @property
     def result_ttl_ms(self) -> int: ...
 
-    def status_of(self, position: Position) -> Status:
+    def status_of(self, position: Position) -> TaskMoment:
         """Return the status of a message. A settled one is expired, and a parked one has failed."""
 
     def is_past(self, position: Position) -> bool:
@@ -126,12 +126,12 @@ class TaskMachine:
         self._age_of = age_of
         self._result_ttl_ms = TASK_RESULT_MS_DEFAULT if queue is None else queue.result_ttl_ms
         self._claims = ClaimChanges(table.claims)
-        self._ended: dict[str, Status] = {}
+        self._ended: dict[str, TaskMoment] = {}
         self.effects = Effects(self._claims)
 
     # ---- states
 
-    def status(self, key: str) -> Status:
+    def status(self, key: str) -> TaskMoment:
         """Return the status of a task. Whether a position has a task at all is not known here."""
         if key in self._ended:
             return self._ended[key]
@@ -153,24 +153,26 @@ class TaskMachine:
     def _records(self, key: str) -> TaskRecords:
         return self._records_of(key) or NO_RECORDS
 
-    def _status_of_name(self, key: str, records: TaskRecords) -> Status:
+    def _status_of_name(self, key: str, records: TaskRecords) -> TaskMoment:
         departure = records.departure
         if records.outcome is not None:
-            return Status(records.outcome.state, records.outcome.attempts)
+            return TaskMoment(records.outcome.state, records.outcome.attempts)
         if records.placement is not None:
-            return Status(State.PLACED)
+            return TaskMoment(State.PLACED)
         if departure is None:
-            return Status(State.UNKNOWN if records.is_empty else State.WAITING)
+            return TaskMoment(State.UNKNOWN if records.is_empty else State.WAITING)
         times = (departure.time_ms, departure.keep_ms)
         if departure.arrival is None:
-            return Status(State.CANCELLED, implied=Outcome(key, *times, State.CANCELLED))
+            return TaskMoment(State.CANCELLED, implied=Outcome(key, *times, State.CANCELLED))
         if departure.is_exact:
-            return Status(State.PLACED, implied=Placement(key, *times, key_at(*departure.arrival)))
+            return TaskMoment(
+                State.PLACED, implied=Placement(key, *times, key_at(*departure.arrival))
+            )
         is_skipped = self._queue is not None and self._queue.is_past(departure.arrival)
         is_lost = is_skipped or self._is_removed(departure.arrival)
-        return Status(State.EXPIRED if is_lost else State.WAITING)
+        return TaskMoment(State.EXPIRED if is_lost else State.WAITING)
 
-    def _status_at(self, position: Position, outcome: Outcome | None) -> Status:
+    def _status_at(self, position: Position, outcome: Outcome | None) -> TaskMoment:
         queued = self._in_queue(position)
         if self._table.is_cancelled(*position):
             return self._status_of_cancelled(position, outcome)._replace(is_held=queued.is_held)
@@ -179,21 +181,21 @@ class TaskMachine:
             if not is_lost:  # an outcome is from before a replay or a reset
                 return queued
         if outcome is not None:
-            return Status(outcome.state, outcome.attempts)
+            return TaskMoment(outcome.state, outcome.attempts)
         if queued.state in UNFINISHED and self._is_removed(position):
-            return Status(State.EXPIRED, queued.attempts)
+            return TaskMoment(State.EXPIRED, queued.attempts)
         return queued
 
-    def _status_of_cancelled(self, position: Position, outcome: Outcome | None) -> Status:
+    def _status_of_cancelled(self, position: Position, outcome: Outcome | None) -> TaskMoment:
         if outcome is not None and outcome.state in (State.CANCELLED, State.EXPIRED):
-            return Status(outcome.state, outcome.attempts)
+            return TaskMoment(outcome.state, outcome.attempts)
         purge = self._table.purge_of(*position)
         if purge is None or self._age_of(purge.time_ms) >= purge.keep_ms:
-            return Status(State.EXPIRED)
+            return TaskMoment(State.EXPIRED)
         implied = Outcome(key_at(*position), purge.time_ms, purge.keep_ms, State.CANCELLED)
-        return Status(State.CANCELLED, implied=implied)
+        return TaskMoment(State.CANCELLED, implied=implied)
 
-    def _in_queue(self, position: Position) -> Status:
+    def _in_queue(self, position: Position) -> TaskMoment:
         if self._table.finished and position[1] in self._table.inherited.get(position[0], ()):
             return SETTLED
         return NOT_DELIVERED if self._queue is None else self._queue.status_of(position)
@@ -358,7 +360,7 @@ class TaskMachine:
 
     # ---- ending early
 
-    def end(self, key: str, state: State) -> Status:
+    def end(self, key: str, state: State) -> TaskMoment:
         """Cancel a task, or let it expire, and return its status. Raises `Throttled`.
 
         A finished task stays as it is. A task that a worker has, or that was replayed, does not
@@ -380,7 +382,7 @@ class TaskMachine:
             if runs >= TASK_CANCELLED_RUNS_MAX:
                 raise Throttled(f"{self._table.topic} has too many cancelled tasks, and no queue.")
 
-    def _finish(self, key: str, status: Status, state: State, why: bytes = b"") -> Status:
+    def _finish(self, key: str, status: TaskMoment, state: State, why: bytes = b"") -> TaskMoment:
         ran = (status.attempts, status.worker, status.started_ms, why)
         outcome = Outcome(key, self.now_ms, self._result_ttl_ms, state, *ran)
         self.effects.records.append(outcome)
@@ -395,14 +397,16 @@ class TaskMachine:
             self.effects.dropped.append(position)
             if not status.is_held:
                 self._claims.remove(position)
-        self._ended[key] = Status(state, status.attempts, is_held=status.is_held, implied=outcome)
+        self._ended[key] = TaskMoment(
+            state, status.attempts, is_held=status.is_held, implied=outcome
+        )
         return self._ended[key]
 
     def _forbid(self, position: Position) -> None:
         log, offset = position
-        self.effects.cancelled.append(Run(log, offset, offset + 1))
+        self.effects.cancelled.append(OffsetRun(log, offset, offset + 1))
 
-    def purge(self, runs: Sequence[Run], prefetched: Iterable[Position]) -> int:
+    def purge(self, runs: Sequence[OffsetRun], prefetched: Iterable[Position]) -> int:
         """Cancel all tasks in these runs, which the queue settles. No worker has any of them.
 
         prefetched: further tasks to cancel, which workers have but have not begun.
@@ -417,7 +421,7 @@ class TaskMachine:
             purged.setdefault(log, Ranges()).add(first, end)
         if purged:
             spans = tuple(
-                Run(log, offsets.first or 0, offsets.end) for log, offsets in purged.items()
+                OffsetRun(log, offsets.first or 0, offsets.end) for log, offsets in purged.items()
             )
             self.effects.purge = Purge(self.now_ms, self._result_ttl_ms, spans)
         for task in self._table.claims.entry_of:
@@ -455,7 +459,7 @@ class TaskMachine:
                 outcome = Outcome(key, self.now_ms, self._result_ttl_ms, *ended)
                 self.effects.records.append(outcome)
                 self._forbid(position)
-                self._ended[key] = Status(*ended, implied=outcome)
+                self._ended[key] = TaskMoment(*ended, implied=outcome)
 
     # ---- changes that are not about single tasks
 

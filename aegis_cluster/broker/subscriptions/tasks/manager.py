@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.log_time import LogTime
     from aegis_cluster.broker.subscriptions.commands import SubscriptionCommand
     from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
-    from aegis_cluster.broker.subscriptions.tasks.machine import QueueView, Status
+    from aegis_cluster.broker.subscriptions.tasks.machine import QueueView, TaskMoment
     from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
     from aegis_cluster.errors import AegisError
     from aegis_cluster.ids import LogId, LogIndex
@@ -155,7 +155,7 @@ class TaskManager:
         self.watchers.remove_all(error)
 
 
-def view_of(key: str, status: Status, lookup: Lookup) -> TaskView:
+def view_of(key: str, status: TaskMoment, lookup: Lookup) -> TaskView:
     rows = lookup.rows_of(key)
     if status.state is State.EXPIRED:  # an outcome from before a replay would be taken for its own
         rows = tuple(

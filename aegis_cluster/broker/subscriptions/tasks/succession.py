@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.subscriptions.commands import Run, Succession
+from aegis_cluster.broker.subscriptions.commands import OffsetRun, Succession
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Key
@@ -23,12 +23,12 @@ PAGE_RUNS: Final = 10_000
 
 
 def commands_for(
-    key: Key, handler: str, queue: str, finished: Sequence[Run] = ()
+    key: Key, handler: str, queue: str, finished: Sequence[OffsetRun] = ()
 ) -> Iterator[Succession]:
     """Yield the commands that replace what a task table knows for a successor."""
     for start in range(0, max(1, len(finished)), PAGE_RUNS):
         yield Succession(key, handler, queue, tuple(finished[start : start + PAGE_RUNS]), start > 0)
 
 
-def runs_in(offsets: dict[LogId, Ranges]) -> list[Run]:
-    return [Run(log, *span) for log, spans in sorted(offsets.items()) for span in spans]
+def runs_in(offsets: dict[LogId, Ranges]) -> list[OffsetRun]:
+    return [OffsetRun(log, *span) for log, spans in sorted(offsets.items()) for span in spans]

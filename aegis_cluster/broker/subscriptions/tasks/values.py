@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.wire.messages.tasks import key_of_value
-from aegis_cluster.wire.task_records import Counter, Member, Value, ValueKind, ValueRecords
+from aegis_cluster.wire.task_records import Counter, CounterMember, Value, ValueKind, ValueRecords
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
@@ -47,8 +47,10 @@ def change(
             if of_member.member is None or of_member.member.generation != counter.generation:
                 counted = (counter.count + 1, counter.generation)
                 records.counter = new[key, Counter] = Counter(key, now_ms, keep_ms, *counted)
-                of_member.member = Member(member_key, now_ms, keep_ms + MEMBERS_LONGER_MS, *counted)
-                new[member_key, Member] = of_member.member
+                of_member.member = CounterMember(
+                    member_key, now_ms, keep_ms + MEMBERS_LONGER_MS, *counted
+                )
+                new[member_key, CounterMember] = of_member.member
             number = of_member.member.number
         elif kind == ValueKind.DELETED:
             if records.value is not None:

@@ -30,7 +30,7 @@ READY_BYTES: Final = 4 * MIB
 
 
 @dataclass(slots=True, eq=False)
-class Watcher:
+class WaitingClient:
     """A client that waits for news of tasks.
 
     until_ms: when its request is answered, or else when it is forgotten.
@@ -54,17 +54,17 @@ class Watchers:
 
     def __init__(self, answer: Callable[[Exchange, Watched], None]) -> None:
         self._answer = answer
-        self._watchers: dict[str, Watcher] = {}
-        self.by_key: dict[str, list[Watcher]] = {}
-        self._notified: dict[Watcher, None] = {}
+        self._watchers: dict[str, WaitingClient] = {}
+        self.by_key: dict[str, list[WaitingClient]] = {}
+        self._notified: dict[WaitingClient, None] = {}
 
     def __bool__(self) -> bool:
         return bool(self._watchers)
 
-    def take(self, exchange: Exchange, request: WatchTasks, now_ms: int) -> Watcher | None:
+    def take(self, exchange: Exchange, request: WatchTasks, now_ms: int) -> WaitingClient | None:
         """Keep a request. Returns None if its watcher has to begin again. Raises `Throttled`."""
         watcher = self._watchers.get(request.watcher)
-        watcher = watcher or Watcher(request.watcher, exchange.client.key)
+        watcher = watcher or WaitingClient(request.watcher, exchange.client.key)
         if request.number != watcher.number + 1:
             self.remove(watcher, None)
             exchange.reply(Watched((), is_lost=True))
@@ -128,7 +128,7 @@ class Watchers:
         for watcher in list(self._watchers.values()):
             self.remove(watcher, error)
 
-    def remove(self, watcher: Watcher, error: AegisError | None) -> None:
+    def remove(self, watcher: WaitingClient, error: AegisError | None) -> None:
         if self._watchers.get(watcher.name) is watcher:
             del self._watchers[watcher.name]
         for key in list(watcher.keys):
@@ -140,14 +140,14 @@ class Watchers:
         elif exchange is not None:
             exchange.reply(Watched((), is_lost=True))
 
-    def _forget(self, watcher: Watcher, key: str) -> None:
+    def _forget(self, watcher: WaitingClient, key: str) -> None:
         if key in watcher.keys:
             del watcher.keys[key]
             self.by_key[key].remove(watcher)
             if not self.by_key[key]:
                 del self.by_key[key]
 
-    def _reply(self, watcher: Watcher, now_ms: int) -> None:
+    def _reply(self, watcher: WaitingClient, now_ms: int) -> None:
         exchange = watcher.exchange
         watcher.exchange = None
         if exchange is not None:

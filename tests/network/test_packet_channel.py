@@ -4,14 +4,14 @@ import random
 import socket
 from contextlib import suppress
 
-from aegis_cluster.network.packet_line import PacketLine
+from aegis_cluster.network.packet_channel import PacketChannel
 
 
 def test_every_packet_that_was_accepted_arrives_whole():
     chance = random.Random(1)
     near, far = socket.socketpair()
     with near, far:
-        sender, receiver = PacketLine(near), PacketLine(far)
+        sender, receiver = PacketChannel(near), PacketChannel(far)
         near.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8_192)
         accepted, arrived, was_cut = [], [], False
         for _ in range(300):

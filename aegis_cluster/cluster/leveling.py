@@ -23,7 +23,7 @@ class Shift(NamedTuple):
     target: NodeId
 
 
-def evening_path(
+def leveling_path(
     load: Counter[NodeId],
     nodes: Collection[NodeId],
     shifts_from: Callable[[NodeId], Iterable[Shift]],

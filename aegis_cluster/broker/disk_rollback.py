@@ -38,7 +38,7 @@ class DiskWentBack(Exception):
     """The node has to start again as a new member."""
 
 
-class Witness:
+class RollbackDetector:
     """The marks of one shard, in a file of the node's directory."""
 
     def __init__(self, env: Environment) -> None:

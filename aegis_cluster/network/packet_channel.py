@@ -20,7 +20,7 @@ _LENGTH: Final = struct.Struct("<I")
 _BUFFER_BYTES: Final = 2 * VIEW_ANSWER_BYTES_MAX
 
 
-class PacketLine:
+class PacketChannel:
     """One end of the pair. Its owner calls `flush` as long as it `has_unsent`."""
 
     def __init__(self, handle: socket.socket) -> None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import OutcomeUnknown, PeerViolation, Throttled, Unavailable
 from aegis_cluster.limits import VIEW_OP_BYTES_MAX, VIEW_REQUESTS_WAITING_MAX
-from aegis_cluster.network.packet_line import PacketLine
+from aegis_cluster.network.packet_channel import PacketChannel
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.protocol import Api, decode_reply, encode_request
 
@@ -29,14 +29,14 @@ ANSWER_MS_MAX: Final = 3_000
 """The longest wait for an answer, which is longer than the view's own timeout."""
 
 
-class SupervisorLine:
+class SupervisorChannel:
     """The connection to the supervisor.
 
     The shard's loop calls `drain` when the descriptor is readable, and `expire` regularly.
     """
 
     def __init__(self, line: socket.socket) -> None:
-        self._line = PacketLine(line)
+        self._line = PacketChannel(line)
         self._numbers = itertools.count(1)
         self._asked: dict[int, tuple[int, Exchange]] = {}
         """The deadline and the client of every request, by its number."""

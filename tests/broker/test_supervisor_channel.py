@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from aegis_cluster.broker.network.supervisor_line import ANSWER_MS_MAX, SupervisorLine
+from aegis_cluster.broker.network.supervisor_channel import ANSWER_MS_MAX, SupervisorChannel
 from aegis_cluster.errors import (
     AegisError,
     LeaseHeld,
@@ -18,7 +18,7 @@ from aegis_cluster.errors import (
     Unavailable,
 )
 from aegis_cluster.limits import VIEW_REQUESTS_WAITING_MAX
-from aegis_cluster.network.packet_line import PacketLine
+from aegis_cluster.network.packet_channel import PacketChannel
 from aegis_cluster.wire.codes import error_to_reply
 from aegis_cluster.wire.protocol import Api, decode_request, encode_reply
 
@@ -31,9 +31,9 @@ class Line:
 
     def __init__(self) -> None:
         ours, theirs = socket.socketpair()
-        self.supervisor = PacketLine(ours)
+        self.supervisor = PacketChannel(ours)
         self._questions: list[bytes] = []
-        self.shard = SupervisorLine(theirs)
+        self.shard = SupervisorChannel(theirs)
         self.answers: list[list[Any] | AegisError] = []
 
     def ask(self, *fields: Any, now_ms: int = 0, wait_ms: int = 1_000) -> None:

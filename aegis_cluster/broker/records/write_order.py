@@ -14,15 +14,15 @@ from aegis_cluster.errors import NotReady
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.records import Line
+    from aegis_cluster.wire.messages.records import WriteSequence
 
 KEPT_MS: Final = 10_000
-"""The least time for which an append is remembered, unless there are more than `LINES_MAX`. After
+"""The least time for which an append is remembered, unless there are more than `WRITES_MAX`. After
 it, the batch behind it is refused, and its client repeats it."""
-LINES_MAX: Final = 20_000
+WRITES_MAX: Final = 20_000
 
 
-class Lines:
+class WriteOrder:
     """The last write that was appended, with its term, by link, connection and log."""
 
     def __init__(self) -> None:
@@ -33,7 +33,7 @@ class Lines:
         return self._recent.get(key) or self._older.get(key)
 
     def note(self, key: tuple[bytes, int, LogId], write: int, term: int) -> None:
-        if len(self._recent) >= LINES_MAX:
+        if len(self._recent) >= WRITES_MAX:
             self.age()
         self._recent[key] = write, term
 
@@ -43,25 +43,25 @@ class Lines:
         self._recent = {}
 
 
-class Place:
-    """The place of one request in its line.
+class OrderedWrite:
+    """The place of one request among the writes of its connection.
 
     origin: the link on which it has come.
     """
 
-    def __init__(self, lines: Lines, origin: bytes, line: Line) -> None:
-        self._lines = lines
+    def __init__(self, order: WriteOrder, origin: bytes, sequence: WriteSequence) -> None:
+        self._order = order
         self._origin = origin
-        self._line = line
+        self._sequence = sequence
 
     def check(self, slot: int, partition: Partition) -> None:
         """Raise `NotReady` unless the batch ahead of this one was appended."""
-        ahead = self._line.ahead[slot]
-        if ahead and self._lines.last(self._key(partition)) != (ahead, partition.replica.term):
+        ahead = self._sequence.ahead[slot]
+        if ahead and self._order.last(self._key(partition)) != (ahead, partition.replica.term):
             raise NotReady("An earlier batch of this connection is missing.")
 
     def appended(self, partition: Partition) -> None:
-        self._lines.note(self._key(partition), self._line.write, partition.replica.term)
+        self._order.note(self._key(partition), self._sequence.write, partition.replica.term)
 
     def _key(self, partition: Partition) -> tuple[bytes, int, LogId]:
-        return self._origin, self._line.connection, partition.log_id
+        return self._origin, self._sequence.connection, partition.log_id
