@@ -15,12 +15,12 @@ from aegis_cluster.broker.events import reads
 from aegis_cluster.event import Event, EventStore, Projection, ProjectionRunner
 from aegis_cluster.testing.load.workload import Workload
 from aegis_cluster.testing.plan import CLOCK_FAULTS, draw_plan
-from aegis_cluster.testing.report import Report
 from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.scheduler import SECOND
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.testing.report import Report
 
 TOPIC: Final = "causes"
 STREAMS: Final = (*(f"busy-{number}" for number in range(10)), "rare-a", "rare-b")

@@ -19,7 +19,6 @@ from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import GROUPS_TOPIC, METADATA_LOG, SCHEMAS_TOPIC
 from aegis_cluster.testing.plan import Plan
-from aegis_cluster.testing.report import Report
 from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.node import bootstrap_of
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
@@ -30,6 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from aegis_cluster.ids import LogId
+    from aegis_cluster.testing.report import Report
     from aegis_cluster.testing.simulator.node import SimulatedNode
 
     Work = Callable[[StreamingEngine], Awaitable[Any]]

@@ -20,7 +20,6 @@ from aegis_cluster.client.message import from_ms, now_ms
 from aegis_cluster.errors import AegisError, OutcomeUnknown
 from aegis_cluster.testing.load.workload import Workload
 from aegis_cluster.testing.plan import add_wrong_clocks, draw_plan
-from aegis_cluster.testing.report import Report
 from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 
@@ -29,6 +28,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster import Receipt, StreamingEngine
     from aegis_cluster.testing.plan import Plan
+    from aegis_cluster.testing.report import Report
 
 TOPIC: Final = "reminders"
 DELAYS_S: Final = (0, 0.05, 0.3, 1, 2.5, 5)

@@ -10,13 +10,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.testing.plan import Plan, add_transactions, add_wrong_clocks, draw_plan
-from aegis_cluster.testing.report import Report
 from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.network import NetworkFaults
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+    from aegis_cluster.testing.report import Report
 
 PAUSE_KILL: Final = {"pause_kill": 1}
 """One node is paused; then another one loses its power, and only the paused one is left with it."""

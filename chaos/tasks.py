@@ -20,13 +20,13 @@ from aegis_cluster.basics.quantities import Rate
 from aegis_cluster.broker.subscriptions.tasks import store, table
 from aegis_cluster.errors import AegisError, OutcomeUnknown, Refused
 from aegis_cluster.testing.load.workload import Workload
-from aegis_cluster.testing.report import Report
 from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from chaos.later import LATE_US, patiently, plan_for
 
 if TYPE_CHECKING:
     from aegis_cluster import LeasedMessage, StreamingEngine, Task, TaskStatus
+    from aegis_cluster.testing.report import Report
 
 TOPIC: Final = "tasks"
 QUEUE: Final = "workers"

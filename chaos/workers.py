@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.errors import OutcomeUnknown, Refused
 from aegis_cluster.event import Event, EventStore, Outgoing
 from aegis_cluster.testing.load.workload import Workload
-from aegis_cluster.testing.report import Report
 from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.network import NetworkFaults
 from chaos.later import LATE_US, patiently, plan_for
 
 if TYPE_CHECKING:
     from aegis_cluster import LeasedMessage, StreamingEngine
+    from aegis_cluster.testing.report import Report
 
 TRIES: Final = 4
 KINDS_OF_JOBS: Final = ("quick", "slow", "fails twice", "fails", "hangs")

@@ -1,4 +1,4 @@
-"""Reads a backup, in pieces of a few megabytes.
+"""Reads a backup, in chunks of a few megabytes.
 
 The rule it protects: every byte is checked before it is given out, and a damaged backup is never
 passed over for an earlier one unless the caller names that.

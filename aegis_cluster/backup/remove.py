@@ -143,7 +143,7 @@ async def _delete_files(
         if presence.is_announced:
             if presence.has_lapsed:
                 raise _Outdated
-        # A backup cannot see this removal, and may begin as soon as there is room.
+        # A backup cannot see this removal, and may begin as soon as there is space.
         elif presence.others(CREATING) or not {*backup_names(archive)} <= {*plan.kept}:
             raise _Outdated
 

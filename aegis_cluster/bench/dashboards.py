@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.concurrency.tasks import meanwhile, together
 from aegis_cluster.bench.figures import HEALTH_MS, PAGE_S, Sample, WrongCount
-from aegis_cluster.node.local_cluster.node_files import ClusterOptions
+from aegis_cluster.node.local_cluster.node_files import Wanted
 
 if TYPE_CHECKING:
     from aegis_cluster.bench.stage import Stage
@@ -32,9 +32,7 @@ _BATCH: Final = [bytes(100)] * 1_000
 async def dashboards(stage: Stage, seconds: float) -> Sample:
     """One of the dashboards also has the tail of the topic that is written."""
     port = stage.nodes[0].config.base_port + 60
-    await asyncio.to_thread(
-        stage.cluster.up, ClusterOptions(http=True, http_port=port, http_ui=True)
-    )
+    await asyncio.to_thread(stage.cluster.up, Wanted(http=True, http_port=port, http_ui=True))
     waits: list[float] = []
 
     async def probe() -> None:

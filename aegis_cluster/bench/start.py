@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.bench.figures import FSYNC, Sample, WrongCount
 from aegis_cluster.bench.stage import key_for, running_stage
-from aegis_cluster.node.local_cluster.node_files import ClusterOptions
+from aegis_cluster.node.local_cluster.node_files import Wanted
 
 if TYPE_CHECKING:
     from aegis_cluster.bench.stage import Stage
@@ -54,7 +54,7 @@ async def _write(node: Stage, messages: int) -> None:
 async def _start_s(node: Stage, messages: int, *, is_killed: bool = False) -> float:
     if is_killed:
         await asyncio.to_thread(node.cluster.kill, node.nodes[0].name)
-        await asyncio.to_thread(node.cluster.up, ClusterOptions())
+        await asyncio.to_thread(node.cluster.up, Wanted())
     else:
         await node.restart()
     offsets = await node.engine.offsets(TOPIC, timeout=WAIT_S)

@@ -83,7 +83,7 @@ class DeclaredRoute(Route):
 
     async def _respond(self, request: Request) -> Response:
         method = "GET" if request.method == "HEAD" else request.method
-        entrance: HttpListener = request.app.state.entrance
+        entrance: Entrance = request.app.state.entrance
         await entrance.admit(request, f"{method} {self.path}", self.needs[method])
         return await self.handlers[method](request)
 
@@ -144,7 +144,7 @@ class Gate:
 
     async def load_acls(self, seconds: float) -> None:
         """Learn the newest changes, unless the node is slow. Raises `Unavailable` if no node has
-        told the rules at all."""
+        given the rules at all."""
         if self.acls.is_known:
             await asyncio.wait([self._tasks.once("refresh", self._refresh)], timeout=NEWEST_S)
         await self.acls.ready(self.session.cluster.deadline_in(seconds))
@@ -164,7 +164,7 @@ class Gate:
         await self.logins.close()
 
 
-class HttpListener(NamedTuple):
+class Entrance(NamedTuple):
     """One address of a gateway.
 
     has_users: the node has `http_users`; without that, logins are passed over.

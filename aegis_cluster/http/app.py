@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from aegis_cluster.client.session import Session
-    from aegis_cluster.http.access import HttpListener
+    from aegis_cluster.http.access import Entrance
     from aegis_cluster.http.own_node import OwnNode
     from aegis_cluster.schemas.examiner import Examiner
 
@@ -58,7 +58,7 @@ def routes(
     return [route for subject in subjects for route in subject.routes()]
 
 
-def application(table: Sequence[DeclaredRoute], entrance: HttpListener, *, host: str) -> ASGIApp:
+def application(table: Sequence[DeclaredRoute], entrance: Entrance, *, host: str) -> ASGIApp:
     """The application at one address of a gateway, which listens at this host."""
     for route in table:
         invariant(

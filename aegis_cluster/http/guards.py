@@ -38,7 +38,7 @@ REQUESTS_MAX: Final = 512
 PROBES: Final = ("/health", "/ready")
 _LIMIT: Final = "aegis.limit"
 HAS_LEFT: Final = "aegis.has_left"
-"""In a request's state: the function that tells whether its connection has ended."""
+"""In a request's state: the function that returns whether its connection has ended."""
 READING: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 OTHER_SITES: Final = ("cross-site", "same-site")
 BEHIND_A_PROXY: Final = "Behind a proxy, set `http_public_url` to the URL that browsers open."
@@ -161,8 +161,8 @@ def refused(
 
 
 def refused_data(headers: Mapping[str, str], *, has_users: bool, proxy: Proxy) -> str | None:
-    """The reason to refuse even a GET of data, which would tell a page which topics exist, and keep
-    a reader busy."""
+    """The reason to refuse even a GET of data, which would reveal to a page which topics exist, and
+    keep a reader busy."""
     is_link = headers.get("sec-fetch-dest") == "document"
     name = name_in(headers.get("host", ""))
     is_allowed = is_link or headers.get("origin") in proxy.origins

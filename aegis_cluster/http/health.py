@@ -2,9 +2,9 @@
 
 `/health` is for whoever restarts processes: it fails only if a shard of this node does not answer.
 It asks no other node. `/ready` is for whoever sends clients here, or stops the next node: it fails
-while the node starts, hears too few of the others, is not reached or not in sync, or has no room
-for messages. Both name the reasons. Equal disks fill together, and their nodes still serve readers,
-so `/ready?exclude=disk` leaves that reason out.
+while the node starts, hears too few of the others, is not reached or not in sync, or has no free
+space for messages. Both name the reasons. Equal disks fill together, and their nodes still serve
+readers, so `/ready?exclude=disk` leaves that reason out.
 """
 
 from __future__ import annotations

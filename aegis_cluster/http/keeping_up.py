@@ -14,7 +14,7 @@ from aegis_cluster.client.admin.readiness import Blame, Shortfall
 
 LASTING_S: Final = 10.0
 AGAIN_S: Final = 5.0
-"""The time between two surveys while all is well."""
+"""The time between two status snapshots while all is well."""
 
 
 class KeepingUp:
@@ -30,7 +30,7 @@ class KeepingUp:
         return now >= self._calm_until
 
     def judge(self, found: Iterable[Shortfall], now: float) -> list[Shortfall]:
-        """Return those of a new survey's shortfalls that count."""
+        """Return those of a new snapshot's shortfalls that count."""
         counted = {Blame.NODE} if self._was_ready else {Blame.NODE, Blame.UNCLEAR}
         self._since = {
             shortfall: self._since.get(shortfall, now)

@@ -19,7 +19,7 @@ from aegis_cluster.client.gateway_start import cluster_of
 from aegis_cluster.client.session import Session
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.host import system
-from aegis_cluster.http.access import Gate, HttpListener, Open
+from aegis_cluster.http.access import Entrance, Gate, Open
 from aegis_cluster.http.app import application, routes
 from aegis_cluster.http.guards import HAS_LEFT, REQUESTS_MAX
 from aegis_cluster.http.own_node import OwnNode
@@ -134,7 +134,7 @@ class HttpGateway:
 
     def configured(self, host: str, *, is_monitor: bool = False) -> uvicorn.Config:
         """The application and limits of an address at this host."""
-        entrance = HttpListener(
+        entrance = Entrance(
             self.gate, self._has_users, is_monitor, NO_PROXY if is_monitor else self._proxy
         )
         return config_of(application(self._routes, entrance, host=host))

@@ -1,8 +1,8 @@
-"""Tells clients the requests that are answered, and the features that the cluster has switched on.
+"""Advertises the requests that are answered, and the features that the cluster has switched on.
 
 The idea: the versions of requests depend on the program alone, because a client keeps them for as
 long as its connection lasts. The features follow the release at which the cluster is finalized,
-which is also their epoch, and clients use the newest that any broker has told.
+which is also their epoch, and clients use the newest that any broker has reported.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ async def api_versions(
             ]
         await gateway.brokers.ready()
         release = gateway.cluster.metadata.release
-        if gateway.cluster.metadata.nodes:  # otherwise no node has told the release yet
+        if gateway.cluster.metadata.nodes:  # otherwise no node has reported the release yet
             response.finalized_features_epoch = release
             response.finalized_features = [
                 FinalizedFeatureKey(name, level, level)

@@ -39,9 +39,9 @@ NODE_ANSWER_S: Final = 0.5
 MISSES_MAX: Final = 4
 """A node is down once it has missed so many looks in a row, or a gateway's first one."""
 REMEMBERED_S: Final = 1_200.0
-"""librdkafka is still told of a broker that is down for so long. It remembers a coordinator for 15
-minutes after its last use, and hangs if that has left the metadata (librdkafka#5511). Other clients
-are not told, because their tools fail unless every broker answers."""
+"""A broker that is down is still advertised to librdkafka for so long. It remembers a coordinator
+for 15 minutes after its last use, and hangs if that has left the metadata (librdkafka#5511). Other
+clients do not get it, because their tools fail unless every broker answers."""
 ISOLATED_S: Final = 3.0
 """Longer than the election of a controller takes."""
 STARTING_S: Final = 3.0
@@ -92,7 +92,7 @@ class Brokers:
         self._gone_since: dict[NodeId, float] = {}
         """Since when each broker is down or silent."""
         self._announced: dict[NodeId, Mapping[str, tuple[str, int]]] = {}
-        """The listeners that the cluster view has told."""
+        """The listeners that the cluster view has reported."""
         self._brokers: dict[NodeId, Broker] = {}
         self._made_from: Mapping[NodeId, NodeInfo] | None = None
         """The nodes of the metadata from which `_brokers` was made; None: it is out of date."""
@@ -102,7 +102,7 @@ class Brokers:
         return list(self._by_node().values())
 
     def reached_by(self, listener: str) -> list[tuple[NodeId, str, int]]:
-        """Return the brokers that a client of this listener is told of."""
+        """Return the brokers that are advertised to a client of this listener."""
         return [address for broker in self.all() if (address := broker.reached_by(listener))]
 
     def lately_reached_by(self, listener: str) -> list[tuple[NodeId, str, int]]:

@@ -73,7 +73,7 @@ class KafkaConnection:
         self._chunks: list[Buffer] = []
         """The received bytes that do not form a request yet."""
         self.unread = 0
-        """The bytes in these pieces."""
+        """The bytes in these chunks."""
         self._wanted = _SIZE.size
         """Nothing can be read before there are so many."""
         self._next: KafkaCall | None = None
@@ -210,7 +210,7 @@ class KafkaConnection:
 
 
 def _framed(call: KafkaCall, response: Response) -> list[Buffer]:
-    if call.correlation is None:  # such a login tells of its failure only by closing
+    if call.correlation is None:  # such a login reports its failure only by closing
         assert isinstance(response, SaslAuthenticateResponse)
         token = response.auth_bytes
         return [] if response.error_code else [_SIZE.pack(len(token)) + token]

@@ -1,7 +1,7 @@
 """The table of all requests that are answered, each with the function that answers it.
 
-Clients are told of these requests, and of Produce, which each connection answers without a task.
-Each module brings a table of its own.
+These requests are advertised to clients, and so is Produce, which each connection answers without a
+task. Each module brings a table of its own.
 """
 
 from __future__ import annotations

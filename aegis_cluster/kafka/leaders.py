@@ -4,7 +4,7 @@ The idea: only the shards with a replica know its leader, so these are asked whe
 Requests go to the own node, whose shard refuses what it does not lead. Only a stand-in (`brokers`)
 sends them to another node.
 
-The rule it protects: the leader epoch that clients are told never goes back.
+The rule it protects: the leader epoch that clients get never goes back.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.records import AskMetadata, Metadata
 
 ELECTION_S: Final = 0.3
-"""The longest wait for partitions without a leader. A client that is told of none pauses longer."""
+"""The longest wait for partitions without a leader. A client that gets none pauses longer."""
 ELECTION_PAUSES: Final = Backoff(0.005, 0.02)
 LEADERS_ANSWER_S: Final = 0.25
 """The longest wait for one shard's knowledge of leaders, for each `MANY_TOPICS`."""
@@ -273,7 +273,7 @@ class Leaders:
     def _witnesses(self, info: TopicInfo, partition: int, lead: Lead | None) -> Sequence[NodeId]:
         """Return the nodes that may know more of a partition's leader than the own one has said.
 
-        A quiet replica is not told when its leader hands over to a node that cannot reach it.
+        A quiet replica is not notified when its leader hands over to a node that cannot reach it.
         """
         unreached = self._gateway.brokers.unreached
         if lead is not None and (not unreached or lead.node in {self._gateway.node, *unreached}):

@@ -1,4 +1,4 @@
-"""Tells clients the brokers, the leaders of partitions, and the coordinators."""
+"""Answers requests for the brokers, the leaders of partitions, and the coordinators."""
 
 from __future__ import annotations
 

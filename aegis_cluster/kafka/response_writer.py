@@ -1,8 +1,8 @@
-"""Sends the pieces of responses to a client without copying them.
+"""Sends the chunks of responses to a client without copying them.
 
-The idea: asyncio joins the pieces, and copies again what the kernel does not take at once. So they
-wait here, and go to the socket directly. When that is full, the transport gets one byte, and tells
-its protocol when it has sent it.
+The idea: asyncio joins the chunks, and copies again what the kernel does not take at once. So they
+wait here, and go to the socket directly. When that is full, the transport gets one byte, and
+reports its protocol when it has sent it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """One view of everything that consumes, for the metrics, the dashboard, `explain` and `status`.
 
-`census` collects `Facts` from what the cluster knows (offsets, members, queues, schedules) and what
-consumers report (`client.reporter`). `states` summarizes each, and `causes` explains
-one. A lag is always measured from outside, so it keeps growing when a consumer is dead.
+`consumer_collector` builds an `ObservedConsumer` from what the cluster knows (offsets, members,
+queues, schedules) and what consumers report (`client.reporter`). `states` summarizes each, and
+`causes` explains one. A lag is always measured from outside, so it keeps growing when a consumer is
+dead.
 
 It must never show something unknown as zero, or as running.
 """

@@ -1,8 +1,8 @@
 """The age of the first record that a consumer has not read.
 
-The idea: a leader tells the age of any offset by its own clock, so neither a producer's timestamps
-nor this machine's clock matter. Each collection asks a limited number of times, keeps the answers,
-and estimates the rest from the ends that it has seen.
+The idea: a leader reports the age of any offset by its own clock, so neither a producer's
+timestamps nor this machine's clock matter. Each collection asks a limited number of times, keeps
+the answers, and estimates the rest from the ends that it has seen.
 """
 
 from __future__ import annotations

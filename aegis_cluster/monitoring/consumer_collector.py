@@ -1,7 +1,7 @@
-"""Finds all consumers of a cluster, with the facts about each.
+"""Finds all consumers of a cluster, with what is known about each.
 
-Every step has a short deadline, because a census matters most while a part of the cluster is down.
-Consumers that were known before and cannot be listed now stay, in the state `unknown`.
+Every step has a short deadline, because the result matters most while a part of the cluster is
+down. Consumers that were known before and cannot be listed now stay, in the state `unknown`.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class ConsumerList(NamedTuple):
 
 
 class ConsumerCollector:
-    """Takes one census after the other, and remembers what the next one needs."""
+    """Collects the consumers repeatedly, and remembers what the next round needs."""
 
     def __init__(self, session: Session, groups: GroupCollector | None = None) -> None:
         self._session = session

@@ -94,7 +94,7 @@ class GroupCollector:
     async def groups_at(
         self, snapshot: StatusSnapshot, is_wanted: Callable[[ListedGroup], bool] = lambda _: True
     ) -> Groups:
-        """Return the consumer groups, with their lags at the ends of a survey.
+        """Return the consumer groups, with their lags at the ends of a status snapshot.
 
         snapshot: of all topics.
         is_wanted: other groups are left out.

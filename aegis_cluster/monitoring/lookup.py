@@ -118,7 +118,7 @@ async def completed(
     explaining: Awaitable[Explanation], taking: Coroutine[Any, Any, ConsumerList]
 ) -> dict[str, Any]:
     """Add what the monitoring knows to the explanation of a group, a subscription or a topic. That
-    stands by itself if the census fails, or is late."""
+    stands by itself if collecting the consumers fails, or is late."""
     observed: list[ObservedConsumer] = []
     async with meanwhile(taking) as (collector,):
         explained = await explaining

@@ -1,4 +1,4 @@
-"""The facts about a consumer, and the summary that every interface shows."""
+"""The observed state of a consumer, and the summary that every interface shows."""
 
 from __future__ import annotations
 
@@ -83,7 +83,8 @@ class ObservedConsumer:
     is_paused: bool = False
 
     def seen_by(self, permits: Permits) -> ObservedConsumer | None:
-        """The facts for a user of a gateway, which has collected them with its own key."""
+        """Return the part that a user of a gateway may see. The gateway has collected it with its
+        own key."""
         if not may(Operation.DESCRIBE, self.subject, permits):
             return None
 

@@ -27,7 +27,7 @@ class _Expiry(NamedTuple):
 
 
 class LagMeter:
-    """Measures against one survey."""
+    """Measures lags against one status snapshot."""
 
     def __init__(
         self, snapshot: StatusSnapshot, ages: Ages, stillness: Stillness, deadline: float
@@ -139,7 +139,7 @@ class LagMeter:
         return ObservedConsumer(row.subject, row, behind=tuple(behind or [unknown]), reads=(topic,))
 
     def _is_beyond(self, row: Reported, offsets: Mapping[int, int]) -> bool:
-        """A position that has just moved may be newer than the survey."""
+        """A position that has just moved may be newer than the snapshot."""
         ends = enumerate(self._snapshot.bounds[row.subject.topic])
         is_beyond = any(bounds and offsets.get(n, 0) > bounds.end for n, bounds in ends)
         return is_beyond and row.still_ms > 30_000

@@ -16,7 +16,7 @@ class Still(NamedTuple):
     has_moved: bool
 
     def at_least(self, reported_s: float) -> float:
-        """Combine it with what the cluster tells, which counts only for the time before."""
+        """Combine it with what the cluster reports, which counts only for the time before."""
         return self.seconds if self.has_moved else max(self.seconds, reported_s)
 
 

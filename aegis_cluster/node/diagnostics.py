@@ -52,7 +52,7 @@ def node_diagnostics(config: NodeConfig, *, is_embedded: bool = False) -> dict[s
 
 
 def machine_diagnostics(directory: Path, warning_bytes: int | None = None) -> dict[str, Any]:
-    """Return the facts that need no node's file. The directory need not exist yet."""
+    """Return the diagnostics that need no node's file. The directory need not exist yet."""
     wall_ms = time.time_ns() // 1_000_000
     diagnostics: dict[str, Any] = {
         "wall_ms": wall_ms,

@@ -107,7 +107,7 @@ def warnings_of(config: NodeConfig) -> Iterator[str]:
 
 
 def arguments_of(config: NodeConfig, cluster_id: str = "", board: int = 0) -> GatewayArguments:
-    """Return what all gateways of a node are told."""
+    """Return the arguments that all gateways of a node get."""
     others = [control_endpoint(*peer) for peer in config.others]
     plain = GatewayArguments(
         node=config.node_id,

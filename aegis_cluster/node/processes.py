@@ -107,7 +107,7 @@ def is_alive(mark: ProcessMark) -> bool:
 def terminate(process: psutil.Process, *, at_once: bool = False) -> None:
     """Ask a process to stop. Does nothing if it has already ended.
 
-    at_once: send a second request, which tells a supervisor not to wait for leaders to hand over.
+    at_once: send a second request, which asks a supervisor not to wait for leaders to hand over.
         It is another signal, because two equal pending signals count as one.
 
     Raises `Unauthorized` for another user's process.

@@ -160,7 +160,7 @@ def open_shard(
 
 
 def listeners_of(config: NodeConfig) -> tuple[descriptions.Listener, ...]:
-    """Return the addresses that Kafka clients are told for this node."""
+    """Return the addresses that are advertised to Kafka clients for this node."""
     if config.kafka_reached_at is None:
         return ()
     advertised = {

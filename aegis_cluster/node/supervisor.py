@@ -157,7 +157,7 @@ class Supervisor:
         ).start()
 
     def terminate(self, shard: ShardId) -> None:
-        # Until the leaders have moved, the gateways tell their clients where to go.
+        # Until the leaders have moved, the gateways redirect their clients.
         end_all(self._gateways)
         if shard in self._processes:
             self._processes[shard].terminate()

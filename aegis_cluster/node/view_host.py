@@ -167,7 +167,7 @@ class ViewHost:
         return view
 
     def _follow_book(self, view: View) -> None:
-        """Tell the view what the first shard has found out about the other nodes."""
+        """Pass to the view what the first shard has found out about the other nodes."""
         config = self._config
         book = at_start(
             read_book(config.data),

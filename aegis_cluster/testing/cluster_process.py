@@ -23,7 +23,7 @@ from aegis_cluster.node.directory.run_file import running_mark
 from aegis_cluster.node.local_cluster.control import UP_SECONDS, LocalCluster
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import (
-    ClusterOptions,
+    Wanted,
     bootstrap_of,
     load_nodes,
     write_nodes,
@@ -60,9 +60,7 @@ class Nodes:
         kafka: the fields of `KafkaSettings`.
         """
         base = free_base_port(count)
-        wanted = ClusterOptions(
-            count, base_port=base, kafka=True, kafka_port=port or base + _KAFKA_PORT
-        )
+        wanted = Wanted(count, base_port=base, kafka=True, kafka_port=port or base + _KAFKA_PORT)
         write_nodes(self._directory, wanted._replace(http=http, http_port=base + _HTTP_PORT))
         settings = {
             "node.kafka_create_topics": kafka["create_topics"],
@@ -72,7 +70,7 @@ class Nodes:
         self._nodes = load_nodes(self._directory)
         for file, _ in self._nodes:
             file.write_text(with_settings(file.read_text("utf-8"), settings), "utf-8")
-        configs = [node.config for node in self._cluster.up(ClusterOptions())]
+        configs = [node.config for node in self._cluster.up(Wanted())]
         return {
             "nodes": bootstrap_of(self._nodes),
             "kafka": [str(config.kafka) for config in configs],

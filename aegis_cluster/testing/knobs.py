@@ -22,10 +22,11 @@ from aegis_cluster.broker.subscriptions import table as subscription_table
 from aegis_cluster.broker.transactions import table as transaction_table
 from aegis_cluster.cluster import controller, metadata_table
 from aegis_cluster.storage.files import runs
-from aegis_cluster.testing.plan import Plan
 
 if TYPE_CHECKING:
     from types import ModuleType
+
+    from aegis_cluster.testing.plan import Plan
 
 
 SCAVENGING_MS: Final = 200

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from aegis_cluster import versions
-from aegis_cluster.broker.machine_clock import PATIENCE_MS
+from aegis_cluster.broker.machine_clock import DOUBT_TIMEOUT_MS
 from aegis_cluster.raft.config import RaftConfig
 from aegis_cluster.storage.types import StoreLimits
 from aegis_cluster.testing.simulator.network import NetworkFaults
@@ -179,7 +179,7 @@ class Plan:
     """The names of the workloads to run, from `workloads.WORKLOADS`."""
     interrupted: float = 0.0
     """The share of helper threads' jobs that are interrupted."""
-    wall_patience_ms: int = PATIENCE_MS
+    wall_patience_ms: int = DOUBT_TIMEOUT_MS
     """The time after which a node accepts a jump of its time of day."""
     producers_known: int = 0
     """The limit for producers that a partition remembers; 0 for the product's default."""
@@ -320,7 +320,7 @@ def add_wrong_clocks(plan: Plan, rng: random.Random) -> None:
     """Add clocks that jump or start wrong, and let records expire by age."""
     plan.retention_ms = rng.choice((500, 2_000))
     plan.retention_bytes = None
-    plan.wall_patience_ms = rng.choice((200, 1_000, PATIENCE_MS))
+    plan.wall_patience_ms = rng.choice((200, 1_000, DOUBT_TIMEOUT_MS))
     for kind in CLOCK_FAULTS:
         plan.faults[kind] = rng.choice((1, 3))
 

@@ -1,6 +1,6 @@
 """Finds figures that follow the past.
 
-The idea: at every census the live data is the same, so a figure may go up and down, but must not
+The idea: at every count the live data is the same, so a figure may go up and down, but must not
 keep rising. No absolute bound is needed, and one forgotten entry for each burst is enough.
 """
 

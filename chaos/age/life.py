@@ -52,7 +52,7 @@ STORE: Final = replace(
     reserve_bytes=32 * 1024,
     open_segments=4,
 )
-"""The caches are full after a few bursts, and the reserve has room for a start."""
+"""The caches are full after a few bursts, and the reserve has space for a start."""
 
 
 class Stuck(Exception):
@@ -251,7 +251,7 @@ class Life:
         return [why for why in ends if why]
 
     def _look_at_nodes(self) -> None:
-        """Judge the ends of shards and gateways. A shard may stop when a write finds no room, but
+        """Judge the ends of shards and gateways. A shard may stop when a write finds no space, but
         has to stay up after its next start."""
         for node in self._ends:
             whys, self._ends[node] = self.has_died(node), len(node.ends)

@@ -26,7 +26,7 @@ BALLAST: Final = bytes(8 * 1024)
 WIDE: Final = 48
 """So many partitions need more than the spare descriptors if each takes a second and a third."""
 CACHED: Final = 16
-"""Room for the files that a node opens until the wide topic is created."""
+"""Capacity for the files that a node opens until the wide topic is created."""
 
 
 def power_cut(life: Life) -> None:
@@ -72,7 +72,7 @@ def node_away(life: Life) -> None:
 
 
 def full_disks(life: Life) -> None:
-    """A topic fills all disks, and is deleted hours later. That has to make room."""
+    """A topic fills all disks, and is deleted hours later. That has to free space."""
     for node in life.world.nodes:
         node.disk.capacity = node.disk.used() + 4 * node.limits.reserve_bytes
 

@@ -37,7 +37,7 @@ YOUTH: Final = 4
 KINDS: Final = ("usual", "calm", "stormy", "usual", "usual", "usual", "usual", "long")
 """What the seeds are, in turn.
 
-usual: three nodes, and each trouble once.
+usual: three nodes, and each outage once.
 calm: one node, which never frees memory by giving up a leadership, so the smallest leak shows.
 stormy: one node, and an outage before every burst, which shows what outages leave behind.
 long: three times as many censuses, which shows slower growth, and an outage without skips.
@@ -96,7 +96,7 @@ class Plan:
 
 
 def draw_plan(seed: int) -> Plan:
-    """Everybody takes part. The seed chooses the kind of the run, and when its troubles come."""
+    """Everybody takes part. The seed chooses the kind of the run, and when its faults come."""
     rng, kind = random.Random(f"old age {seed}"), KINDS[seed % len(KINDS)]
     plan = Plan(residents=RESIDENTS, visitors=VISITORS, absences=ABSENCES)
     later: list[Outage] = [*OUTAGES]

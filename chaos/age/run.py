@@ -1,8 +1,8 @@
 """Lets the months of one seed pass, and reports what the checkers have found.
 
 The idea: a run is a row of bursts, with more than a week between them. In each, residents work and
-visitors come and go, sometimes after a trouble. After each rest, all that has a retention has
-expired, so the live data is always the same, and a census counts what every process holds.
+visitors come and go, sometimes after an outage. After each rest, all that has a retention has
+expired, so the live data is always the same, and `usage` counts what every process holds.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class AgeReport(Report):
 def run_seed(
     seed: int, plan: Plan | None = None, *, notify: Callable[[str], object] = lambda _: None
 ) -> AgeReport:
-    """Run one seed to its end. Errors of the cluster are reported, not raised. tell: gets a line
+    """Run one seed to its end. Errors of the cluster are reported, not raised. notify: gets a line
     about the progress, once in a simulated month."""
     plan, report = plan or draw_plan(seed), AgeReport(seed)
     with (

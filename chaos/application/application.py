@@ -25,7 +25,7 @@ KNOWN_S, KNOWN_BEHIND_S = 1, 12
 
 
 class Application:
-    """tell: gets a line for each thing that happens."""
+    """notify: gets a line for each thing that happens."""
 
     def __init__(self, shop: Shop, features: list[Feature], notify: Callable[[str], None]) -> None:
         self.shop, self.cluster, self.features, self._notify = shop, shop.cluster, features, notify

@@ -62,7 +62,7 @@ class FormingProcess(SimulatedProcess):
 
 
 class FormingNode(SimulatedNode):
-    """on_entry, on_roll_call: are called after these steps of the founding."""
+    """on_entry, on_roll_call: are called after these steps of the bootstrap."""
 
     process_kind = FormingProcess
     programs: Programs

@@ -1,7 +1,7 @@
 """One seed: empty nodes form a cluster under faults, and then their disks go back in time.
 
 First the nodes start in any order, while several `aegis cluster init` run and die. Disks are lost,
-mostly right after a step of the founding, and nodes and commands stand still. Then, under load, a
+mostly right after a step of the bootstrap, and nodes and commands stand still. Then, under load, a
 disk gets an older copy back, also while the only other replica with the newest records is down.
 
 The rules it protects: the disks never hold two clusters, none is founded unasked, and no
@@ -20,7 +20,6 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import METADATA_VOTERS
 from aegis_cluster.node.bootstrap.initializing import initialize
 from aegis_cluster.testing.plan import Plan
-from aegis_cluster.testing.report import Report
 from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.node import bootstrap_of
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
@@ -32,12 +31,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from aegis_cluster.node.bootstrap.empty_node import ClusterEntry
+    from aegis_cluster.testing.report import Report
     from aegis_cluster.testing.simulator.node import DiskCopy, SimulatedNode
     from aegis_cluster.testing.simulator.program import Program
 
 FAULTS: Final = {"kill": 3, "power": 2, "cut_node": 1, "reset": 1, "kill_shard": 1, "wipe": 1}
 FAULTS_US: Final = 4 * SECOND
-"""How long the founding is disturbed."""
+"""How long the bootstrap is disturbed."""
 STEP_US: Final = 30 * SECOND
 SEEN_US: Final = 3 * SECOND
 """Within this time, linked nodes store that they have seen more of a disk."""
@@ -105,7 +105,7 @@ class Forming(Simulation):
     def _note(self, act: str) -> None:
         self.adversary.acts.append(f"{self.scheduler.now_us} {act}")
 
-    # ---- the founding
+    # ---- the bootstrap
 
     def _found_under_faults(self) -> None:
         rng, after = self._chance, self.scheduler.after
@@ -174,7 +174,8 @@ class Forming(Simulation):
         return {identity.cluster_id for node in self._forming if (identity := node.identity)}
 
     def _finish_bootstrap(self) -> None:
-        """Do as the manual says. A cluster that has lost most founders at once is begun anew."""
+        """Do as the manual says. A cluster that has lost most initial members at once is begun
+        anew."""
         self._pass(SECOND)
         for node in self.nodes:
             node.start()

@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from aegis_cluster.testing.simulator.node import SimulatedNode
 
 GATEWAY_SHARE: Final = 0.4
-"""The share of its troubles with which a gateway ends, too."""
+"""The share of its faults with which a gateway ends, too."""
 
 
 class GatewayWorkload(Workload):
-    """A workload whose troubles also end gateways, while their nodes continue."""
+    """A workload whose faults also end gateways, while their nodes continue."""
 
     nodes: Sequence[SimulatedNode]
     """The simulation sets them."""

@@ -54,7 +54,7 @@ class Failed(Exception):
 
 
 class Run:
-    """tell: gets a line about each round. kafka: which of `KAFKA_SETTINGS` take part."""
+    """notify: gets a line about each round. kafka: which of `KAFKA_SETTINGS` take part."""
 
     def __init__(self, nodes: Nodes, kafka: Sequence[str], notify: Callable[[str], None]) -> None:
         self.table = Table()

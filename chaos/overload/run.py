@@ -32,7 +32,7 @@ SMALL: Final = "small"
 @dataclass
 class Run:
     """Carries out a run in a new directory. share: of one core, for each shard. steady_s: the time
-    of the first phase. tell: called with the figures of each phase."""
+    of the first phase. notify: called with the figures of each phase."""
 
     directory: Path
     notify: Callable[[str], None]

@@ -22,7 +22,7 @@ from aegis_cluster.testing.verdicts.history import Outcome
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from aegis_cluster.testing.verdicts.history import RecordRead
+    from aegis_cluster.testing.verdicts.history import Read
     from aegis_cluster.testing.verdicts.transaction_history import TransactionHistory
     from chaos.processes.recording import Recorded
 
@@ -225,7 +225,7 @@ def _require_last_read(recorded: Recorded) -> None:
         raise NotKnown(f"partitions {missing or 'of unknown number'} were not read to the end")
 
 
-def _with_next(recorded: Recorded) -> Iterator[tuple[RecordRead, int]]:
+def _with_next(recorded: Recorded) -> Iterator[tuple[Read, int]]:
     """Each read, with the offset that its reader should have got."""
     following: dict[tuple[int, int], int] = {}
     for read in recorded.history.reads:

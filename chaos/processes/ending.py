@@ -31,8 +31,8 @@ _POLL_S: Final = 0.2
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """Ends the clients of a run. tell: called with a line about each step. complain: called with a
-    line about each step that failed or took too long."""
+    """Ends the clients of a run. notify: called with a line about each step. complain: called with
+    a line about each step that failed or took too long."""
 
     bootstrap: str
     clients: Sequence[ClientProcess]

@@ -42,8 +42,8 @@ WHOLE_AFTER_S: Final = 90.0
 
 @dataclass(frozen=True, slots=True)
 class Adversary:
-    """Causes faults. tell: called with a line about each action. complain: called if a repair takes
-    too long."""
+    """Causes faults. notify: called with a line about each action. complain: called if a repair
+    takes too long."""
 
     cluster: ProcessCluster
     links: Links

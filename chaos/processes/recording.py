@@ -23,23 +23,26 @@ if TYPE_CHECKING:
     from aegis_cluster.testing.verdicts.history import (
         History,
         Outcome,
-        RecordRead,
+        Read,
         Watermark,
         Write,
     )
     from aegis_cluster.testing.verdicts.transaction_history import (
         Append,
-        CommittedPosition,
-        RecordedTransaction,
+        Position,
         Round,
-        SeenRecord,
+        Seen,
+        Transaction,
         TransactionHistory,
     )
 else:  # Paths that release 0.1.0 has, too: its clients write histories with this file.
-    from aegis_cluster.testing.history import History, Outcome, Watermark, Write
+    from aegis_cluster.testing.history import History, Outcome, Read, Watermark, Write
     from aegis_cluster.testing.transactions.history import (
         Append,
+        Position,
         Round,
+        Seen,
+        Transaction,
         TransactionHistory,
     )
 
@@ -135,7 +138,7 @@ class _Reader:
         self._recorded = Recorded()
         self._open: dict[str, Write] = {}
         self._numbers: dict[str, int] = {}
-        self._transactions: dict[str, RecordedTransaction] = {}
+        self._transactions: dict[str, Transaction] = {}
 
     def read(self, notes: list[dict[str, Any]]) -> Recorded:
         for note in notes:
@@ -171,7 +174,7 @@ class _Reader:
             case {"kind": "polled"}:
                 reader = self._number(note["reader"])
                 history.reads += [
-                    RecordRead(reader, partition, offset, value.encode(), note["t"])
+                    Read(reader, partition, offset, value.encode(), note["t"])
                     for partition, offset, value in note["records"]
                 ]
             case {"kind": "handled"}:
@@ -204,7 +207,7 @@ class _Reader:
         history = self._recorded.transactions
         match note:
             case {"kind": "tx"}:
-                recorded = RecordedTransaction(
+                recorded = Transaction(
                     len(history.transactions),
                     note["name"],
                     self._number(note["client"]),
@@ -229,9 +232,7 @@ class _Reader:
             case {"kind": "seen"}:
                 reader = self._number(note["reader"])
                 history.seen += [
-                    SeenRecord(
-                        reader, TopicPartition(note["topic"], p), offset, None, value.encode()
-                    )
+                    Seen(reader, TopicPartition(note["topic"], p), offset, None, value.encode())
                     for p, offset, value in note["rows"]
                 ]
             case {"kind": "round"}:
@@ -241,9 +242,7 @@ class _Reader:
                 # The requests for positions do not wait for open transactions that may still change
                 # them.
                 history.positions += [
-                    CommittedPosition(
-                        TopicPartition(TOPIC, p), offset, note["asked"], note["t"], False
-                    )
+                    Position(TopicPartition(TOPIC, p), offset, note["asked"], note["t"], False)
                     for p, offset in note["places"]
                 ]
             case {"kind": "committed"}:

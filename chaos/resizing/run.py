@@ -38,7 +38,7 @@ WAIT: Final = ("--wait", "--timeout", "5m")
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """Carries out a run in a new directory. tell: called with a line about each step.
+    """Carries out a run in a new directory. notify: called with a line about each step.
 
     gap_max_s: the time limit for a write. sizes: those of the clusters made from the backup.
     is_short: only one node is replaced, before the backup.

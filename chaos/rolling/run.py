@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """Carries out a schedule in a new directory. tell: called with a line about each step.
+    """Carries out a schedule in a new directory. notify: called with a line about each step.
 
     gap_max_s: the time limit for a write, even during restarts. keys: all links are encrypted.
     old_client: the program of the older clients, if it is not that of the old nodes.

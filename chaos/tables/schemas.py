@@ -40,7 +40,7 @@ class Schema:
         names = "users", "orders", "banks", "accounts", "desks"
         self._rng, self._levels = rng, ["low", "high", "extreme"]
         self.layouts = dict(zip(names, rng.sample(layouts, len(names)), strict=True))
-        self._desk_key = rng.sample(["site", "id"], 2)
+        self._composite_key = rng.sample(["site", "id"], 2)
         self._migrations = 0
 
     def created(self, statements: list[str]) -> list[str]:
@@ -55,7 +55,7 @@ class Schema:
                 created.append(statement)
         return [
             *created,
-            *self._table("desks", "id int, site code, floor int", ", ".join(self._desk_key)),
+            *self._table("desks", "id int, site code, floor int", ", ".join(self._composite_key)),
             f"CREATE TABLE tickets ({_TICKETS}, PRIMARY KEY (site, id)) PARTITION BY RANGE (id)",
             f"CREATE TABLE tickets_0 PARTITION OF tickets FOR VALUES FROM (0) TO ({SPLIT})",
             "CREATE TABLE tickets_rest PARTITION OF tickets DEFAULT",
@@ -146,11 +146,11 @@ class Schema:
 
     def query(self, rng: Random, tables: Tables) -> Query:
         """Return aggregates of the tickets on each floor."""
-        on = [{"id": "desk"}.get(name, name) for name in self._desk_key]
+        on = [{"id": "desk"}.get(name, name) for name in self._composite_key]
         how: Any = rng.choice(("inner", "left"))
         rows = tables("tickets").join(
             tables("desks"),
-            lambda row, desk: row | {"floor": desk and desk["floor"]},
+            lambda row, joined: row | {"floor": joined and joined["floor"]},
             on=on,
             how=how,
         )

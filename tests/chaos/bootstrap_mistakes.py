@@ -1,4 +1,4 @@
-"""Mistakes in the founding, and in the handling of disks that go back in time."""
+"""Mistakes in the bootstrap, and in the handling of disks that go back in time."""
 
 from __future__ import annotations
 

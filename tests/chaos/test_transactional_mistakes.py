@@ -46,21 +46,21 @@ CUT_OFF: Final[dict[str, Any]] = {
 """A coordinator reaches the leaders of other logs, but not the replicas of its own. Clients with an
 open transaction freeze until the next coordinator ends it."""
 
-FOLDED_AGAIN: Final[dict[str, Any]] = {"restarts": True, "balance_bytes": 200}
+APPLIED_AGAIN: Final[dict[str, Any]] = {"restarts": True, "balance_bytes": 200}
 
 MISTAKES: Final[list[tuple[Mistake, dict[str, int], dict[str, Any]]]] = [
     (planted.offset_commits_are_not_fenced, {}, LOST_TO_ITS_GROUP),
     (planted.markers_leave_before_the_decision_is_durable, {"cut_coordinator": 1}, CUT_OFF),
     (planted.fetches_that_waited_ignore_the_last_stable_offset, {}, {}),
     (planted.sequences_are_lost_with_the_leader, {"cut_leader": 2, "reset": 2}, {}),
-    (planted.compaction_drops_markers, {}, FOLDED_AGAIN),
+    (planted.compaction_drops_markers, {}, APPLIED_AGAIN),
 ]
 
 
 def is_found(seed: int, faults: dict[str, int], load: dict[str, Any]) -> bool:
     """Whether a promise is broken. Errors do not count, since the mistake itself may raise them."""
     plan = transactional(seed, faults, **{"repeated": 0.0, "restarts": False, **load})
-    if load is FOLDED_AGAIN:
+    if load is APPLIED_AGAIN:
         # A snapshot would replace the compacted log, and release 0.3 makes one for each pass.
         plan.snapshot_frames, plan.finalized = 100_000, 2
     simulation = Simulation(seed, plan)

@@ -13,7 +13,7 @@ import pytest
 from pyarrow import parquet
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.http.access import Gate, HttpListener
+from aegis_cluster.http.access import Entrance, Gate
 from aegis_cluster.http.app import application, routes
 from aegis_cluster.http.data.engines import Engines
 from aegis_cluster.http.data.routes import DataRoutes
@@ -38,7 +38,7 @@ async def door(path):
             Engines(lambda _: engine._node.another_client()),
         )
         table = routes(engine.session, None, None) + DataRoutes(engines).routes()
-        app = application(table, HttpListener(gate, has_users=True), host="127.0.0.1")
+        app = application(table, Entrance(gate, has_users=True), host="127.0.0.1")
         async with listening(app) as address:
             yield Site(engine, address)
         await engines.close()

@@ -11,7 +11,7 @@ from aegis_cluster.node.directory.address_file import read_book, write_book
 from aegis_cluster.node.directory.identity import Identity, format_nodes, identified, load_identity
 from aegis_cluster.node.local_cluster.local_keys import write_node_key
 from aegis_cluster.node.local_cluster.node_files import (
-    ClusterOptions,
+    Wanted,
     added_node,
     ensure_nodes,
     load_nodes,
@@ -29,7 +29,7 @@ def formatted(directory, nodes):
 
 def grown(directory, **wanted):
     """Return three nodes that have run, and a fourth."""
-    nodes = ensure_nodes(directory, ClusterOptions(nodes=3, **wanted))
+    nodes = ensure_nodes(directory, Wanted(nodes=3, **wanted))
     cluster_id = formatted(directory, nodes)[0].cluster_id
     for _, config in nodes:
         write_book(RealDisk(), config.data, AddressBook(config.name, config.others, {}))
@@ -84,7 +84,7 @@ def test_an_added_node_founds_no_cluster(tmp_path):
 
 def test_a_grown_cluster_moves_to_other_ports_and_keeps_its_ids(tmp_path):
     remove(grown(tmp_path), 1)
-    write(moves_for(load_nodes(tmp_path), ClusterOptions(base_port=8000)))
+    write(moves_for(load_nodes(tmp_path), Wanted(base_port=8000)))
     configs = [node.config for node in load_nodes(tmp_path)]
     assert [(c.node_id, c.base_port) for c in configs] == [(2, 8200), (3, 8300), (4, 8400)]
     assert all(other.base_port > 8000 for config in configs for other in config.others)

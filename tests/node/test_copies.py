@@ -15,7 +15,7 @@ from aegis_cluster.node.directory.identity import cluster_id_in, format_nodes, l
 from aegis_cluster.node.directory.run_file import running_mark, write_run_file
 from aegis_cluster.node.local_cluster.discovery import cluster_here, runs_here
 from aegis_cluster.node.local_cluster.node_files import (
-    ClusterOptions,
+    Wanted,
     ensure_nodes,
     load_nodes,
     write,
@@ -43,7 +43,7 @@ def edit(file, old, new):
 
 @pytest.fixture
 def live(tmp_path):
-    nodes = ensure_nodes(tmp_path / "live", ClusterOptions(nodes=3, kafka=True, http=True))
+    nodes = ensure_nodes(tmp_path / "live", Wanted(nodes=3, kafka=True, http=True))
     format_nodes(RealDisk(), [node.config for node in nodes], str(tmp_path / "plan"))
     start(tmp_path / "live")
     return tmp_path / "live"
@@ -119,7 +119,7 @@ def reached_by_a_link(live, backup):
 
 
 def given_other_ports(live, backup):
-    write(moves_for(load_nodes(live), ClusterOptions(base_port=8000)))
+    write(moves_for(load_nodes(live), Wanted(base_port=8000)))
     return live
 
 
@@ -173,7 +173,7 @@ def test_other_ports_move_the_gateways_too_and_keep_the_comments(live, backup):
     edit(
         backup / "nodes" / "node-2.toml", "kafka =", "kafka_advertised = '127.0.0.2:9093'\nkafka ="
     )
-    write(moves_for(load_nodes(backup), ClusterOptions(base_port=8000)))
+    write(moves_for(load_nodes(backup), Wanted(base_port=8000)))
     file, config = load_nodes(backup)[1]
     assert [peer.base_port for peer in config.peers] == [8100, 8200, 8300]
     assert (config.kafka.port, config.http.port) == (8011, 8046)

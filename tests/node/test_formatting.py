@@ -1,4 +1,4 @@
-"""Nodes are formatted by their files: all founders at once, or one that joins."""
+"""Nodes are formatted by their files: all initial members at once, or one that joins."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from aegis_cluster.errors import ConfigError, NotReady
 from aegis_cluster.node.directory.formatting import format_files
-from aegis_cluster.node.local_cluster.node_files import ClusterOptions, alone_in, ensure_nodes
+from aegis_cluster.node.local_cluster.node_files import Wanted, alone_in, ensure_nodes
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def files(tmp_path: Path) -> list[Path]:
-    return [node.file for node in ensure_nodes(tmp_path, ClusterOptions(nodes=3))]
+    return [node.file for node in ensure_nodes(tmp_path, Wanted(nodes=3))]
 
 
 def test_the_founders_are_the_same_in_any_order_of_the_files(files: list[Path]) -> None:

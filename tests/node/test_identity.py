@@ -1,4 +1,4 @@
-"""The identity of data directories: founders, wiped disks that become new members, and
+"""The identity of data directories: initial members, wiped disks that become new members, and
 formatting that was interrupted."""
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def plan_in(directory: Path) -> str:
 
 
 def check_founded(identities: list[Identity]) -> None:
-    """Check that all are founders of one cluster and that each has its own incarnation."""
+    """Check that all are initial members of one cluster and that each has its own incarnation."""
     assert len({identity.cluster_id for identity in identities}) == 1
     assert len({identity.incarnation for identity in identities}) == len(identities)
     own = [(identity.node, identity.incarnation) for identity in identities]
@@ -125,7 +125,7 @@ def test_a_wiped_directory_becomes_a_new_member_and_not_a_founder(tmp_path: Path
 
 
 def test_interrupted_formatting_is_completed_by_the_next_attempt(tmp_path: Path) -> None:
-    """Whichever step fails, all nodes become founders of one cluster, never of two."""
+    """Whichever step fails, all nodes become initial members of one cluster, never of two."""
     stopped = 0
     for changes in range(100):
         directory = tmp_path / str(changes)

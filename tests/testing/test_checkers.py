@@ -7,7 +7,7 @@ from aegis_cluster.testing.verdicts.history import (
     Gone,
     History,
     Outcome,
-    RecordRead,
+    Read,
     Watermark,
     Write,
 )
@@ -22,9 +22,7 @@ def good() -> History:
         Write(1, 0, (b"d",), 50, Outcome.UNKNOWN, -1, 60),
         Write(1, 0, (b"e",), 70, Outcome.REFUSED, -1, 80),
     ]
-    history.reads = [
-        RecordRead(9, 0, offset, value, 100) for offset, value in enumerate((b"a", b"b"))
-    ]
+    history.reads = [Read(9, 0, offset, value, 100) for offset, value in enumerate((b"a", b"b"))]
     history.watermarks = [Watermark(8, 0, 3, 45, 47, linearizable=True)]
     history.final = {0: [(0, b"a"), (1, b"b"), (2, b"c"), (3, b"d")]}
     return history
@@ -61,7 +59,7 @@ def test_a_lost_write_whose_offset_was_never_known_is_reported() -> None:
 
 def test_a_write_lost_after_it_was_read_is_reported() -> None:
     history = good()
-    history.reads += [RecordRead(9, 0, 2, b"c", 110), RecordRead(9, 0, 3, b"d", 110)]
+    history.reads += [Read(9, 0, 2, b"c", 110), Read(9, 0, 3, b"d", 110)]
     history.final[0].pop()
     assert names(history) == {"lost_write"}
 
@@ -74,7 +72,7 @@ def test_a_duplicate_write_is_reported() -> None:
 
 def test_two_values_at_one_offset_are_reported() -> None:
     history = good()
-    history.reads += [RecordRead(9, 0, 2, b"d", 110)]
+    history.reads += [Read(9, 0, 2, b"d", 110)]
     assert "inconsistent_offsets" in names(history)
 
 
@@ -129,8 +127,8 @@ def test_a_batch_that_expires_while_it_is_read_is_not_torn() -> None:
 
 def test_a_poll_that_skips_or_goes_back_is_reported() -> None:
     skipped, back = good(), good()
-    skipped.reads += [RecordRead(9, 0, 3, b"d", 110)]
-    back.reads += [RecordRead(9, 0, 0, b"a", 110)]
+    skipped.reads += [Read(9, 0, 3, b"d", 110)]
+    back.reads += [Read(9, 0, 0, b"a", 110)]
     assert names(skipped) == names(back) == {"poll_skip"}
 
 
@@ -145,7 +143,7 @@ def expiring() -> History:
     history = good()
     history.expires = True
     history.gone = [Gone(9, 0, 2, 3)]
-    history.reads.append(RecordRead(9, 0, 3, b"d", 110))
+    history.reads.append(Read(9, 0, 3, b"d", 110))
     history.watermarks.append(Watermark(8, 0, 4, 105, 107, linearizable=True, start=3))
     history.starts = {0: 3}
     history.final = {0: [(3, b"d")]}

@@ -35,7 +35,7 @@ from aegis_cluster.node.in_process import FIRST_ADDRESS, NODE_NAME
 from aegis_cluster.node.local_cluster.local_keys import act_as
 from aegis_cluster.node.local_cluster.node_files import (
     NODES_DIRECTORY,
-    ClusterOptions,
+    Wanted,
     alone_in,
     new_nodes,
     write_nodes,
@@ -72,7 +72,7 @@ class Restored(NamedTuple):
 def restore_directory(
     backup: Backup,
     directory: Path,
-    wanted: ClusterOptions | None,
+    wanted: Wanted | None,
     *,
     replicas: int | None = None,
     without_keys: bool = False,
@@ -129,7 +129,7 @@ def writing(path: str) -> Iterator[None]:
         ) from error
 
 
-def _configs(folder: Path, wanted: ClusterOptions | None) -> list[NodeConfig]:
+def _configs(folder: Path, wanted: Wanted | None) -> list[NodeConfig]:
     if wanted is None:
         return [NodeConfig(NODE_NAME, FIRST_ADDRESS.base_port, folder, (FIRST_ADDRESS,))]
     nodes = new_nodes(folder, wanted)
@@ -200,9 +200,7 @@ def fill(
     return Restored(cluster_id, count, summary, resumed_bytes, security)
 
 
-def _write_node_files(
-    disk: Disk, folder: Path, wanted: ClusterOptions, security: SavedSecurity
-) -> None:
+def _write_node_files(disk: Disk, folder: Path, wanted: Wanted, security: SavedSecurity) -> None:
     write_nodes(folder, wanted)
     if wanted.secure and security.local_administrator is not None:
         act_as(folder / NODES_DIRECTORY, security.local_administrator)

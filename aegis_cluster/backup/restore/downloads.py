@@ -68,7 +68,7 @@ class Downloads:
     def reclaim(self, directory: str, runs: Sequence[BackupChunk]) -> None:
         """Turn the segments of a replica that an earlier attempt has written into chunks.
 
-        It cuts them off from the end, so it needs room for one chunk, and may be killed too.
+        It cuts them off from the end, so it needs space for one chunk, and may be killed too.
         """
         segments = _Segments(self._disk, directory)
         ends = list(accumulate(run.size for run in runs))

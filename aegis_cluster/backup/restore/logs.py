@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import LogId, Member
 
     Progress = Callable[[int, int], None]
-    """Is told how many bytes of the backup are done, and of how many."""
+    """A callback that gets how many bytes of the backup are done, and of how many."""
 
 
 class Summary(NamedTuple):

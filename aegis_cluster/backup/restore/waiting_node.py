@@ -91,7 +91,7 @@ def _locked(disk: Disk, directory: str) -> Iterator[None]:
 
 
 def _store_name(config: NodeConfig) -> None:
-    """Store the identity as a founding does, so that the order of `peers` means nothing."""
+    """Store the identity as a bootstrap does, so that the order of `peers` means nothing."""
     disk = RealDisk()
     identity = read_identity(disk, str(config.data))
     assert identity is not None, "it was just written"

@@ -29,7 +29,7 @@ from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.host import owners
 from aegis_cluster.monitoring.explain.findings import counted
 from aegis_cluster.node.directory.identity import RESTORE_NAME
-from aegis_cluster.node.local_cluster.node_files import ClusterOptions
+from aegis_cluster.node.local_cluster.node_files import Wanted
 from aegis_cluster.node_config import own_node_config
 from aegis_cluster.storage.files.disk import RealDisk
 
@@ -192,7 +192,7 @@ def _new_cluster(
         )
     else:
         directory = Path(options["into"] or Path.cwd())
-        wanted = None if is_embedded else ClusterOptions(**{key: options[key] for key in _OF_NODES})
+        wanted = None if is_embedded else Wanted(**{key: options[key] for key in _OF_NODES})
         without_keys = options["without_keys"]
         work = partial(restore_directory, backup, directory, wanted, without_keys=without_keys)
         next_step = _how_to_start(directory, options)
@@ -284,7 +284,7 @@ def _about_security(restored: Restored, *, is_embedded: bool, is_node: bool) -> 
 
 @contextmanager
 def _cached(backup: Backup, topic: str, size_bytes: int) -> Iterator[ArchiveSource]:
-    """Keep what is downloaded of a topic in the user's cache, if that has room, until the block
+    """Keep what is downloaded of a topic in the user's cache, if that has space, until the block
     has succeeded. A topic is read twice, and again by each attempt."""
     from aegis_cluster.backup.restore.downloads import Downloads
 

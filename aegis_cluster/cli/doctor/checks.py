@@ -1,4 +1,4 @@
-"""Judges the facts about a node, which `node.diagnostics` describes. Nothing is measured here."""
+"""Checks the diagnostics of a node, which `node.diagnostics` collects. Nothing is measured here."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Check(NamedTuple):
 
 
 def check_diagnostics(diagnostics: Diagnostics, replicas: int) -> Iterator[Check]:
-    """Check the facts of a node.
+    """Check the diagnostics of a node.
 
     replicas: the most that one shard has.
     """

@@ -79,7 +79,7 @@ class _Node:
             await self._judge_keys(endpoint)
 
     async def _judge_keys(self, endpoint: str) -> None:
-        with suppress(AegisError):  # the node is older, or has not told its facts either
+        with suppress(AegisError):  # the node is older, or has not reported its diagnostics either
             keys = (await self._cluster.ask(endpoint, AskKeys(None), self._deadline)).keys
             do = "Delete the file among the node's clients, unless that is meant."
             warnings = [key.warning for key in keys if key.warning]

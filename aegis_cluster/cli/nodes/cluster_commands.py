@@ -39,8 +39,8 @@ from aegis_cluster.monitoring.explain.findings import counted, listed
 from aegis_cluster.node.directory.run_file import running_mark
 from aegis_cluster.node.local_cluster.control import LocalCluster
 from aegis_cluster.node.local_cluster.node_files import (
-    ClusterOptions,
     LocalNode,
+    Wanted,
     bootstrap_of,
     load_nodes,
 )
@@ -85,7 +85,7 @@ def http_options(command: Command) -> Command:
     )(command)
 
 
-def bring_up(wanted: ClusterOptions, timeout_ms: int) -> list[LocalNode]:
+def bring_up(wanted: Wanted, timeout_ms: int) -> list[LocalNode]:
     """Start the nodes of this directory with all that is wanted."""
     if wanted.http_port is not None:
         wanted = wanted._replace(http=True)
@@ -186,7 +186,7 @@ def up(
       aegis cluster up --base-port 8000     (a second one, in another directory)
       aegis cluster up --secure --http
     """
-    wanted = ClusterOptions(nodes, shards, base_port, secure, http=http or ui, http_port=http_port)
+    wanted = Wanted(nodes, shards, base_port, secure, http=http or ui, http_port=http_port)
     running = bring_up(wanted._replace(http_ui=ui or None, source=source), timeout_ms)
     addresses = bootstrap_of(running)
     listed = [

@@ -77,7 +77,7 @@ def finish(nodes: list[LocalNode], timeout_s: float) -> None:
 
 
 def warn_of_data_left_out() -> None:
-    """Tell the user of a new, empty cluster about the applications' directories beside it."""
+    """Inform the user of a new, empty cluster about the applications' directories beside it."""
     for folder in embedded_engines(Path.cwd()):
         note(
             f"This cluster does not have the data in ./{folder.name}. To continue with that data,"

@@ -25,8 +25,8 @@ from aegis_cluster.node.directory.run_file import running_mark
 from aegis_cluster.node.local_cluster.kafka_probe import serves
 from aegis_cluster.node.local_cluster.node_files import (
     NODES_DIRECTORY,
-    ClusterOptions,
     LocalNode,
+    Wanted,
     load_nodes,
 )
 
@@ -95,9 +95,7 @@ def up(
       aegis kafka up --port 9192     (a second broker, in another directory)
     """
     ran_before = _all_run()
-    wanted = ClusterOptions(
-        nodes, kafka=True, kafka_port=port, http=http or ui, http_port=http_port
-    )
+    wanted = Wanted(nodes, kafka=True, kafka_port=port, http=http or ui, http_port=http_port)
     wanted = wanted._replace(kafka_create_topics=create_topics, kafka_partitions=partitions)
     running = bring_up(wanted._replace(http_ui=ui or None, source=source), timeout_ms)
     addresses = ",".join(map(str, _served_at(running)))

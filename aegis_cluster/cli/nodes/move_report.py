@@ -141,7 +141,7 @@ def _waits(moves: Moves) -> list[str]:
 
 
 class MoveProgressReport:
-    """Tells on standard error how far the moves are, and once what is stuck."""
+    """Reports on standard error how far the moves are, and once what is stuck."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -150,7 +150,7 @@ class MoveProgressReport:
         self._first: tuple[float, int] | None = None
         """The time at which most was left to copy, and how much."""
         self._problems: dict[str, float] = {}
-        """Since when each has lasted; infinity once it was told."""
+        """Since when each has lasted; infinity once it was reported."""
 
     def __call__(self, look: Moves | AegisError) -> None:
         now = self._clock()

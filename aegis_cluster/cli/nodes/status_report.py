@@ -75,7 +75,7 @@ def print_status(
 
 
 def _reduced(view: dict[str, Any]) -> Iterator[str]:
-    """Tell of replicas that a recovery has given up. No wait would end this, unlike `problems`."""
+    """Report replicas that a recovery has given up. No wait would end this, unlike `problems`."""
     if count := view.get("reduced_topics"):
         yield (
             f"a recovery or restore has left {counted(count, 'topic')} with fewer replicas"
@@ -85,7 +85,7 @@ def _reduced(view: dict[str, Any]) -> Iterator[str]:
 
 
 def _few_replicas(view: dict[str, Any]) -> Iterator[str]:
-    """Tell of topics that cannot survive the loss of a node, although there are enough nodes."""
+    """Report topics that cannot survive the loss of a node, although there are enough nodes."""
     names = [
         topic["name"]
         for topic in view["topics"]
@@ -99,7 +99,7 @@ def _few_replicas(view: dict[str, Any]) -> Iterator[str]:
 
 
 def _short_of_memory(view: dict[str, Any]) -> Iterator[str]:
-    """Tell of recent kills. The processes run again, so this is none of the `problems`."""
+    """Report recent kills. The processes run again, so this is none of the `problems`."""
     if names := [n["name"] for n in view["nodes"] if deaths.lacks_memory(n.get("deaths", ()))]:
         yield f"processes of {listed(names)} were killed for lack of memory"
 

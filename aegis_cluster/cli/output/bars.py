@@ -102,7 +102,7 @@ class Meter:
         overwrite(line)
 
     def hide(self) -> None:
-        """Make room for a line of output."""
+        """Clear the bars for a line of output."""
         if self._width:
             overwrite(" " * self._width)
             self._width = 0

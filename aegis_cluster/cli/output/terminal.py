@@ -23,7 +23,7 @@ from aegis_cluster.basics.text.json_log import json_line
 from aegis_cluster.basics.text.printable import visible
 
 _COLUMNS: Final = 80
-"""The width of a terminal that does not tell its own."""
+"""The width of a terminal that does not report its own."""
 _WORDS: Final = re.compile(r" *[^ ]+")
 _PHRASES: Final = re.compile(r" *(?:`[^`]*`|[^ ])+")
 """Words, of which a command in backquotes is one."""
@@ -107,7 +107,7 @@ def write_exactly(value: object, *, before: str = "", end: str = "\n") -> None:
 
 
 def write_row(cells: list[tuple[str, str | None]]) -> None:
-    """Print a line of a table, from pieces of text with their colours."""
+    """Print a line of a table, from fragments of text with their colours."""
     click.echo("".join(coloured(visible(text), colour) for text, colour in cells).rstrip(" "))
 
 

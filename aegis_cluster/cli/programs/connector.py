@@ -148,7 +148,7 @@ class ShownCapture(Service):
 
 
 class Follower(Service):
-    """Runs a mirror or a publisher, and shows its troubles in the connector's state.
+    """Runs a mirror or a publisher, and shows its errors in the connector's state.
 
     file: that of the connector.
     """

@@ -1,7 +1,7 @@
 """Reads JSON: one value per line, or a document whose values may span lines.
 
 A document is an array, whose items are the rows, or several values, often only one. It is read in
-pieces, so an array may have any length.
+chunks, so an array may have any length.
 
 The rule it protects: numbers keep their digits, and a name that an object repeats is reported.
 """

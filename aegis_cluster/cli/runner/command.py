@@ -1,7 +1,7 @@
 """Makes a long-running command of a function that returns its `Program`.
 
 A single process runs in the command itself, unless it needs a parent: to enforce time limits, to
-outlast a program that `--reload` cannot load, or to reap orphans. A child is the same command
+survive a program that `--reload` cannot load, or to reap orphans. A child is the same command
 with the option `--child-of`.
 """
 

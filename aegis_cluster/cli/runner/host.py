@@ -141,7 +141,7 @@ class ProgramHost:
         self.reporter.stop()
 
     def exit(self) -> None:
-        """Tell the parent that the work is over, and do not wait for stuck jobs."""
+        """Notify the parent that the work is over, and do not wait for stuck jobs."""
         self.reporter.exiting()
         if self.reporter.has_stuck_jobs:
             kill_with_descendants(program.pid for program in self.reporter.programs())

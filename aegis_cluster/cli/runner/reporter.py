@@ -65,7 +65,7 @@ class Reporter:
         return not all(runner.has_ended for runner in self._own_workers)
 
     def wait_for_turn(self) -> None:
-        """Tell the parent that the program is loaded, and wait until it may start."""
+        """Notify the parent that the program is loaded, and wait until it may start."""
         self.status.is_loaded = True
         self._board.write_status()
         while not self._board.read_orders().may_start:

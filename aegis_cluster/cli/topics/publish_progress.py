@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 LINES_SHOWN: Final = 5
 RATE_RECORDS_MIN: Final = 1_000
-"""With fewer records, a rate would only tell how long it took to connect."""
+"""With fewer records, a rate would only show how long it took to connect."""
 
 
 def records(count: int) -> str:

@@ -159,7 +159,7 @@ async def describe(engine: StreamingEngine, name: str) -> Output:
     Example:
       aegis topic describe flights
     """
-    # A node that has just started may not know the topic yet, so the status cannot tell whether it
+    # A node that has just started may not know the topic yet, so the status cannot show whether it
     # exists; this answer can.
     settings = (await engine.describe_topic(name)).settings
     topics = (await status_now())["topics"]

@@ -61,8 +61,8 @@ REPEATS: Final = ("Idempotency-Key", "Producer-Id", "Producer-Seq")
 
 
 class Turns:
-    """Lets one request at a time do a piece of work, so that the loop goes round between any two
-    pieces, however many requests there are. Probes are answered in those rounds."""
+    """Lets one request at a time do a step of work, so that the loop goes round between any two
+    steps, however many requests there are. Probes are answered in those rounds."""
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()

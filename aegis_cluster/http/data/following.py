@@ -1,6 +1,6 @@
 """Server-Sent Events, whose ids are checkpoints in a topic, so a reader can go on at any node.
 
-The rules it protects: a reader that resumes misses and repeats nothing, or is told so by 410. It
+The rules it protects: a reader that resumes misses and repeats nothing, or gets the status 410. It
 has its first id before its first message. It gets nothing more once its login or right has gone.
 """
 
@@ -100,7 +100,7 @@ def _event_of(problem: Problem) -> bytes:
 
 
 class ReaderLimit:
-    """Counts the readers of a gateway, which must leave room for other requests."""
+    """Counts the readers of a gateway, which must leave capacity for other requests."""
 
     def __init__(self) -> None:
         self._counts: Counter[str] = Counter()

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.types import Receive, Scope, Send
 
-    from aegis_cluster.http.access import Handler, HttpListener, Needs
+    from aegis_cluster.http.access import Entrance, Handler, Needs
     from aegis_cluster.http.data.engines import Engines
 
 RESERVE: Final = 16
@@ -116,7 +116,7 @@ class DataRoutes:
     async def _handle(self, row: Described, request: Request) -> Response:
         lists = [name for name in row.parameters if row.glossary[name][0]["type"] == "array"]
         parameters.check(request, row.parameters, lists, stores=row.stores)
-        entrance: HttpListener = request.app.state.entrance
+        entrance: Entrance = request.app.state.entrance
         caller = entrance.gate.acls.caller_on_links(visit_of(request).caller)
         reserve = _reserve(row, request)
         with ExitStack() as opened:
@@ -142,7 +142,7 @@ class _DataRoute(DeclaredRoute):
 
     async def _respond(self, request: Request) -> Response:
         try:
-            at: HttpListener = request.app.state.entrance
+            at: Entrance = request.app.state.entrance
             if why := refused_data(request.headers, has_users=at.has_users, proxy=at.proxy):
                 return answer(problem_of(Refusal(403, why)), 403)
             return await super()._respond(request)
@@ -157,7 +157,7 @@ class _DataRoute(DeclaredRoute):
 
 
 def _reserve(row: Described, request: Request) -> int:
-    """Visitors must leave room for the dashboard, and its live tails for requests that end."""
+    """Visitors must leave capacity for the dashboard, and its live tails for requests that end."""
     is_endless = row.is_followed and row.form is following.Following
     is_dashboard = row.name.startswith("ui_") or is_of_dashboard(request)
     return (RESERVE if is_endless else 2 * RESERVE) if is_dashboard else 0

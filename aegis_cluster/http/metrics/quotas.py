@@ -1,4 +1,4 @@
-"""The metrics of quotas, from the controller's ledger, which counts for all gateways."""
+"""The metrics of quotas, from the controller's usage table, which counts for all gateways."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ PLAIN: Final = frozenset(
 
 
 class Figures:
-    """Rendered once for all users, in pieces that need the same permissions."""
+    """Rendered once for all users, in sections that need the same permissions."""
 
     def __init__(self, metrics: Iterable[Metric]) -> None:
         self._metrics = [

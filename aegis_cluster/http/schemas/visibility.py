@@ -1,6 +1,6 @@
 """The part of the registry that one user may see.
 
-The rule it protects: nothing tells of a subject that the user may not see: no list, id, reference
+The rule it protects: nothing reveals a subject that the user may not see: no list, id, reference
 or reason. A schema is only shown with all its references, because a part would be another schema.
 """
 

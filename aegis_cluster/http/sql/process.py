@@ -94,7 +94,7 @@ async def _watch(pid: int, memory_bytes: int) -> None:
         while process.memory_info().rss <= memory_bytes:  # noqa: ASYNC110
             await asyncio.sleep(LOOK_S)
         raise QueryFailed(_over_limit(f"{memory_bytes // MIB} MB of memory"))
-    await asyncio.Event().wait()  # the end of its output tells the rest
+    await asyncio.Event().wait()  # the end of its output reports the rest
 
 
 def _over_limit(limit: str) -> str:

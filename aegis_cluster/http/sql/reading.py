@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
 
 SCANS_MAX: Final = 4
-"""Each reader has a buffer. One that was closed to make room begins again where it was."""
+"""Each reader has a buffer. One that was closed to free memory begins again where it was."""
 
 
 class QueryReader:

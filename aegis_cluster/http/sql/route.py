@@ -33,7 +33,7 @@ QUERIES_OF_A_USER_MAX: Final = 2
 WAITING_OF_A_USER_MAX: Final = 16
 WAIT_S: Final = 10.0
 _SHARE_MIN: Final = 1 / 4
-"""With less memory, DuckDB and Arrow have no room to work in."""
+"""With less memory, DuckDB and Arrow cannot work."""
 BODY_BYTES_MAX: Final = 256 * KIB
 HEADER_BYTES_MAX: Final = 3 * KIB
 FILE_TYPES: Final = {"csv": "text/csv", "parquet": "application/vnd.apache.parquet"}

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 
 class Gateway:
-    """The topics as the gateway tells them; see `query.source.Topics`."""
+    """The topics as the gateway describes them; see `query.source.Topics`."""
 
     def __init__(self, from_gateway: BinaryIO, to_gateway: BinaryIO) -> None:
         self._input = from_gateway

@@ -17,7 +17,7 @@ from urllib.parse import parse_qs
 
 from uvicorn.server import ServerState
 
-from aegis_cluster.http.access import Gate, HttpListener, Open
+from aegis_cluster.http.access import Entrance, Gate, Open
 from aegis_cluster.http.app import application
 from aegis_cluster.http.authentication import Logins
 from aegis_cluster.http.data.engines import CLUSTER_S, Engines
@@ -108,7 +108,7 @@ async def dashboard(
         *page_routes(Open.TO_ALL),
         *SchemaRoutes(session, Examiner(workers.answer)).routes(),
     ]
-    app = application(table, HttpListener(gate, has_users=True), host=host)
+    app = application(table, Entrance(gate, has_users=True), host=host)
 
     async def with_login(scope: Scope, receive: Receive, send: Send) -> None:
         await _with_login(app, scope, receive, send)
@@ -122,7 +122,7 @@ async def dashboard(
         server = await asyncio.get_running_loop().create_server(accept, sock=listener)
         ends.callback(server.close)
         if for_metrics is not None:
-            monitor = HttpListener(gate, has_users=False, is_monitor=True)
+            monitor = Entrance(gate, has_users=False, is_monitor=True)
             only = application([metrics.of_cluster()], monitor, host=for_metrics.getsockname()[0])
             accept = partial(HttpConnection, config_of(only), state, {})
             server = await asyncio.get_running_loop().create_server(accept, sock=for_metrics)

@@ -19,7 +19,7 @@ PAGE: Final = 50
 
 
 def visibility(call: HttpCall, kind: Kind = Kind.TOPIC) -> Callable[[str], bool]:
-    """A function that tells whether the user may see the resource with a name."""
+    """A function that returns whether the user may see the resource with a name."""
     visit = visit_of(call.request)
     known = dict[str, bool]()
 

@@ -239,11 +239,13 @@ def dashboard_routes(watch: Watch) -> list[Described]:
         ),
         row(
             "dismiss_task", "POST /tasks/{topic}/dismiss", _WRITE, tasks.dismiss,
-            "Give up a failed task. It also needs `read`.", queue_shapes.Affected, (), queue_shapes.Cancel,
+            "Give up a failed task. It also needs `read`.", queue_shapes.Affected,
+            (), queue_shapes.Cancel,
         ),
         row(
             "schedules", "GET /schedules", _ANY, schedules.listed,
-            "A page of the periodic jobs, with their last and next tick.", queue_shapes.Schedules, _PAGE,
+            "A page of the periodic jobs, with their last and next tick.",
+            queue_shapes.Schedules, _PAGE,
         ),
         row(
             "views", "GET /views", _ANY, sql_views.listed,
@@ -270,7 +272,8 @@ def dashboard_routes(watch: Watch) -> list[Described]:
         ),
         row(
             "waiting", "GET /later/{topic}", _READ, queues.waiting,
-            "The next messages that will arrive in a topic.", queue_shapes.WaitingMessages, ("limit",),
+            "The next messages that will arrive in a topic.",
+            queue_shapes.WaitingMessages, ("limit",),
         ),
         row(
             "cancel", "POST /later/{topic}/cancel", _WRITE, queues.cancel,

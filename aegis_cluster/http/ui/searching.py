@@ -111,7 +111,7 @@ class _UserSearcher(Searcher):
         return shapes.Line(progress=shapes.Progress(self._read, total))
 
     async def with_pauses(self) -> AsyncGenerator[FoundMessage | None]:
-        """The matches, and None whenever it is time to tell the progress."""
+        """The matches, and None whenever it is time to report the progress."""
         hits: asyncio.Queue[FoundMessage] = asyncio.Queue(FOUND)
 
         async def search() -> None:

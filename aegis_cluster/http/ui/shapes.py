@@ -357,8 +357,8 @@ class Group(Struct):
 
 
 class OffsetMove(Struct, forbid_unknown_fields=True):
-    """A group's committed `offset` in a partition, and its `target`. `log` tells the partition
-    from that of a recreated topic."""
+    """A group's committed `offset` in a partition, and its `target`. `log` distinguishes the
+    partition from that of a recreated topic."""
 
     topic: str
     partition: _Number

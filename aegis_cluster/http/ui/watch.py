@@ -71,7 +71,7 @@ class Watch:
         self._hurry_until = 0.0
         self._snapshot: StatusSnapshot | None = None
         self._groups_snapshot: StatusSnapshot
-        """The survey that belongs to `_groups`."""
+        """The status snapshot that belongs to `_groups`."""
         self._groups = Groups({}, "The groups have not answered yet.")
 
     async def shared(self, find: Callable[[Watch], Awaitable[T]]) -> T:
@@ -128,7 +128,7 @@ class Watch:
         return await (self._hurried if is_hurried else self._calm).get()
 
     async def snapshot_soon(self) -> StatusSnapshot:
-        """A survey, or the one before if that takes long."""
+        """A status snapshot, or the one before if that takes long."""
         if self._snapshot is None:
             return await self.snapshot()
         with suppress(TimeoutError):

@@ -139,7 +139,7 @@ async def _configs(
         raise Refusal(ErrorCode.INVALID_REQUEST, "Only topics, groups and brokers have configs.")
     if kind != BROKER or not name:
         return []
-    await gateway.state(Leaders).topics([])  # tells the number of nodes
+    await gateway.state(Leaders).topics([])  # loads the number of nodes
     configs = _broker_configs(gateway, name)
     defaults = _chosen_configs(Settings())
     overridden = {

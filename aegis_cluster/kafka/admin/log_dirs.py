@@ -1,4 +1,4 @@
-"""Tells the sizes of the replicas on this gateway's node. Each shard counts as one directory."""
+"""Reports the sizes of the replicas on this gateway's node. Each shard counts as one directory."""
 
 from __future__ import annotations
 

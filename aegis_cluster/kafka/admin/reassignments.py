@@ -142,7 +142,7 @@ async def list_reassignments(
 
 
 async def _may_move(gateway: Gateway) -> bool:
-    await gateway.state(Leaders).topics([])  # tells the release
+    await gateway.state(Leaders).topics([])  # loads the release
     return versions.may_write(versions.MOVES, gateway.cluster.metadata.release)
 
 

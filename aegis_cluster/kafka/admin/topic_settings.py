@@ -46,7 +46,7 @@ class Setting(NamedTuple):
 
 
 def _size(text: str) -> int:
-    """Programs ask for generous limits as a habit. They get the largest, and are told so if they
+    """Programs ask for generous limits as a habit. They get the largest, and see that if they
     send more."""
     return max(1, min(int(text), limits.MESSAGE_BYTES_MAX))
 
@@ -207,6 +207,6 @@ def _in_chunks(texts: Mapping[str, str | None]) -> dict[str, str | None]:
 
 def _chunk_names(name: str) -> dict[int, str]:
     """Return the names under which a text is stored, by their first positions in it. Clients of
-    release 0.2 refuse all metadata that has a longer piece."""
+    release 0.2 refuse all metadata that has a longer chunk."""
     most = LIST_CHARS_MAX if name.endswith(".throttled.replicas") else TEXT_CHARS_MAX
     return {at: f"{name}+{at}" if at else name for at in range(0, most, TEXT_CHARS_MAX)}

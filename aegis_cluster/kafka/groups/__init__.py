@@ -9,5 +9,5 @@ another gateway can go on with the same members and generation.
 - `host`: runs such an object, and stores its changes. `topics`: the topics that groups can follow.
 - `membership`, `offsets`, `queries`: answer the requests.
 
-A gateway must never tell a member something that the next gateway would not know.
+A gateway must never send a member something that the next gateway would not know.
 """

@@ -97,7 +97,7 @@ class ClassicGroup(GroupBase[ClassicMember]):
 
         is_new: the member's name was just made.
         gather_ms: how long an empty group waits for the next member.
-        can_skip: as a leader, it can be told not to assign (KIP-814).
+        can_skip: as a leader, it can be asked not to assign (KIP-814).
         """
         known = (
             self._static(member.instance) if is_new else self._member(member.name, member.instance)

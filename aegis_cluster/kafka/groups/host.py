@@ -2,8 +2,8 @@
 
 The idea: one task for each group takes the requests that have arrived, lets the protocol decide,
 sends the changed members to the coordinator, and only then gives out the answers. If anything goes
-wrong, the task ends and its members are told to look for their coordinator again. Whichever gateway
-they find begins with the stored members.
+wrong, the task ends and its members are asked to look for their coordinator again. Whichever
+gateway they find begins with the stored members.
 
 The rule it protects: no answer leaves before the coordinator has confirmed that this gateway is
 still the group's host, and has stored everything that the answer depends on.

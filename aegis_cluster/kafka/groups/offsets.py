@@ -69,7 +69,7 @@ T = TypeVar("T")
 ROW_BYTES: Final = 64
 """The most bytes of a position in a request, besides its texts."""
 OFFSETS_AT_ONCE: Final = 500
-"""The coordinator's reply has room for so many offsets with the longest notes."""
+"""The coordinator's reply has space for so many offsets with the longest notes."""
 TRIES_MAX: Final = 3
 _DELETED: Final = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 _OVERTAKEN: Final = ErrorCode.STALE_MEMBER_EPOCH

@@ -269,7 +269,9 @@ async def delete_groups(
         if not access.may(Kind.GROUP, name):
             return DeletableGroupResult(name, ErrorCode.GROUP_AUTHORIZATION_FAILED)
         code = ErrorCode.NOT_COORDINATOR if is_down else await _delete(gateway, access, name)
-        is_down |= code == ErrorCode.NOT_COORDINATOR  # waiting for each would outlast the client
+        is_down |= (
+            code == ErrorCode.NOT_COORDINATOR
+        )  # waiting for each would exceed the client's timeout
         if not code:
             access.record(Kind.GROUP, name)
         return DeletableGroupResult(name, code)

@@ -52,7 +52,7 @@ class Topics:
         """
         cluster = self._cluster
         if now or cluster.now() >= self._fresh_until:
-            await cluster.refresh([], deadline)  # tells the index, and takes few bytes
+            await cluster.refresh([], deadline)  # loads the index, and takes few bytes
             self._fresh_until = cluster.now() + FRESH_S
         index = cluster.metadata.index
         if self._index < index:

@@ -39,7 +39,7 @@ Uuid = Annotated[bytes, Fixed("16s")]
 
 Buffer = bytes | bytearray | memoryview
 Records = Buffer | Sequence[Buffer]
-"""Record batches, in one piece or in several. They are sent without a copy."""
+"""Record batches, in one chunk or in several. They are sent without a copy."""
 
 NO_ID: Final = bytes(16)
 """The uuid of nothing."""

@@ -1,8 +1,8 @@
 """Answers fetches: the batches in the frames of a shard's reply are passed on as they are.
 
 Every consumer has a session (`fetch_sessions`), whether it knows that or not. One that knows names
-only what has changed, and is told only that. librdkafka names everything (`repeated_fetch`), but
-needs to be told only the changes. All others get a row for each partition.
+only what has changed, and gets only that. librdkafka names everything (`repeated_fetch`), but
+needs only the changes. All others get a row for each partition.
 """
 
 from __future__ import annotations
@@ -154,7 +154,7 @@ async def _read(
     gateway: Gateway, access: Access, reading: ConsumerReads, request: FetchRequest
 ) -> dict[PartitionCursor, PartitionData]:
     """Return the answers for the partitions that may have changed, as far as the gateway's memory
-    has room for their records."""
+    has memory for their records."""
     pool = gateway.state(MemoryPool)
     now = gateway.cluster.now
     deadline = now() + min(request.max_wait_ms, limits.FETCH_WAIT_MS_MAX) / 1_000
@@ -216,7 +216,8 @@ def _answers(
 
 
 def _news_among(answers: Mapping[PartitionCursor, PartitionData]) -> list[PartitionCursor]:
-    """Return the partitions with records, an error, or other offsets than they were told with."""
+    """Return the partitions with records, an error, or other offsets than in their last
+    response."""
     news = []
     for cursor, row in answers.items():
         offsets_now = (

@@ -1,10 +1,10 @@
 """Kafka's fetch sessions (KIP-227), and what a connection without one has read last.
 
 A session leaves the cache while its fetch is under way. So consumers that keep fetching cannot take
-each other's room for long, and a second request cannot use a session at the same time.
+each other's place for long, and a second request cannot use a session at the same time.
 
-The rule it protects: the cache is bounded. A consumer whose session is gone is told so, and names
-all its partitions again.
+The rule it protects: the cache is bounded. A consumer whose session is gone gets an error, and
+names all its partitions again.
 """
 
 from __future__ import annotations

@@ -13,8 +13,8 @@ The states of a cursor, by the collections of `ConsumerReads`:
                        ^───────────────────────── the fetch ends ────────────────────────┘
 
 `_due` overrides the others: answers for such a cursor are dropped. A waiting cursor is `_unheard`
-while the fetch needs its answer, and a spent one is `_unfinished` while it has room for more. Any
-cursor may be `changed`. Between fetches, only `_due` and `changed` have members.
+while the fetch needs its answer, and a spent one is `_unfinished` while it has capacity for more.
+Any cursor may be `changed`. Between fetches, only `_due` and `changed` have members.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ class ConsumerReads:
     def __init__(self, gateway: Gateway, peer: Peer, isolation_level: int) -> None:
         self.cursors: dict[tuple[Topic, int], PartitionCursor] = {}
         self.changed: dict[PartitionCursor, None] = {}
-        """The cursors about which there may be something new to tell."""
+        """The cursors about which there may be something new to report."""
         self.ranks = itertools.count()
         self.isolation_level = isolation_level
         self._gateway = gateway

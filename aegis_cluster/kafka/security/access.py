@@ -4,7 +4,7 @@
     access.require(Kind.GROUP, request.group_id)  # the operation is the one in `permissions`
 
 The idea: the shards trust the gateway, whose links, caches and groups serve all its users at once.
-So each handler asks here before it acts for a client, or tells it a name.
+So each handler asks here before it acts for a client, or reveals a name.
 
 The rule it protects: a refusal is the same whether the resource exists or not.
 """
@@ -58,7 +58,7 @@ _CODES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """Tells whether a user may see a topic. It is unequal to the one before a change of rules."""
+    """Decides whether a user may see a topic. It is unequal to the one before a change of rules."""
 
     authorizer: Authorizer
     caller: model.Caller
@@ -201,13 +201,13 @@ class Access:
         return Refusal(_CODES[kind], str(error))
 
     def record(self, kind: Kind, name: str = CLUSTER_NAME, detail: str = "") -> None:
-        """Tell the audit topic of an administrative change that is done."""
+        """Record a finished administrative change in the audit topic."""
         self._authorizer.done(self._caller, self._request, self._need(kind, name), detail)
 
     def _need(self, kind: Kind, name: str) -> Need:
         return Need(self._operations[kind], kind, name)
 
-    # ---- what the client is told; nothing is recorded
+    # ---- what the client may see; nothing is recorded
 
     def has(self, operation: Operation, kind: Kind, name: str = CLUSTER_NAME) -> bool:
         return self._authorizer.permits(self._caller, Need(operation, kind, name))

@@ -133,7 +133,7 @@ def creation_of(rule: Rule) -> messages.AclCreation:
 
 
 async def _present_rules(gateway: Gateway, access: Access) -> list[Rule]:
-    """Return those that Kafka clients can be told. Raises `Refusal`, `Unavailable`."""
+    """Return the rules that Kafka's ACLs can express. Raises `Refusal`, `Unavailable`."""
     access.require(Kind.CLUSTER)
     cluster = gateway.cluster
     copy = access.rules.copy

@@ -4,9 +4,9 @@ The idea: the gateway asks a node for the user's credential at each login, so th
 keep up to date. It asks again now and then for those who are logged in.
 
 The rules it protects: a login lasts as long as the credential that it has proved. A connection has
-one attempt. A client cannot tell an unknown user from a wrong password. A login that could not be
-checked is not refused, because clients take a refusal as final; its connection is closed, and they
-try again.
+one attempt. A client cannot distinguish an unknown user from a wrong password. A login that could
+not be checked is not refused, because clients take a refusal as final; its connection is closed,
+and they try again.
 """
 
 from __future__ import annotations

@@ -8,6 +8,6 @@ partition's leader is a consumer of that queue for each member, and passes on wh
 - `fetch`: the requests of `sessions`. `acquiring` gets records for one: `scanning` finds them,
   `holder` locks and settles them, and `loading` reads their batches.
 
-A member must never be told of a lock whose record is not in the same response: it would take the
+A member must never learn of a lock whose record is not in the same response: it would take the
 offset for a gap, and acknowledge it.
 """

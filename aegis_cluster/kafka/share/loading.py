@@ -34,7 +34,7 @@ class Load:
 
     batches: they have those in `read`.
     replaced, lost: compaction or retention has removed these.
-    left: there was no room for these, or `error` has kept them from being read.
+    left: there was no capacity for these, or `error` has kept them from being read.
     known: the batches of a read at `known_from`.
     """
 

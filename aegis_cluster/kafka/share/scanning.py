@@ -1,4 +1,4 @@
-"""Finds the offsets that have a message, from the headers of batches where these tell."""
+"""Finds the offsets that have a message, from the headers of batches where these suffice."""
 
 from __future__ import annotations
 

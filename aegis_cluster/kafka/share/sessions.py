@@ -49,7 +49,7 @@ class ShareSession:
     epoch: that of the next request.
     requests: counts them.
     busy: held by one at a time.
-    partitions: each with the code that the member was told last; None: it was told nothing yet.
+    partitions: each with the code that the member got last; None: it got nothing yet.
     access: that of the request which holds `busy`.
     """
 

@@ -1,4 +1,4 @@
-"""Tells whether a batch is the first that its idempotent producer still has to get stored.
+"""Decides whether a batch is the first that its idempotent producer still has to get stored.
 
 Kafka's producers send five batches without waiting. If one fails for a passing reason, those behind
 it must fail likewise. A partition that does not know the producer would otherwise store the second
@@ -8,7 +8,8 @@ that a batch is missing, at which librdkafka numbers all its batches anew, also 
 The idea: a producer repeats its batches from the oldest on. So a batch whose sequence goes back is
 the first, even if the producer has given up an earlier one.
 
-The rule it protects: only the first batch may begin a sequence, or be told of a gap before it.
+The rule it protects: only the first batch may begin a sequence, or get an error for a gap before
+it.
 """
 
 from __future__ import annotations

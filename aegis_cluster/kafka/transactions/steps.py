@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     )
 
 TRANSACTION_STEP_S: Final = 5.0
-"""Seconds after which a client is told to find the coordinator again and repeat its request."""
+"""Seconds after which a client is asked to find the coordinator again and repeat its request."""
 FENCED_SINCE: Final = 2
 """The first version of each of these requests whose clients know PRODUCER_FENCED."""
 ABORTABLE_SINCE: Final = 4

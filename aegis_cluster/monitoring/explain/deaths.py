@@ -1,4 +1,4 @@
-"""Words for the processes of a node that have died; `node.deaths` describes the facts."""
+"""Words for the processes of a node that have died; `node.deaths` describes the records."""
 
 from __future__ import annotations
 

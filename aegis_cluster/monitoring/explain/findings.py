@@ -9,7 +9,7 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One reason, or one fact worth knowing.
+    """One reason, or one observation worth knowing.
 
     code: for scripts.
     do: what a person can do about it; may be empty.

@@ -256,7 +256,7 @@ async def group(engine: StreamingEngine, look: Look, name: str, watch: float) ->
 async def _share_group(
     engine: StreamingEngine, look: Look, group: GroupDescription, watch: float
 ) -> list[Finding]:
-    """Explain its queues; to a user who may describe only the group, tell the lag."""
+    """Explain its queues; to a user who may describe only the group, show the lag."""
     bounds = _bounds(partitions_of(await look()))
     names = group.share_topics
     lag = await ask_lag(engine.cluster, group, bounds, engine.deadline(ANSWER_S))

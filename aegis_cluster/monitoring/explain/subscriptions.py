@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ObservedSubscription:
-    """The facts about a subscription.
+    """The observed state of a subscription.
 
     partitions: those of its topic.
     settled: the number of messages settled between the two looks.

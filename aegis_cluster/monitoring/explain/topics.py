@@ -88,7 +88,8 @@ def _problems(observed: ObservedTopic) -> Iterator[Finding]:
                 by_code.setdefault(finding.code, []).append(finding)
     for same in by_code.values():
         more = len(same) - 1
-        hint = f" {counted(more, 'more finding')} like this: `aegis explain partition {observed.name}`."
+        command = f"aegis explain partition {observed.name}"
+        hint = f" {counted(more, 'more finding')} like this: `{command}`."
         yield replace(same[0], what=same[0].what + (hint if more else ""))
 
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 def answer(empty_node: EmptyNode, message: Sequence[Part], *, is_admin: bool) -> list[Part] | None:
     """Return the reply to a message; None if it is no request.
 
-    is_admin: it may found a cluster.
+    is_admin: it may create a cluster.
     """
     try:
         request = decode_request(message)

@@ -1,12 +1,13 @@
 """A node with an empty disk, until it belongs to a cluster.
 
-The idea: a candidate draws its incarnation on its own disk. It gets a cluster in one of three ways:
-the first peer founds it at the word of `aegis cluster init`; another founder finds its incarnation
-in the list of founders that a peer has; any other node is admitted by the controller.
+The idea: an empty node draws its incarnation on its own disk. It gets a cluster in one of three
+ways: the first peer creates it when asked by `aegis cluster init`; another initial member finds its
+incarnation in the list of initial members that a peer has; any other node is admitted by the
+controller.
 
-The rule it protects: a candidate takes one cluster, and only by an answer that it has asked for
+The rule it protects: an empty node takes one cluster, and only by an answer that it has asked for
 since the last roll call. So whoever has twice heard "empty" from the same disks knows that no
-earlier founding can still reach them.
+earlier bootstrap can still reach them.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ class ClusterEntry(NamedTuple):
     """A node's place in a cluster.
 
     nodes: those that it knows.
-    is_initial_member: these are the founders.
+    is_initial_member: these are the initial members.
     """
 
     cluster_id: str
@@ -39,7 +40,7 @@ class ClusterEntry(NamedTuple):
 
 
 class EmptyNode:
-    """A node with an empty disk, which may found a cluster or join one.
+    """A node with an empty disk, which may create a cluster or join one.
 
     me: with any id.
     draw: returns a new random id.
@@ -89,7 +90,7 @@ class EmptyNode:
         )
 
     def roll_call(self) -> BootstrapStatus:
-        """Answer whoever is about to found or restore a cluster. Raises `ConfigError`."""
+        """Answer whoever is about to create or restore a cluster. Raises `ConfigError`."""
         if self._is_restoring():
             raise ConfigError(
                 f"A backup is being restored into {self.me.name}. Wait for that, or run `aegis"
@@ -99,7 +100,7 @@ class EmptyNode:
         return self.status()
 
     def create_cluster(self, initial_members: Sequence[NodeInfo]) -> BootstrapStatus:
-        """Found a cluster, unless this node has one. Raises `NotReady`."""
+        """Create a cluster, unless this node has one. Raises `NotReady`."""
         if self.entry is None:
             if not initial_members or not self._is_me(initial_members[0]):
                 raise NotReady(f"{self.me.name} is not the first of these founders.")
@@ -111,7 +112,8 @@ class EmptyNode:
         return self.status()
 
     def heard(self, status: BootstrapStatus, roll_calls: int) -> bool:
-        """Take a peer's cluster if this disk is among its founders, and return whether it is.
+        """Take a peer's cluster if this disk is among its initial members, and return whether it
+        is.
 
         roll_calls: their number when the peer was asked.
         """

@@ -1,10 +1,10 @@
-"""`aegis cluster init`: founds a cluster if all peers have empty disks.
+"""`aegis cluster init`: creates a cluster if all peers have empty disks.
 
 The idea: two roll calls in a row must find the same empty disks at all peers. Only the first peer
-is then told to found the cluster, so two commands at once cannot found two. The others hear it from
-that one; see `candidate`.
+is then asked to create the cluster, so two commands at once cannot create two. The others hear it
+from that one; see `empty_node`.
 
-The rule it protects: once any node was seen with a cluster, this call founds none.
+The rule it protects: once any node was seen with a cluster, this call creates none.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Initialized(NamedTuple):
 async def initialize(
     client: ClusterClient, bootstrap: Sequence[str], deadline: float, notify: Callable[[str], None]
 ) -> Initialized:
-    """Found a cluster unless there is one, and wait until it serves.
+    """Create a cluster unless there is one, and wait until it serves.
 
     notify: gets reasons to wait.
 
@@ -118,8 +118,8 @@ def _peers_in(answers: Answers) -> list[NodeAddress]:
 
 
 def initial_members_in(answers: Answers, peers: Sequence[NodeAddress]) -> list[NodeInfo]:
-    """Return the founders with their ids. Raises `NotReady` unless all peers have answered, and
-    `ConfigError`."""
+    """Return the initial members with their ids. Raises `NotReady` unless all peers have answered,
+    and `ConfigError`."""
     if not peers:
         raise NotReady(f"No node answers. {next(iter(answers.values()))}")
     initial_members = []

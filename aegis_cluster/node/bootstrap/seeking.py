@@ -1,4 +1,4 @@
-"""Looks for the cluster of a node with an empty disk, and enters it. It never founds one."""
+"""Looks for the cluster of a node with an empty disk, and enters it. It never creates one."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Seeker:
         )
 
     async def seek(self) -> None:
-        """Return once the candidate has a cluster."""
+        """Return once the node has a cluster."""
         empty_node = self._empty_node
         client = self._client(self._endpoints)
         try:

@@ -1,4 +1,4 @@
-"""Tells a copy of a data directory from its original, and makes it a cluster of its own.
+"""Distinguishes a copy of a data directory from its original, and makes it a cluster of its own.
 
 The idea: a directory notes where it is used, in the file `home`. If it is started elsewhere while
 that place still has its cluster, it is a copy. It then gets another cluster id, which all links

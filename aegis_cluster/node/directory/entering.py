@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 def own_incarnation(disk: Disk, directory: str, draw: Callable[[], str]) -> str:
     """Return the incarnation of an empty directory. It is durable, so that a restart during the
-    founding does not look like a lost disk."""
+    bootstrap does not look like a lost disk."""
     path = f"{directory}/{CANDIDATE_NAME}"
     version = versions.BOOTSTRAP.since
     with suppress(FileNotFoundError, CorruptLog):
@@ -70,7 +70,7 @@ def store_membership(
 ) -> None:
     """Store where the other nodes are, and then the identity.
 
-    is_initial_member: `nodes` are the founders.
+    is_initial_member: `nodes` are the initial members.
     """
     address = NodeAddress(me.host, me.base_port)
     write_book(disk, data, of_new_node(me.node, me.name, address, listed, nodes))

@@ -2,8 +2,8 @@
 
 The idea: an *incarnation* identifies one formatting of one directory, and votes are counted by
 (node, incarnation). So a node whose disk was wiped returns as a new member and cannot vote again in
-a term that it has forgotten. The list of *founders* (the first voters) is written only when the
-directories of all nodes are empty at the same time. A node without it joins a cluster and never
+a term that it has forgotten. The list of *initial members* (the first voters) is written only when
+the directories of all nodes are empty at the same time. A node without it joins a cluster and never
 creates one.
 
 Several directories cannot be formatted atomically, so a *plan* with all identities is first written
@@ -111,11 +111,11 @@ class Identity(NamedTuple):
     node: NodeId
     incarnation: str
     initial_members: tuple[InitialMember, ...]
-    """All founders, including this node; empty if this node joined a cluster."""
+    """All initial members, including this node; empty if this node joined a cluster."""
     release: int = versions.FIRST
     """The release at which the cluster is finalized, as far as this node knows; see `versions`."""
     names: tuple[str, ...] = ()
-    """The names of the founders; releases before 0.5 store none."""
+    """The names of the initial members; releases before 0.5 store none."""
     is_unnumbered: bool = False
     """Whether the node has found its cluster by itself. Positions in `peers` are no ids then."""
     has_gone_back: bool = False
@@ -128,7 +128,7 @@ class Identity(NamedTuple):
 
     @property
     def first_nodes(self) -> tuple[NodeInfo, ...]:
-        """The founders, as nodes that have not started."""
+        """The initial members, as nodes that have not started."""
         names = self.names or [
             f"node-{initial_member.node}" for initial_member in self.initial_members
         ]
@@ -157,7 +157,7 @@ class FormatPlan(
     names: tuple[str, ...] = ()
 
     def identity_of(self, initial_member: InitialMember) -> Identity:
-        """Return the identity for this founder's directory."""
+        """Return the identity for this initial member's directory."""
         return Identity(
             self.cluster_id, *initial_member.member, self.initial_members, self.release, self.names
         )
@@ -170,9 +170,9 @@ class _Body(msgspec.Struct, omit_defaults=True):
     node: NodeId
     incarnation: str
     initial_members: list[Any] = msgspec.field(name="founders")
-    """The founders or, once a later release is finalized, an error for release 0.1."""
+    """The initial members or, once a later release is finalized, an error for release 0.1."""
     first: tuple[InitialMember, ...] | None = None
-    """The founders, if `initial_members` holds that message."""
+    """The initial members, if `initial_members` holds that message."""
     release: int = versions.FIRST
     names: tuple[str, ...] = ()
     is_unnumbered: bool = False
@@ -319,7 +319,8 @@ def write_identity(disk: Disk, directory: str, identity: Identity) -> None:
 
 
 def _for_older_programs(release: int) -> str:
-    """Return a message that stands in place of the founders. Release 0.1 shows it and stops."""
+    """Return a message that stands in place of the initial members. Release 0.1 shows it and
+    stops."""
     name = versions.name_of(release)
     return (
         f"This cluster is finalized at release {name}, so no older program opens its data: install"

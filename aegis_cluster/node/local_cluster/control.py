@@ -45,9 +45,9 @@ from aegis_cluster.node.local_cluster.kafka_probe import is_served, serves
 from aegis_cluster.node.local_cluster.local_keys import write_node_key
 from aegis_cluster.node.local_cluster.node_files import (
     NODES_DIRECTORY,
-    ClusterOptions,
     FileEdit,
     LocalNode,
+    Wanted,
     alone_in,
     changes_for,
     check_agrees,
@@ -139,7 +139,7 @@ class LocalCluster:
         self._notify = notify
         self._command = command
 
-    def up(self, wanted: ClusterOptions, *, seconds: float = UP_SECONDS) -> list[LocalNode]:
+    def up(self, wanted: Wanted, *, seconds: float = UP_SECONDS) -> list[LocalNode]:
         """Start the nodes that do not run, and return when every node serves.
 
         Nodes that lack keys or a gateway get them, and are restarted if they run: for a gateway one
@@ -199,7 +199,7 @@ class LocalCluster:
                 self._wait_for_voters(nodes, deadline)
         return nodes
 
-    def _move(self, nodes: list[LocalNode], wanted: ClusterOptions) -> None:
+    def _move(self, nodes: list[LocalNode], wanted: Wanted) -> None:
         """Give a stopped cluster the wanted ports."""
         if any(runs_here(node.config.data) for node in nodes):
             return
@@ -245,7 +245,7 @@ class LocalCluster:
             if change.replaced:
                 self._notify(f"set {' and '.join(change.replaced)} in {file}")
 
-    def _with_free_ports(self, wanted: ClusterOptions) -> ClusterOptions:
+    def _with_free_ports(self, wanted: Wanted) -> Wanted:
         """Choose other base ports if the default ones are taken, for users who only need to know
         Kafka's port."""
         new = new_nodes(self._directory, wanted)

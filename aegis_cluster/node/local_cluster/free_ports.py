@@ -20,7 +20,7 @@ from aegis_cluster.node.local_cluster.node_files import PORTS_PER_NODE
 BLOCKS: Final = range(10_000, 32_000, 1_000)
 """Blocks that avoid the default ports and those that the kernel assigns (from 32,768)."""
 NODES_MAX: Final = BLOCKS.step // PORTS_PER_NODE - 1
-"""The nodes that have room in a block."""
+"""The nodes that fit into a block."""
 
 _taken: dict[int, int] = {}
 """The blocks reserved by this process, each with the descriptor that keeps it reserved."""

@@ -51,7 +51,7 @@ def is_served(address: HostPort, timeout_s: float) -> bool:
 
 def serves(config: NodeConfig, brokers: int, timeout_s: float) -> bool:
     """Return whether a node's gateway for Kafka answers, and knows so many brokers. One with logins
-    or TLS tells strangers nothing, so it only has to run.
+    or TLS reveals nothing to strangers, so it only has to run.
 
     It is asked where it listens: perhaps only its clients can reach the address that it advertises.
     """

@@ -4,8 +4,8 @@ The idea: the files define the cluster. `cluster up` writes them only if there a
 can read and change them. Later options must agree with them, but may add what they lack: keys,
 and the gateways for Kafka and HTTP. Only how Kafka clients create topics can be changed.
 
-The rule it protects: all files describe one cluster. The ids of its founders follow from the list
-of peers, so two files with different lists would give one node two ids.
+The rule it protects: all files describe one cluster. The ids of its initial members follow from the
+list of peers, so two files with different lists would give one node two ids.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class LocalNode(NamedTuple):
         return self.config.name
 
 
-class ClusterOptions(NamedTuple):
+class Wanted(NamedTuple):
     """The options of a command. None accepts existing files, or means the default."""
 
     nodes: int | None = None
@@ -193,7 +193,8 @@ def load_nodes(directory: Path, *, with_removed: bool = False) -> list[LocalNode
 
 
 def check_one_cluster(nodes: list[LocalNode], *, is_founded: bool = False) -> None:
-    """Raise `ConfigError` unless these files describe all founders of one cluster, each once.
+    """Raise `ConfigError` unless these files describe all initial members of one cluster, each
+    once.
 
     is_founded: it has run, so a node may have a new address in its own file only.
     """
@@ -225,7 +226,7 @@ def _check_distinct(nodes: list[LocalNode]) -> None:
                 raise ConfigError(f"{other} and {node.file} have the same `node.{key}`: {value}")
 
 
-def new_nodes(directory: Path, wanted: ClusterOptions) -> list[NodeConfig]:
+def new_nodes(directory: Path, wanted: Wanted) -> list[NodeConfig]:
     """Return the nodes that `ensure_nodes` would create; empty if there are node files."""
     if _files_in(directory / NODES_DIRECTORY):
         return []
@@ -270,7 +271,7 @@ def _as_setting(directory: Path, data: Path) -> str:
     return f"../{data.relative_to(directory)}" if data.is_relative_to(directory) else str(data)
 
 
-def write_nodes(directory: Path, wanted: ClusterOptions) -> None:
+def write_nodes(directory: Path, wanted: Wanted) -> None:
     """Write `nodes/node-1.toml` and so on. Data of these nodes may exist, but no node files."""
     nodes = new_nodes(directory, wanted)
     peers = ", ".join(f'"{peer}"' for peer in nodes[0].peers)
@@ -288,7 +289,7 @@ def write_nodes(directory: Path, wanted: ClusterOptions) -> None:
 
 
 def new_gateways(
-    node: NodeConfig, wanted: ClusterOptions, nodes: Sequence[NodeConfig]
+    node: NodeConfig, wanted: Wanted, nodes: Sequence[NodeConfig]
 ) -> dict[str, HostPort]:
     """Return the addresses of the gateways that one of the nodes lacks. Raises `ConfigError`."""
     gateways = {}
@@ -313,16 +314,14 @@ def _first_port(node: NodeConfig, gateway: str) -> int | None:
     return None if address is None else address.port - node.node_id + 1
 
 
-def changes_for(nodes: Sequence[LocalNode], wanted: ClusterOptions) -> list[FileEdit]:
+def changes_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[FileEdit]:
     """Return the changes that existing files need; nothing is written. Raises `ConfigError`."""
     configs = [node.config for node in nodes]
     changes = [_change(node, node.file.read_text("utf-8-sig"), wanted, configs) for node in nodes]
     return [change for change in changes if change.settings]
 
 
-def _change(
-    node: LocalNode, text: str, wanted: ClusterOptions, nodes: Sequence[NodeConfig]
-) -> FileEdit:
+def _change(node: LocalNode, text: str, wanted: Wanted, nodes: Sequence[NodeConfig]) -> FileEdit:
     config = node.config
     gateways = new_gateways(config, wanted, nodes)
     settings: dict[str, str | int] = {f"node.{name}": str(at) for name, at in gateways.items()}
@@ -385,7 +384,7 @@ def check_wanted(count: int, shards: int, base_port: int) -> None:
         )
 
 
-def ensure_nodes(directory: Path, wanted: ClusterOptions) -> list[LocalNode]:
+def ensure_nodes(directory: Path, wanted: Wanted) -> list[LocalNode]:
     """Return the existing nodes, or create them. Raises `ConfigError` if `wanted` disagrees."""
     if new_nodes(directory, wanted):
         write_nodes(directory, wanted)
@@ -394,7 +393,7 @@ def ensure_nodes(directory: Path, wanted: ClusterOptions) -> list[LocalNode]:
     return nodes
 
 
-def check_agrees(nodes: list[LocalNode], wanted: ClusterOptions) -> None:
+def check_agrees(nodes: list[LocalNode], wanted: Wanted) -> None:
     """Raise `ConfigError` if an option contradicts the nodes' files."""
     rows: list[tuple[str, int | None, int | None, Path]]
     rows = [("--nodes", wanted.nodes, len(nodes), nodes[0].file.parent)]

@@ -16,14 +16,14 @@ from aegis_cluster.node.local_cluster.node_files import (
 from aegis_cluster.node.local_cluster.toml_text import with_settings
 
 if TYPE_CHECKING:
-    from aegis_cluster.node.local_cluster.node_files import ClusterOptions
+    from aegis_cluster.node.local_cluster.node_files import Wanted
 
 KAFKA_OFFSET: Final = 10
 HTTP_OFFSET: Final = 45
 """Gateways move too, into the ports between the base port and those of the first node."""
 
 
-def moves_for(nodes: Sequence[LocalNode], wanted: ClusterOptions) -> list[FileEdit]:
+def moves_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[FileEdit]:
     """Return the changes for the wanted base port, each with its node as it will be; none if the
     nodes have that port. Nothing is written. Raises `ConfigError`."""
     base = wanted.base_port

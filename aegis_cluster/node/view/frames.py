@@ -6,7 +6,7 @@ The idea: the library trusts its input, so it gets only messages that it can han
 kinds and types that it sends itself. Commands must be small and regular (no membership or version
 change), and parts of large entries are refused, because we never send any.
 
-This module is pure: each decision depends only on the frame and three facts about the receiver.
+This module is pure: each decision depends only on the frame and three properties of the receiver.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ def _is_command(command: Any, *kinds: int) -> bool:
 
 
 def _is_chunk(chunk: Any) -> bool:
-    """Whether this is a piece of a snapshot: its bytes, and whether it is first or last."""
+    """Whether this is a chunk of a snapshot: its bytes, and whether it is first or last."""
     return chunk is None or (
         type(chunk) is tuple and [type(item) for item in chunk] == [bytes, bool, bool]
     )

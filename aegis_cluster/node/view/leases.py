@@ -21,7 +21,7 @@ from aegis_cluster import limits
 TICK_MS_MAX: Final = 1_500
 """The longest step of the table's clock, which may be this far ahead at a grant."""
 TOKEN_EPOCH_BITS: Final = 24
-"""A token consists of the reign in which it was granted and a counter of this many bits."""
+"""A token consists of the epoch in which it was granted and a counter of this many bits."""
 
 GRANTED: Final = "granted"
 HELD: Final = "held"
@@ -121,7 +121,7 @@ class LeaseTable:
     def _token(self, epoch: int) -> int:
         """Return a token higher than all earlier ones.
 
-        This holds even if the view has lost its state, because reigns then start from the time of
+        This holds even if the view has lost its state, because epochs then start from the time of
         day (`replica`).
         """
         self.last_token = max(self.last_token + 1, epoch << TOKEN_EPOCH_BITS)

@@ -276,7 +276,7 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
 
     def pass_unknown_terms(self) -> None:
         """Take a term from the time of day, as a blank replica does. The lost voters may have had
-        later reigns than this one knows, and no token of theirs may be given again."""
+        later epochs than this one knows, and no token of theirs may be given again."""
         if not self.blank and int(time.time()) > self.raftCurrentTerm:
             self._SyncObj__setCurrentTerm(int(time.time()), None)
             self._SyncObj__setState(_FOLLOWER)

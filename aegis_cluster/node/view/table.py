@@ -2,7 +2,7 @@
 
 The idea: a pure state machine that applies the log replicated by PySyncObj. It uses no wall clock
 and no random numbers, so equal logs give equal tables. Its time is the sum of the ticks that
-leaders write. A leader measures from the start of its own *reign*, ticks of another reign are
+leaders write. A leader measures from the start of its own *epoch*, ticks of another epoch are
 refused, and one tick is at most `TICK_MS_MAX`. So a change of leaders can slow the clock down, but
 never make it jump ahead.
 

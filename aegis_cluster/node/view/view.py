@@ -89,7 +89,7 @@ class View:
         self._epoch_proposed_at = 0.0
         self._clock_is_wrong = False
         self._measured_at: float | None = None
-        """The time up to which the table's clock was advanced; None before our reign."""
+        """The time up to which the table's clock was advanced; None before our epoch."""
         self.announcement: dict[str, Any] = {}
         """The local node's announcement, which the owner replaces."""
         self.rebuilds = 0
@@ -241,7 +241,7 @@ class View:
         self._waiting = [waiting for waiting in self._waiting if waiting.answer is not None]
 
     def _write_clock(self, replica: ViewReplica, now: float) -> None:
-        """As leader, start our reign, then write how much time has passed."""
+        """As leader, start our epoch, then write how much time has passed."""
         if not replica.leads:
             self._measured_at = None
             return

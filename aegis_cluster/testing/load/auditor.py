@@ -11,7 +11,7 @@ from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.testing.load.clients import Client
 from aegis_cluster.testing.simulator.scheduler import MS
-from aegis_cluster.testing.verdicts.transaction_history import Round, SeenRecord
+from aegis_cluster.testing.verdicts.transaction_history import Round, Seen
 
 if TYPE_CHECKING:
     from aegis_cluster.client.message import ReceivedMessage
@@ -42,7 +42,7 @@ class Auditor(Client):
             while True:
                 for message in await subscriber.poll(self._rng.choice((1, 10, 500)), timeout=0.4):
                     source = TopicPartition(message.topic, message.partition)
-                    seen = SeenRecord(
+                    seen = Seen(
                         self.number, source, message.offset, key_of(message), message.payload
                     )
                     self._record.seen.append(seen)

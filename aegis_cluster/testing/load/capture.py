@@ -152,7 +152,7 @@ class Capture(Workload):
             lambda: not any(name.startswith(("writer", "asker")) for name in self.under_way)
         )
         rows = _rows_of(self._source)
-        feed = FeedRows()
+        feed = CapturedRows()
         async with self._reader(engine).subscribe("*") as changes:
             while feed.rows() != rows:
                 feed.take(await anext(changes))
@@ -175,7 +175,7 @@ class SlowSource(SQLiteSource):
         return batch
 
 
-class FeedRows:
+class CapturedRows:
     """The rows that the changes of a feed add up to, for each partition."""
 
     def __init__(self) -> None:

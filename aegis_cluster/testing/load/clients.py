@@ -26,7 +26,7 @@ from aegis_cluster.errors import (
     ProducerFenced,
 )
 from aegis_cluster.testing.simulator.scheduler import SECOND
-from aegis_cluster.testing.verdicts.history import Gone, Outcome, RecordRead, Watermark, Write
+from aegis_cluster.testing.verdicts.history import Gone, Outcome, Read, Watermark, Write
 from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
@@ -214,7 +214,7 @@ class ReadingClient(Client):
                 for message in messages:
                     partition = message.partition
                     offset = message.offset
-                    read = RecordRead(self.number, partition, offset, message.payload, self.now_us)
+                    read = Read(self.number, partition, offset, message.payload, self.now_us)
                     self._history.reads.append(read)
                     self.positions[partition] = offset + 1
                 await asyncio.sleep(self._rng.uniform(0.005, 0.04))

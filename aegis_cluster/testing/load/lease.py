@@ -3,7 +3,7 @@
 The idea, as in Jepsen's tests of etcd's locks: each grant has a *token*, higher than all before it.
 Holders write with the same producer id and an epoch made from the token, so the log refuses an old
 holder as soon as it has a batch of a newer one. The service grants the lease while the old holder
-may still believe that it has it, and does not always tell it.
+may still believe that it has it, and does not always notify it.
 
 The rule it protects: `checkers.lease_fenced`: after the first batch of a newer holder, the log has
 none of an older one.
@@ -81,7 +81,7 @@ class LeaseService:
         self._active = True
 
     def hand_on(self) -> None:
-        """Grant the lease to a new holder. The old one ends a little later, or is not told."""
+        """Grant the lease to a new holder. The old one ends a little later, or is not notified."""
         if not self._active or len(self.holders) >= TOKENS_MAX:
             return
         if self.holders and self._rng.random() < 0.5:

@@ -24,8 +24,8 @@ from aegis_cluster.testing.verdicts.history import Outcome
 from aegis_cluster.testing.verdicts.transaction_history import (
     Append,
     Poll,
-    RecordedTransaction,
     Takeover,
+    Transaction,
 )
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ class Mover(Client):
         appends: Iterable[Append],
         orders: Subscriber | None = None,
         *,
-        transaction: RecordedTransaction,
+        transaction: Transaction,
         think_s: float = 0.0,
     ) -> None:
         """Write these records in one transaction, with the positions of `orders`. Raises
@@ -137,7 +137,7 @@ class Mover(Client):
     async def _fill(
         self,
         block: Block,
-        transaction: RecordedTransaction,
+        transaction: Transaction,
         appends: Iterable[Append],
         sent: list[tuple[Append, Pending]],
     ) -> None:
@@ -173,15 +173,15 @@ class Mover(Client):
 
     # ---- contents
 
-    def new_transaction(self) -> RecordedTransaction:
-        attempt = RecordedTransaction(next(self._numbers), self.name, self.number, self.now_us)
+    def new_transaction(self) -> Transaction:
+        attempt = Transaction(next(self._numbers), self.name, self.number, self.now_us)
         self._record.transactions.append(attempt)
         return attempt
 
     def partitions(self, topic: str) -> list[TopicPartition]:
         return [TopicPartition(topic, number) for number in range(len(self._keys[topic]))]
 
-    def transfer(self, transaction: RecordedTransaction, order: bytes) -> list[Append]:
+    def transfer(self, transaction: Transaction, order: bytes) -> list[Append]:
         """The two records of a transfer; each account is a partition."""
         partitions = self.partitions(ACCOUNTS)
         drawn = crc32(order)
@@ -195,7 +195,7 @@ class Mover(Client):
         ]
 
     async def poll(
-        self, transaction: RecordedTransaction, engine: StreamingEngine, accounts: Subscriber
+        self, transaction: Transaction, engine: StreamingEngine, accounts: Subscriber
     ) -> None:
         """Read an account to its present end, and record the whole list."""
         partition = self._rng.choice(self.partitions(ACCOUNTS))

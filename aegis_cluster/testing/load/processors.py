@@ -34,7 +34,7 @@ TOTALS: Final = "totals"
 WINDOWS: Final = "windows"
 LATE: Final = "late"
 SENSORS: Final = tuple("abcdefghijkl")
-ROOMS: Final = ("hall", "attic")
+PLACES: Final = ("hall", "attic")
 READINGS_MAX: Final = 200
 MOVES: Final = 6
 MOVES_S: Final = 6
@@ -94,7 +94,7 @@ class Processors(Workload):
         at = number * STEP_S - self.rng.choice(BACK_S)
         if self.rng.random() < 0.05:
             at += AHEAD_S
-        return _message(number, at, self.rng.choice(SENSORS), self.rng.choice(ROOMS))
+        return _message(number, at, self.rng.choice(SENSORS), self.rng.choice(PLACES))
 
     # ---- processing
 
@@ -141,7 +141,7 @@ class Processors(Workload):
         await self._move_state()
         await self.until(lambda: not {"sender", "operator"} & {*self.under_way})
         await asyncio.sleep(max(PAUSES_US) / SECOND + 1)  # paused senders end, too
-        last = [_message(0, END_S, sensor, ROOMS[0]) for sensor in SENSORS]
+        last = [_message(0, END_S, sensor, PLACES[0]) for sensor in SENSORS]
         await engine.publish_many(READINGS, last)
         while not (await _stored(engine)).is_whole:  # noqa: ASYNC110 - other processes write it
             await asyncio.sleep(0.3)
@@ -239,12 +239,12 @@ async def _stored(engine: StreamingEngine) -> StoredTopics:
     return StoredTopics(*topics)
 
 
-def _message(number: int, at: float, sensor: str, room: str) -> Message:
+def _message(number: int, at: float, sensor: str, place: str) -> Message:
     """Return a reading of a sensor.
 
     at: seconds since the simulation began.
     """
-    payload = {"number": number, "at": START_MS / 1000 + at, "sensor": sensor, "room": room}
+    payload = {"number": number, "at": START_MS / 1000 + at, "sensor": sensor, "room": place}
     return Message(sensor, payload)
 
 

@@ -1,8 +1,8 @@
 """Clients append to an event store, follow its streams, and project them into a SQLite file.
 
 The rule it protects: streams have no gaps. An append is stored once and whole, or not at all, as
-its writer was told. A follower gets each event once and in order, from any position. A projection
-has the state that a plain fold over the streams gives.
+was acknowledged to its writer. A follower gets each event once and in order, from any position. A
+projection has the state that a plain pass over the streams gives.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ class Projections(Workload):
         self.counts["appends"] = len(self._appends)
 
     def _check(self, number: int, append: Append, streams: Mapping[str, Sequence[Event]]) -> None:
-        """Check that an append is stored as its writer was told, or whole or not at all if its
+        """Check that an append is stored as it was acknowledged, or whole or not at all if its
         outcome is unknown."""
         loaded = {
             name: [event for event in streams[name] if event.data["append"] == number]

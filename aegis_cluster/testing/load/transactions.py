@@ -31,7 +31,7 @@ from aegis_cluster.testing.load.worker import (
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from aegis_cluster.testing.verdicts.checkers import settled
 from aegis_cluster.testing.verdicts.history import History
-from aegis_cluster.testing.verdicts.transaction_history import CommittedPosition, TransactionHistory
+from aegis_cluster.testing.verdicts.transaction_history import Position, TransactionHistory
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
@@ -73,9 +73,7 @@ class _OffsetWatcher(Client):
                 positions = await positions_of(engine.cluster, GROUP, None, deadline, stable=stable)
                 for partition, committed in positions.items():
                     offset = self.positions[partition] = max(0, committed.offset)
-                    position = CommittedPosition(
-                        partition, offset, asked_us, self.now_us, stable=stable
-                    )
+                    position = Position(partition, offset, asked_us, self.now_us, stable=stable)
                     self._record.positions.append(position)
             await asyncio.sleep(0.2)
 

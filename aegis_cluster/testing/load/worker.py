@@ -17,14 +17,14 @@ from aegis_cluster.ids import TopicPartition
 from aegis_cluster.testing.load.mover import Mover
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from aegis_cluster.testing.verdicts.history import Outcome
-from aegis_cluster.testing.verdicts.transaction_history import Append, CommittedPosition
+from aegis_cluster.testing.verdicts.transaction_history import Append, Position
 
 if TYPE_CHECKING:
     from aegis_cluster.client.message import ReceivedMessage
     from aegis_cluster.client.publish.producer import Producer
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.testing.verdicts.transaction_history import RecordedTransaction
+    from aegis_cluster.testing.verdicts.transaction_history import Transaction
 
 ORDERS: Final = "orders"
 RESULTS: Final = "results"
@@ -73,11 +73,11 @@ class OrderHandler(Mover):
         if transaction.outcome is Outcome.OK:
             behind = {TopicPartition(ORDERS, order.partition): order.offset + 1 for order in orders}
             for partition, offset in behind.items():
-                position = CommittedPosition(partition, offset, -1, transaction.ended_us)
+                position = Position(partition, offset, -1, transaction.ended_us)
                 self._record.positions.append(position)
 
     def _appends(
-        self, transaction: RecordedTransaction, orders: Sequence[ReceivedMessage]
+        self, transaction: Transaction, orders: Sequence[ReceivedMessage]
     ) -> Iterator[Append]:
         results = self.partitions(RESULTS)
         balances = self.partitions(BALANCES)

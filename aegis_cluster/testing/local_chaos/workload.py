@@ -16,7 +16,7 @@ from aegis_cluster.client.message import EPOCH
 from aegis_cluster.errors import AegisError, GroupNotEmpty, GroupNotFound, OutcomeUnknown
 from aegis_cluster.testing.load.clients import keys_for
 from aegis_cluster.testing.verdicts.checkers import check_history
-from aegis_cluster.testing.verdicts.history import History, Outcome, RecordRead, Write
+from aegis_cluster.testing.verdicts.history import History, Outcome, Read, Write
 
 if TYPE_CHECKING:
     from aegis_cluster.client.message import ReceivedMessage
@@ -173,7 +173,7 @@ class ScratchWorkload:
             self._redelivered += 1
             return
         self._delivered.add(record)
-        read = RecordRead(0, *record, now_us())  # the members count as one reader
+        read = Read(0, *record, now_us())  # the members count as one reader
         self._history.reads.append(read)
         if (write := self._writes.get(read.value)) is not None:
             self._newest_read_us[read.partition] = write.invoked_us

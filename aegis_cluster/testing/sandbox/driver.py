@@ -91,7 +91,7 @@ class Driver:
             before = await self._in_node(node_state.state_of)
             try:
                 self._busy = await self._round(before)
-            except AegisError as error:  # the work gets the same error, or outlasts it
+            except AegisError as error:  # the work gets the same error, or retries it
                 self._busy = [str(error)]
             self._take_failures()
             if not self._busy:

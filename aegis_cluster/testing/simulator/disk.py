@@ -282,7 +282,7 @@ class SimulatedDisk:
             del content[size:]
 
     def require_space(self, more: int) -> None:
-        """Raise ENOSPC if the disk has no room for this number of additional bytes."""
+        """Raise ENOSPC if the disk has no space for this number of additional bytes."""
         if more > 0 and self.capacity is not None and self.used() + more > self.capacity:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 

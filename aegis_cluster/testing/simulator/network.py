@@ -273,7 +273,7 @@ class Network:
                 self._scheduler.after(delay_us, self.break_up, connection)
 
     def break_up(self, connection: SimulatedConnection) -> None:
-        """Break a connection, and tell the side that dialled."""
+        """Break a connection, and notify the side that dialled."""
         if not connection.closed:
             connection.close()
             connection.sink.lost()

@@ -313,7 +313,7 @@ def bootstrap_of(nodes: Iterable[SimulatedNode]) -> str:
 
 
 def initial_members_of(nodes: int) -> tuple[Member, ...]:
-    """The founding members of a cluster with this number of nodes."""
+    """The initial members of a cluster with this number of nodes."""
     return tuple(Member(NodeId(n), f"incarnation-{n}") for n in range(1, nodes + 1))
 
 

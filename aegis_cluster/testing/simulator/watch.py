@@ -144,7 +144,7 @@ class ReplicaWatch:
             self._logs[log_id].retention_ms = retention_ms
 
     def committed_members(self, log_id: LogId) -> tuple[Member, ...]:
-        """The members of a log; none while they are its founders."""
+        """The members of a log; none while they are its initial members."""
         return self._logs[log_id].members.newest
 
     def forget(self, node: SimulatedNode) -> None:
@@ -418,7 +418,7 @@ def _is_rotten(frames: bytes, known: bytes) -> bool:
 
 
 def _read(partition: Partition, first: int, last: int) -> Iterator[tuple[int, bytes]]:
-    """The frames of a log in pieces; it stops where the log cannot be read."""
+    """The frames of a log in chunks; it stops where the log cannot be read."""
     while first <= last:
         try:
             frames = partition.log.read(LogIndex(first), LogIndex(last), READ_BYTES)

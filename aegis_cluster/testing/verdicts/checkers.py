@@ -154,7 +154,7 @@ def poll_skip(history: History) -> Iterator[str]:
 
 
 def denied_read(history: History) -> Iterator[str]:
-    """No reader is told that an existing offset is out of range."""
+    """No reader gets an out-of-range error for an existing offset."""
     yield from history.denied
     for gone in history.gone:
         if not history.expires or gone.start <= gone.offset:

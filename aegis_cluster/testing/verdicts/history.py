@@ -34,7 +34,7 @@ class Write:
 
 
 @dataclass(slots=True, frozen=True)
-class RecordRead:
+class Read:
     """One record, as a reader received it."""
 
     reader: int
@@ -76,7 +76,7 @@ class History:
     """Everything that clients did and saw, in order."""
 
     writes: list[Write] = field(default_factory=list)
-    reads: list[RecordRead] = field(default_factory=list)
+    reads: list[Read] = field(default_factory=list)
     watermarks: list[Watermark] = field(default_factory=list)
     tokens: dict[int, int] = field(default_factory=dict)
     """Producer -> the token of the lease under which it writes, if any."""

@@ -43,7 +43,7 @@ class Poll(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class RecordedTransaction:
+class Transaction:
     """One transaction of one producer.
 
     name: its transactional id; client: the number of its process.
@@ -62,7 +62,7 @@ class RecordedTransaction:
     reason: str = ""
 
 
-class SeenRecord(NamedTuple):
+class Seen(NamedTuple):
     """One committed record, as a reader received it."""
 
     reader: int
@@ -79,7 +79,7 @@ class Round(NamedTuple):
     positions: dict[TopicPartition, int]
 
 
-class CommittedPosition(NamedTuple):
+class Position(NamedTuple):
     """The committed offset of a group, as an answer to a request or after a transaction whose
     commit was acknowledged at `at_us` (`asked_us` is -1 then).
 
@@ -111,10 +111,10 @@ Rows = list[tuple[int, bytes | None, bytes]]
 class TransactionHistory:
     """Everything that transactional clients did and saw, in order."""
 
-    transactions: list[RecordedTransaction] = field(default_factory=list)
-    seen: list[SeenRecord] = field(default_factory=list)
+    transactions: list[Transaction] = field(default_factory=list)
+    seen: list[Seen] = field(default_factory=list)
     rounds: list[Round] = field(default_factory=list)
-    positions: list[CommittedPosition] = field(default_factory=list)
+    positions: list[Position] = field(default_factory=list)
     takeovers: list[Takeover] = field(default_factory=list)
     inputs: dict[TopicPartition, Rows] = field(default_factory=dict)
     """All orders, read after all faults have ended."""
@@ -127,7 +127,7 @@ class TransactionHistory:
     one_writer_at_a_time: bool = False
     """Whether something else, such as a group with one partition, orders all transactions."""
 
-    def by_value(self) -> dict[bytes, tuple[RecordedTransaction, Append]]:
+    def by_value(self) -> dict[bytes, tuple[Transaction, Append]]:
         """The transaction and the append of each value."""
         return {
             append.value: (transaction, append)

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.testing.verdicts.transaction_history import (
         Append,
-        CommittedPosition,
-        RecordedTransaction,
+        Position,
+        Transaction,
         TransactionHistory,
     )
 
@@ -50,7 +50,7 @@ def _observed(history: TransactionHistory) -> Iterator[tuple[TopicPartition, byt
             yield partition, value, FINAL
 
 
-def _name(transaction: RecordedTransaction) -> str:
+def _name(transaction: Transaction) -> str:
     return f"transaction {transaction.number} of {transaction.name!r}"
 
 
@@ -96,7 +96,7 @@ def torn_transaction(history: TransactionHistory) -> Iterator[str]:
 
 
 def _torn(
-    transaction: RecordedTransaction, who: str, there: Sequence[Append], mine: Sequence[Append]
+    transaction: Transaction, who: str, there: Sequence[Append], mine: Sequence[Append]
 ) -> str:
     lacking = next(append for append in mine if append not in there)
     return (
@@ -156,7 +156,7 @@ def processed_once(history: TransactionHistory) -> Iterator[str]:
 
 def position_goes_back(history: TransactionHistory) -> Iterator[str]:
     """A group's committed offset is not lower than one that was known before the request."""
-    by_partition: defaultdict[TopicPartition, list[CommittedPosition]] = defaultdict(list)
+    by_partition: defaultdict[TopicPartition, list[Position]] = defaultdict(list)
     for position in history.positions:
         by_partition[position.partition].append(position)
     for partition, positions in by_partition.items():
@@ -168,7 +168,7 @@ def position_goes_back(history: TransactionHistory) -> Iterator[str]:
                 yield f"{partition} was said to be at {position.offset}, and was at {before} before"
 
 
-def _binds(known: CommittedPosition, later: CommittedPosition) -> bool:
+def _binds(known: Position, later: Position) -> bool:
     """Whether `known` is a lower limit for `later`, since it was known before that was
     requested."""
     is_commit = known.asked_us < 0
@@ -228,7 +228,7 @@ def balance(history: TransactionHistory) -> Iterator[str]:
 
 
 def _passed(
-    transaction: RecordedTransaction, positions: dict[TopicPartition, int], seen: set[bytes]
+    transaction: Transaction, positions: dict[TopicPartition, int], seen: set[bytes]
 ) -> int:
     """The sum that a reader has seen of a transfer, or 0 if it has not passed both sides."""
     sides = [append for append in transaction.appends if append.amount]
@@ -279,7 +279,7 @@ def isolation(history: TransactionHistory) -> Iterator[str]:
 _STATUS: Final = {Outcome.OK: Status.COMMITTED, Outcome.REFUSED: Status.ABORTED}
 
 
-def _as_lists(transaction: RecordedTransaction, history: TransactionHistory) -> ListTransaction:
+def _as_lists(transaction: Transaction, history: TransactionHistory) -> ListTransaction:
     reads = [Observed(poll.partition, poll.values) for poll in transaction.polls]
     writes = [
         Appended(append.partition, append.value)

@@ -17,7 +17,7 @@ from aegis_cluster.broker.maintenance import compaction
 from aegis_cluster.client.message import to_ms
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.testing.verdicts import checkers
-from aegis_cluster.testing.verdicts.history import History, Outcome, RecordRead, Watermark, Write
+from aegis_cluster.testing.verdicts.history import History, Outcome, Read, Watermark, Write
 from aegis_cluster.wire.partitioner import partition_for
 from chaos.gateways.kafka.clients import EVERYTHING, KafkaWorkload
 
@@ -151,9 +151,7 @@ class KafkaRecords(KafkaWorkload):
         seen = Sent(record.key, record.value, record.timestamp, record.headers)
         if seen != self._sent.get(name) or record.timestamp_type:
             self.broken(f"{self._sent.get(name)} was sent, and reader {reader} got {record}")
-        self._history.reads.append(
-            RecordRead(reader, record.partition, record.offset, name, self.now_us)
-        )
+        self._history.reads.append(Read(reader, record.partition, record.offset, name, self.now_us))
 
     def _mark(self, who: int, partition: int, end: int, at_us: int, *, linearizable: bool) -> None:
         mark = Watermark(who, partition, end, at_us, self.now_us, linearizable)

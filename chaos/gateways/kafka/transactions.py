@@ -25,11 +25,11 @@ from aegis_cluster.testing.simulator.scheduler import SECOND
 from aegis_cluster.testing.verdicts.history import Outcome
 from aegis_cluster.testing.verdicts.transaction_history import (
     Append,
-    CommittedPosition,
-    RecordedTransaction,
+    Position,
     Round,
-    SeenRecord,
+    Seen,
     Takeover,
+    Transaction,
     TransactionHistory,
 )
 from aegis_cluster.testing.verdicts.transactions import check_transactions
@@ -117,18 +117,14 @@ class KafkaTransactions(KafkaWorkload):
                 transaction = self._begin(name, client, [order.value for order in orders])
                 if await self._run(producer, transaction, {partition: orders[-1].offset + 1}):
                     offset = orders[-1].offset + 1
-                    self._record.positions.append(
-                        CommittedPosition(partition, offset, -1, self.now_us)
-                    )
+                    self._record.positions.append(Position(partition, offset, -1, self.now_us))
                 else:
                     await self._committed(consumer, partition, stable=False)
 
     async def _committed(self, consumer: Any, partition: TopicPartition, *, stable: bool) -> int:
         asked_us = self.now_us
         offset: int = await consumer.committed(KafkaPartition(*partition)) or 0
-        self._record.positions.append(
-            CommittedPosition(partition, offset, asked_us, self.now_us, stable)
-        )
+        self._record.positions.append(Position(partition, offset, asked_us, self.now_us, stable))
         if offset not in self._asked[partition]:
             self.broken(f"the group is at {partition}@{offset}, which no transaction has committed")
         return offset
@@ -144,11 +140,11 @@ class KafkaTransactions(KafkaWorkload):
                 await self._run(producer, self._begin(name, client, [None]), {})
                 await asyncio.sleep(self.rng.random() / 3)
 
-    def _begin(self, name: str, client: int, orders: list[bytes | None]) -> RecordedTransaction:
+    def _begin(self, name: str, client: int, orders: list[bytes | None]) -> Transaction:
         """A transaction with a transfer for each order, and a record of the compacted topic."""
         rng, transaction = (
             self.rng,
-            RecordedTransaction(next(self._numbers), name, client, self.now_us),
+            Transaction(next(self._numbers), name, client, self.now_us),
         )
 
         def append(partition: TopicPartition, padding: int = 0, **rest: Any) -> None:
@@ -164,7 +160,7 @@ class KafkaTransactions(KafkaWorkload):
         return transaction
 
     async def _run(
-        self, producer: Any, transaction: RecordedTransaction, offsets: dict[TopicPartition, int]
+        self, producer: Any, transaction: Transaction, offsets: dict[TopicPartition, int]
     ) -> bool:
         """Carry a transaction out; return whether it is committed. Raises `Ended`."""
         rng, transaction.outcome = self.rng, Outcome.REFUSED  # until its commit is asked for
@@ -188,7 +184,7 @@ class KafkaTransactions(KafkaWorkload):
         transaction.outcome, transaction.ended_us = Outcome.OK, self.now_us
         return True
 
-    async def _write(self, producer: Any, transaction: RecordedTransaction) -> None:
+    async def _write(self, producer: Any, transaction: Transaction) -> None:
         """aiokafka would commit although a record has failed, so each is awaited."""
         sent = [
             await producer.send(
@@ -210,7 +206,7 @@ class KafkaTransactions(KafkaWorkload):
             while True:
                 for partition, records in (await consumer.getmany(timeout_ms=500)).items():
                     self._record.seen += [
-                        SeenRecord(number, TopicPartition(*partition), m.offset, m.key, m.value)
+                        Seen(number, TopicPartition(*partition), m.offset, m.key, m.value)
                         for m in records
                     ]
                 at = {TopicPartition(*p): await consumer.position(p) for p in partitions}

@@ -1,4 +1,4 @@
-"""The small decisions of the founding, of old disks and of readiness."""
+"""The small decisions of the bootstrap, of old disks and of readiness."""
 
 from __future__ import annotations
 

@@ -8,12 +8,12 @@ from aegis_cluster.ids import TopicPartition
 from aegis_cluster.testing.verdicts.history import Outcome
 from aegis_cluster.testing.verdicts.transaction_history import (
     Append,
-    CommittedPosition,
     Poll,
-    RecordedTransaction,
+    Position,
     Round,
-    SeenRecord,
+    Seen,
     Takeover,
+    Transaction,
     TransactionHistory,
 )
 from aegis_cluster.testing.verdicts.transactions import check_transactions
@@ -25,10 +25,10 @@ A, B = TopicPartition("accounts", 0), TopicPartition("accounts", 1)
 RESULTS, LATEST, ORDERS = (TopicPartition(name, 0) for name in ("results", "latest", "orders"))
 
 
-def moves(number: int, offset: int, outcome: Outcome) -> RecordedTransaction:
+def moves(number: int, offset: int, outcome: Outcome) -> Transaction:
     """One transfer from A to B, with a result and a new balance."""
     tag = b"%d" % number
-    made = RecordedTransaction(number, "x", 1, 10 * number, outcome=outcome)
+    made = Transaction(number, "x", 1, 10 * number, outcome=outcome)
     made.appends = [
         Append(A, tag + b"from", offset=offset, amount=-5),
         Append(B, tag + b"to", offset=offset, amount=5),
@@ -52,12 +52,12 @@ def good() -> TransactionHistory:
     history.transactions = [one, two, three]
     history.takeovers = [Takeover("x", 1, 0, 5)]
     history.inputs = {ORDERS: [(0, None, b"order1"), (1, None, b"order3"), (2, None, b"order4")]}
-    history.positions = [CommittedPosition(ORDERS, 0, 1, 2), CommittedPosition(ORDERS, 1, -1, 19)]
+    history.positions = [Position(ORDERS, 0, 1, 2), Position(ORDERS, 1, -1, 19)]
     history.positions += [
-        CommittedPosition(ORDERS, 1, 20, 21),
-        CommittedPosition(ORDERS, 2, -1, 39),
+        Position(ORDERS, 1, 20, 21),
+        Position(ORDERS, 2, -1, 39),
     ]
-    history.seen = [SeenRecord(9, A, 0, None, b"1from"), SeenRecord(9, B, 0, None, b"1to")]
+    history.seen = [Seen(9, A, 0, None, b"1from"), Seen(9, B, 0, None, b"1to")]
     history.rounds = [Round(9, {A: 1, B: 0}), Round(9, {A: 2, B: 2})]
     history.final = {
         A: [(0, None, b"1from"), (4, None, b"3from")],
@@ -87,7 +87,7 @@ def test_an_operation_with_an_unknown_outcome_may_or_may_not_have_happened() -> 
 
 
 def test_a_read_of_an_aborted_record_is_reported() -> None:
-    seen = SeenRecord(9, A, 2, None, b"2from")
+    seen = Seen(9, A, 2, None, b"2from")
     assert names(lambda history: history.seen.append(seen)) == {"aborted_read"}
     polled = Poll(A, (b"1from", b"2from"))
     found = names(lambda history: history.transactions[2].polls.append(polled))
@@ -137,30 +137,27 @@ def test_an_order_handled_twice_is_reported() -> None:
 
 
 def test_a_skipped_order_is_reported() -> None:
-    found = names(lambda history: history.positions.append(CommittedPosition(ORDERS, 3, 50, 51)))
+    found = names(lambda history: history.positions.append(Position(ORDERS, 3, 50, 51)))
     assert found == {"processed_once"}
 
 
 def test_a_position_that_goes_back_is_reported() -> None:
-    found = names(lambda history: history.positions.append(CommittedPosition(ORDERS, 1, 50, 51)))
+    found = names(lambda history: history.positions.append(Position(ORDERS, 1, 50, 51)))
     assert found == {"position_goes_back"}
 
 
 def test_an_unstable_position_may_lag_but_must_not_go_back() -> None:
-    unstable = CommittedPosition(ORDERS, 1, 50, 51, stable=False)
+    unstable = Position(ORDERS, 1, 50, 51, stable=False)
     assert names(lambda history: history.positions.append(unstable)) == set()
 
     def reported(history: TransactionHistory) -> None:
-        history.positions += [CommittedPosition(ORDERS, 2, 44, 45, stable=False), unstable]
+        history.positions += [Position(ORDERS, 2, 44, 45, stable=False), unstable]
 
     assert names(reported) == {"position_goes_back"}
 
 
 def test_a_position_requested_before_a_commit_may_be_older() -> None:
-    assert (
-        names(lambda history: history.positions.append(CommittedPosition(ORDERS, 1, 38, 51)))
-        == set()
-    )
+    assert names(lambda history: history.positions.append(Position(ORDERS, 1, 38, 51))) == set()
 
 
 def test_a_commit_by_a_fenced_process_is_reported() -> None:
