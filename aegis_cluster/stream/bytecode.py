@@ -73,7 +73,7 @@ def _is_get(step: dis.Instruction) -> bool:
 
 
 def is_pure(function: Callable[..., Any]) -> bool:
-    """Whether a function only reads and computes, so that nobody can tell how often it is
+    """Whether a function only reads and computes, so that nobody can notice how often it is
     called."""
     if type(function) is not FunctionType or function.__defaults__ or function.__kwdefaults__:
         return False

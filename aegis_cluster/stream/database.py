@@ -1,7 +1,7 @@
 """Writes records to a database: each batch is one statement for many rows, and one commit.
 
-    upsert = "INSERT INTO totals VALUES (?, ?) ON CONFLICT (customer) DO UPDATE SET total = excluded.total"
-    stream.sink(DatabaseSink("totals.db", upsert, lambda key, v: (key, v)))
+    upsert = "INSERT INTO totals VALUES (?, ?) ON CONFLICT (customer) DO UPDATE SET total =
+    excluded.total" stream.sink(DatabaseSink("totals.db", upsert, lambda key, v: (key, v)))
 
 The rules it protects: rows are written before the position is committed. So a crash loses none, and
 some are written again. A row that the database refuses fails alone. An unavailable database causes
@@ -54,8 +54,10 @@ class DatabaseSink:
         """
         return await asyncio.to_thread(self._write, rows)
 
-    def _write(self, rows: list[Sequence[Any]], batch: Batch | None = None) -> dict[int, Exception]:
-        batch = batch or Batch(Connector(self.connect))
+    def _write(
+        self, rows: list[Sequence[Any]], batch: BatchWriter | None = None
+    ) -> dict[int, Exception]:
+        batch = batch or BatchWriter(Connector(self.connect))
         with batch.connector.connected():
             rows = batch.connector.adapted(rows)
             self._insert(rows, len(rows), batch)
@@ -66,7 +68,7 @@ class DatabaseSink:
                 self._insert(rows, len(rows), batch)
         return batch.refused
 
-    def _insert(self, rows: list[Any], end: int, batch: Batch) -> None:
+    def _insert(self, rows: list[Any], end: int, batch: BatchWriter) -> None:
         """Write the remaining rows before `end` at once. If that fails, write each half."""
         batch.begin()
         some = rows[batch.done : end]
@@ -87,7 +89,7 @@ class DatabaseSink:
             self._insert(rows, end, batch)
 
 
-class Batch:
+class BatchWriter:
     """The transactions that write one batch.
 
     done: the number of rows that are written or refused.

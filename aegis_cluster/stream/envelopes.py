@@ -88,7 +88,7 @@ class Changes(MessageBatch[Any]):
 
 
 class RawChanges(Changes):
-    """The same with a `RawEnvelope` for each change."""
+    """A batch of `Changes` with a `RawEnvelope` for each change."""
 
     __slots__ = ()
     _decoder = msgspec.json.Decoder(RawEnvelope)

@@ -18,7 +18,7 @@ from aegis_cluster.stream.runtime.reporting import report_of, subject_of
 from aegis_cluster.stream.runtime.worker import StreamWorker
 from aegis_cluster.stream.stores.sqlite_store import StateFolder
 from aegis_cluster.stream.stores.state import key_order
-from aegis_cluster.stream.stores.state_queries import Query
+from aegis_cluster.stream.stores.state_queries import StateQuery
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.values import plain_key
 
@@ -55,7 +55,7 @@ class Running(StreamWorker):
         stopped, the error that stopped it, or `Misuse`.
         """
         results: dict[str, Any] = {}
-        for part in await self._ask(Query("key", [plain_key(key)], step), timeout):
+        for part in await self._ask(StateQuery("key", [plain_key(key)], step), timeout):
             results |= part
         return results
 
@@ -73,7 +73,7 @@ class Running(StreamWorker):
         Otherwise it works as `query`."""
         entries: dict[str, list[Any]] = {}
         for part in await self._ask(
-            Query("range", [plain_key(low), plain_key(high)], step), timeout
+            StateQuery("range", [plain_key(low), plain_key(high)], step), timeout
         ):
             for name, rows in part.items():
                 entries.setdefault(name, []).extend(rows)

@@ -11,10 +11,10 @@ from types import SimpleNamespace
 
 from aegis_cluster import Message
 from aegis_cluster.stream import StreamProcessor
-from aegis_cluster.stream.deployments.decisions import Facts
+from aegis_cluster.stream.deployments.decisions import DeploymentStatus
 from aegis_cluster.stream.deployments.deployment import Deployment
 from aegis_cluster.stream.deployments.fill import FillTask
-from aegis_cluster.stream.deployments.plan import Comparison
+from aegis_cluster.stream.deployments.plan import DeploymentComparison
 from aegis_cluster.stream.runtime.commit_cycle import Cycle
 from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.stores.state import MemoryStore
@@ -42,7 +42,9 @@ class MemoryShop:
 
     def plan(self, app):
         read = frozenset(t for t in app.topology.source_topics if self.offsets[t, 0])
-        self.planned = Comparison(app.topology, app.settings, self.deployment, Facts(read))
+        self.planned = DeploymentComparison(
+            app.topology, app.settings, self.deployment, DeploymentStatus(read)
+        )
         return self.planned.plan
 
     def refusal(self, _app, _words):

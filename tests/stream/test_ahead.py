@@ -180,7 +180,7 @@ def test_warnings_about_late_and_future_records_are_rate_limited(
             dropped=Counter({"window-1": late}), ahead=Counter({"in/0": ahead}), counts=Counter()
         )
         notices.add(cycle)
-        notices.tell(now)
+        notices.log_due(now)
         return [record.getMessage() for record in caplog.records]
 
     with caplog.at_level(logging.WARNING):

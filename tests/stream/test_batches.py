@@ -166,8 +166,8 @@ def one_at_a_time(patch):
     patch.setattr(message_batch, "decode_keys", lambda *all_: [*map(payload.decode_key, *all_)])
     patch.setattr(Model, "plain_reader", lambda *_: None)
     patch.setattr(source_step, "all_milliseconds", lambda _: None)
-    patch.setattr(window_steps, "folding_of", lambda _: None)
-    patch.setattr(join_steps, "folding_of", lambda _: None)
+    patch.setattr(window_steps, "batch_aggregator_of", lambda _: None)
+    patch.setattr(join_steps, "batch_aggregator_of", lambda _: None)
     never = property(lambda _: False, lambda *_: None)
     patch.setattr(window_steps.AlignedStep, "_is_simple", never, raising=False)
 

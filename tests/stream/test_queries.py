@@ -10,11 +10,11 @@ import pytest
 from aegis_cluster.client.connection.delays import Delays
 from aegis_cluster.errors import Misuse, RequestTimeout
 from aegis_cluster.stream.stores import state_queries
-from aegis_cluster.stream.stores.state_queries import Answer, Desk, Query
+from aegis_cluster.stream.stores.state_queries import Answer, Desk, StateQuery
 from aegis_cluster.wire.values import pack, unpack
 from tests.places import run_simulated
 
-QUERY = Query("key", ["k"], None)
+QUERY = StateQuery("key", ["k"], None)
 NOTHING = Answer([], {})
 MINE = Answer(["in/0"], {"n": 1})
 THEIRS = Answer(["in/1"], {"n": 2})
@@ -31,7 +31,7 @@ class Asked:
         )
         self.desk = Desk(engine, "questions", "me", self._answer)
 
-    def _answer(self, _: Query) -> Answer:
+    def _answer(self, _: StateQuery) -> Answer:
         found = self._answers.pop(0) if len(self._answers) > 1 else self._answers[0]
         if isinstance(found, Exception):
             raise found
@@ -41,7 +41,7 @@ class Asked:
     async def _publish(self, _: str, message: Any) -> None:
         _, number, _, _ = unpack(message.payload)
         if self._other.tasks:
-            piece = state_queries._Piece("other", 0, 1, pack(list(self._other)))
+            piece = state_queries._AnswerChunk("other", 0, 1, pack(list(self._other)))
             self.desk._open[number].put_nowait(piece)
 
     def ask(self, *tasks: str, timeout_s: float = 20.0, listens: bool = True) -> list[Any]:

@@ -13,7 +13,7 @@ import pytest
 from aegis_cluster import Message, versions
 from aegis_cluster.client.message import from_ms
 from aegis_cluster.stream import Count, StreamProcessor, Totals
-from aegis_cluster.stream.runtime.stored_order import Held
+from aegis_cluster.stream.runtime.stored_order import HeldRuns
 from aegis_cluster.stream.stores.state import MemoryStore, TaskState
 from aegis_cluster.testing import TopologyTestDriver
 from tests.places import place_for
@@ -35,7 +35,7 @@ def released(seed, by_writer):
     and the task is restored now and then."""
     rng, state = random.Random(seed), TaskState(MemoryStore())
     waiting = {name: [*records, (100, None)] for name, records in by_writer.items()}
-    held, found = Held(state, waiting), []
+    held, found = HeldRuns(state, waiting), []
     for offset in range(sum(map(len, waiting.values()))):
         name = rng.choice([name for name, records in waiting.items() if records])
         stamp, value = waiting[name].pop(0)
@@ -49,7 +49,7 @@ def released(seed, by_writer):
                 found += run.values
         if rng.random() < 0.3:
             held.flush()
-            held = Held(state, waiting)
+            held = HeldRuns(state, waiting)
     assert not held.wanted
     return found
 

@@ -1,6 +1,6 @@
 """Finds the deployment of an application that has stored none, as those of release 0.3 and earlier.
 
-Its changelogs have the name and shape of each step, and its group tells which topics it has read.
+Its changelogs have the name and shape of each step, and its group shows which topics it has read.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ async def adopted(
     positions: Positions,
     sinks: tuple[str, ...],
 ) -> Deployment:
-    """Add to a deployment without steps what the cluster tells.
+    """Add to a deployment without steps what the cluster shows.
 
     sinks: those that may have had results.
 
@@ -101,7 +101,7 @@ def _is_of_earlier_release(app: Application, topic: str) -> bool:
 def _require_unmoved(
     app: Application, topology: Topology, stored: Deployment, positions: Positions
 ) -> None:
-    """A task without state of its own cannot tell where it was before a reset of its group."""
+    """A task without state of its own cannot know where it was before a reset of its group."""
     feeding = filter(topology.feeds_state, topology.source_topics)
     for partition, log in app.logs(t for t in feeding if not topology.stateful(t)).items():
         at = positions.get(partition)

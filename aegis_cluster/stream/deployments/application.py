@@ -148,7 +148,7 @@ class Application:
         """Return the repartition topics that exist, and the changelogs by the topics of their
         tasks.
 
-        read: topics that tasks have read, since shortened names do not tell them.
+        read: topics that tasks have read, since shortened names do not show them.
         """
         names = [name for name in await self.engine.list_topics() if self.is_internal(name)]
         repartitions = sorted(self.names.possible_repartitions.keys() & names)

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 Action = Literal["kept", "filled", "partial", "dropped", "rejected"]
 
 
-class Facts(NamedTuple):
+class DeploymentStatus(NamedTuple):
     """How far the stored deployment has come."""
 
     read: frozenset[str] = frozenset()
@@ -51,8 +51,8 @@ class Facts(NamedTuple):
     """The sink topics that have no records."""
 
 
-class Decision(NamedTuple):
-    """What a start does with the state of one step; see `StepPlan`."""
+class StepDecision(NamedTuple):
+    """The action that a start takes on the state of one step; see `StepPlan`."""
 
     action: Action
     detail: str = ""
@@ -62,15 +62,15 @@ class Decision(NamedTuple):
     """The old records that the step has to get."""
 
 
-def decide(name: str, diff: Diff, facts: Facts) -> Decision:
+def decide(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
     """Decide for a step of the old version, of the new one, or of both."""
     if name not in diff.new:
         return _drop(name, diff)
     if diff.new[name].is_live:
-        return _live(name, diff, facts)
+        return _live(name, diff, status)
     if name in diff.kept:
-        return _keep(name, diff, facts)
-    return _add(name, diff, facts)
+        return _keep(name, diff, status)
+    return _add(name, diff, status)
 
 
 def listed(names: Iterable[str]) -> str:
@@ -80,41 +80,41 @@ def listed(names: Iterable[str]) -> str:
 # ---- steps that go
 
 
-def _drop(name: str, diff: Diff) -> Decision:
+def _drop(name: str, diff: Diff) -> StepDecision:
     old = diff.old[name]
     is_free = old.is_automatic or old.is_table_sink or (old.is_live and diff.is_revised)
     if name in diff.settings.drop or is_free:
-        return Decision("dropped")
+        return StepDecision("dropped")
     revise = f", or revision={diff.stored.revision + 1}" if old.is_live else ""
     refusal = (
         f"Step {name!r} has state, and is not in this topology. If it has another name or place"
         f" now, give it name={name!r}. To give up its state, add drop=[{name!r}] to the"
         f" StreamProcessor{revise}."
     )
-    return Decision("dropped", "only with drop=", refusal)
+    return StepDecision("dropped", "only with drop=", refusal)
 
 
 # ---- live tables
 
 
-def _live(name: str, diff: Diff, facts: Facts) -> Decision:
+def _live(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
     node = diff.nodes[name]
     if name not in diff.kept:
-        if diff.new[name].is_output and (refusal := _obstacle_of_output(diff, facts, node)):
-            return Decision("rejected", "it cannot send the difference", refusal)
+        if diff.new[name].is_output and (refusal := _obstacle_of_output(diff, status, node)):
+            return StepDecision("rejected", "it cannot send the difference", refusal)
     elif misfit := mismatch(diff.old[name], diff.new[name]):
         refusal = (
             f"Step {name!r} cannot use its state: {misfit}. To compute it again, give the"
             f" StreamProcessor revision={diff.stored.revision + 1}. Or give the step another"
             f" name, and add drop=[{name!r}]."
         )
-        return Decision("rejected", misfit, refusal)
+        return StepDecision("rejected", misfit, refusal)
     elif not (diff.is_rebuilt and is_derived(node.spec)):
-        return Decision("kept")
-    return Decision("filled", "from the current rows")
+        return StepDecision("kept")
+    return StepDecision("filled", "from the current rows")
 
 
-def _obstacle_of_output(diff: Diff, facts: Facts, output: Node) -> str | None:
+def _obstacle_of_output(diff: Diff, status: DeploymentStatus, output: Node) -> str | None:
     """Return why an output that does not know what was sent cannot simply send all rows."""
     if feeds_live_tables(diff.topology, output):
         return None
@@ -127,7 +127,7 @@ def _obstacle_of_output(diff: Diff, facts: Facts, output: Node) -> str | None:
             )
     old = diff.old.get(output.name)
     used = [sink for sink in (old.behind if old else ()) if sink.startswith("topic ")]
-    used = [sink for sink in used if sink.removeprefix("topic ") not in facts.empty]
+    used = [sink for sink in used if sink.removeprefix("topic ") not in status.empty]
     if used and output.name not in diff.settings.drop:
         return (
             f"Other tasks would write to {listed(used)}, and not know which of its rows to"
@@ -140,7 +140,7 @@ def _obstacle_of_output(diff: Diff, facts: Facts, output: Node) -> str | None:
 # ---- steps that stay
 
 
-def _keep(name: str, diff: Diff, facts: Facts) -> Decision:
+def _keep(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
     old = diff.old[name]
     new = diff.new[name]
     if misfit := mismatch(old, new):
@@ -148,26 +148,26 @@ def _keep(name: str, diff: Diff, facts: Facts) -> Decision:
             f"Step {name!r} cannot use its state: {misfit}. To compute it again, give the step"
             f" another name, and add drop=[{name!r}] to the StreamProcessor."
         )
-        return Decision("rejected", misfit, refusal)
-    if missed := _missed_by(diff, facts, old, new):
+        return StepDecision("rejected", misfit, refusal)
+    if missed := _missed_by(diff, status, old, new):
         why = f"it now also reads {listed(missed)}, which was read before"
-        return _partial(name, diff, facts, why, Fill())
-    return Decision("kept", "" if old.shape == new.shape else f"becomes {new.shape}")
+        return _partial(name, diff, status, why, Fill())
+    return StepDecision("kept", "" if old.shape == new.shape else f"becomes {new.shape}")
 
 
-def _missed_by(diff: Diff, facts: Facts, old: StoredStep, new: StoredStep) -> list[str]:
+def _missed_by(diff: Diff, status: DeploymentStatus, old: StoredStep, new: StoredStep) -> list[str]:
     """Return the new origins of a step's state whose records have gone by already. A
     live table sends the difference."""
     node = diff.nodes[new.name]
     first = int(isinstance(node.spec, TableLookup))
     outputs = [name for name, step in diff.new.items() if step.is_output]
-    if outputs and not fill_paths.paths_to(diff.topology, node, facts.read, outputs):
+    if outputs and not fill_paths.paths_to(diff.topology, node, status.read, outputs):
         return []
     return [
         origin.removesuffix(" *")
         for before, now in zip(old.inputs[first:], new.inputs[first:], strict=False)
         for origin in now
-        if topic_of(origin) in facts.read
+        if topic_of(origin) in status.read
         and not any(origin == known or fnmatchcase(origin, known) for known in before)
     ]
 
@@ -175,29 +175,29 @@ def _missed_by(diff: Diff, facts: Facts, old: StoredStep, new: StoredStep) -> li
 # ---- new steps
 
 
-def _add(name: str, diff: Diff, facts: Facts) -> Decision:
+def _add(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
     if other := _confusable_with(diff, name):
         refusal = (
             f"Step {name!r} is new, and {other!r} may have been another step, since steps"
             f" without a name are known by their place only. Give name={other!r} to the step"
             " that has this state, and another name to the new one."
         )
-        return Decision("rejected", "it needs a name", refusal)
+        return StepDecision("rejected", "it needs a name", refusal)
     node = diff.nodes[name]
-    edges = fill_paths.paths_to(diff.topology, node, facts.read, diff.new_outputs)
+    edges = fill_paths.paths_to(diff.topology, node, status.read, diff.new_outputs)
     if not edges or isinstance(node.spec, AwaitTable):
-        return Decision("filled", "as its sources are read")
+        return StepDecision("filled", "as its sources are read")
     if obstacle := _obstacle(diff, edges):
-        return _partial(name, diff, facts, f"it cannot be filled, because {obstacle}", Fill())
+        return _partial(name, diff, status, f"it cannot be filled, because {obstacle}", Fill())
     sources = fill_paths.sources_of(diff.topology, edges)
-    topics = facts.read & {topic for source in sources for topic in source.topics}
+    topics = status.read & {topic for source in sources for topic in source.topics}
     sinks = set() if isinstance(node.spec, SeenKeys) else _sinks_of(diff, name, edges)
     fill = Fill((name,), tuple(sorted(topics)), tuple(sorted(sinks)))
-    if expired := topics & facts.expired:
+    if expired := topics & status.expired:
         why = f"the first records of {listed(expired)} are deleted"
-        return _partial(name, diff, facts, why, fill)
+        return _partial(name, diff, status, why, fill)
     results = f"; results go to {listed(sinks)}" if sinks else ""
-    return Decision("filled", f"from the start of {listed(topics)}{results}", fill=fill)
+    return StepDecision("filled", f"from the start of {listed(topics)}{results}", fill=fill)
 
 
 def _confusable_with(diff: Diff, name: str) -> str | None:
@@ -242,30 +242,30 @@ def _sinks_of(diff: Diff, name: str, edges: set[fill_paths.Edge]) -> set[str]:
 # ---- steps that lack records
 
 
-def _partial(name: str, diff: Diff, facts: Facts, why: str, fill: Fill) -> Decision:
+def _partial(name: str, diff: Diff, status: DeploymentStatus, why: str, fill: Fill) -> StepDecision:
     """Decide for a step that would lack earlier records, even after this fill."""
     step = diff.new[name]
     is_accepted = name in diff.settings.partial
     if not is_accepted and step.is_automatic and _has_owner(diff, step):
-        return Decision("filled", fill=fill)
-    if (fill.steps or step.is_table_sink) and _is_behind_live_table(diff, facts, name):
+        return StepDecision("filled", fill=fill)
+    if (fill.steps or step.is_table_sink) and _is_behind_live_table(diff, status, name):
         refusal = (
             f"Step {name!r} needs all rows of its table, but {why}. Stop the workers, and run"
             f" `aegis stream reset {diff.topology.application_id}`."
         )
-        return Decision("rejected", why, refusal, fill)
+        return StepDecision("rejected", why, refusal, fill)
     if is_accepted:
-        return Decision("partial", why, fill=fill)
+        return StepDecision("partial", why, fill=fill)
     refusal = (
         f"Step {name!r} would lack earlier records: {why}. To do without them, add"
         f" partial=[{name!r}] to the StreamProcessor."
     )
-    return Decision("partial", why, refusal, fill)
+    return StepDecision("partial", why, refusal, fill)
 
 
-def _is_behind_live_table(diff: Diff, facts: Facts, name: str) -> bool:
+def _is_behind_live_table(diff: Diff, status: DeploymentStatus, name: str) -> bool:
     """Whether the old records of a step would pass a live table, which a gap leaves wrong."""
-    edges = fill_paths.paths_to(diff.topology, diff.nodes[name], facts.read, diff.new_outputs)
+    edges = fill_paths.paths_to(diff.topology, diff.nodes[name], status.read, diff.new_outputs)
     return any(is_live(diff.topology.nodes[edge.node].spec) for edge in edges)
 
 

@@ -25,7 +25,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.security.acl.model import Kind, Need, Operation
 from aegis_cluster.stream.deployments.adoption import adopted
 from aegis_cluster.stream.deployments.application import Application
-from aegis_cluster.stream.deployments.decisions import Facts
+from aegis_cluster.stream.deployments.decisions import DeploymentStatus
 from aegis_cluster.stream.deployments.deployment import Deployment, sink_names
 from aegis_cluster.stream.deployments.layout import (
     check_topics,
@@ -34,7 +34,7 @@ from aegis_cluster.stream.deployments.layout import (
     may_store,
     sources_of,
 )
-from aegis_cluster.stream.deployments.plan import Comparison, Plan, StepPlan
+from aegis_cluster.stream.deployments.plan import DeploymentComparison, Plan, StepPlan
 from aegis_cluster.stream.deployments.sink_checks import checked_sinks, require_usable_sinks
 from aegis_cluster.stream.deployments.topology_warnings import topology_warnings
 from aegis_cluster.stream.runtime.catalogs import check_catalogs
@@ -61,8 +61,8 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
     app = Application(engine, topology.application_id)
     plan = Plan(app.id, (), ())
     try:
-        survey = _Survey(app, topology, settings, await app.deployment())
-        comparison = await survey.compare(is_preview=True)
+        inspection = _Inspection(app, topology, settings, await app.deployment())
+        comparison = await inspection.compare(is_preview=True)
         plan = comparison.plan
         await check_topics(engine, comparison.topology)
         await _require_views(engine, topology, is_preview=True)
@@ -140,9 +140,10 @@ async def _deployed(
 async def _deploy(
     app: Application, topology: Topology, settings: ProcessorSettings
 ) -> Layout | None:
-    """Returns None if another process has stored a deployment meanwhile."""
+    """Plan and store a deployment. Return None if another process has stored a deployment
+    meanwhile."""
     stored = await app.deployment()
-    comparison = await _Survey(app, topology, settings, stored).compare()
+    comparison = await _Inspection(app, topology, settings, stored).compare()
     if refusals := comparison.plan.refusals:
         if await app.deployment() != stored:
             return None
@@ -174,7 +175,7 @@ async def _deploy(
     return replace(layout, deployment=deployment)
 
 
-class _Survey:
+class _Inspection:
     """One look at an application, which changes nothing."""
 
     def __init__(
@@ -188,7 +189,7 @@ class _Survey:
         self._given = topology
         self._positions: dict[TopicPartition, GroupPosition] = {}
 
-    async def compare(self, *, is_preview: bool = False) -> Comparison:
+    async def compare(self, *, is_preview: bool = False) -> DeploymentComparison:
         """Compare the topologies, and check the table sinks. Raises `TopologyChanged` for what no
         change of the steps would mend.
 
@@ -207,7 +208,7 @@ class _Survey:
 
     async def _compare(
         self, blank: frozenset[str] = frozenset(), *, is_preview: bool
-    ) -> Comparison:
+    ) -> DeploymentComparison:
         self._require_turn()
         stored = self._stored
         deadline = self._engine.deadline(None)
@@ -222,8 +223,11 @@ class _Survey:
                 self._given, await sources_of(self._engine, self._topology)
             )
         if stored.is_deployed:
-            comparison = Comparison(
-                self._topology, self._settings, stored, Facts(is_finalized=may_add, blank=blank)
+            comparison = DeploymentComparison(
+                self._topology,
+                self._settings,
+                stored,
+                DeploymentStatus(is_finalized=may_add, blank=blank),
             )
             await self._require_topics(comparison)
             new = comparison.deployment
@@ -248,8 +252,8 @@ class _Survey:
             sinks = stored.sinks if read and not stored.steps else await self._used_sinks()
             stored = structs.replace(stored, steps=(), sinks=sinks)
         read &= {*self._topology.source_topics}
-        sunk = await self._sunk() if any(step.is_output for step in stored.steps) else {}
-        facts = Facts(
+        sunk = await self._sink_offsets() if any(step.is_output for step in stored.steps) else {}
+        status = DeploymentStatus(
             frozenset(read),
             await self._expired(read),
             await self._busy(stored, has_workers=has_workers),
@@ -263,7 +267,7 @@ class _Survey:
             ),
             frozenset(topic for topic, kept in sunk.items() if not any(kept)),
         )
-        return Comparison(self._topology, self._settings, stored, facts)
+        return DeploymentComparison(self._topology, self._settings, stored, status)
 
     def _require_turn(self) -> None:
         stored = self._stored
@@ -277,7 +281,7 @@ class _Survey:
                 f" revision={stored.revision + 1}."
             )
 
-    async def _require_topics(self, comparison: Comparison) -> None:
+    async def _require_topics(self, comparison: DeploymentComparison) -> None:
         """A topic that was deleted would be created again, without its state or records."""
         stored = self._stored
         cluster = self._engine.cluster
@@ -294,14 +298,14 @@ class _Survey:
                 " still have."
             )
 
-    # ---- facts
+    # ---- the status of the stored deployment
 
     async def _offsets(self, topics: Iterable[str]) -> dict[TopicPartition, range]:
         partitions = self._app.logs(sorted(topics))
         found = await offsets_of(self._engine.cluster, partitions, self._engine.deadline(None))
         return {p: range(ends.log_start, ends.high_watermark) for p, ends in found.items()}
 
-    async def _sunk(self) -> dict[str, list[range]]:
+    async def _sink_offsets(self) -> dict[str, list[range]]:
         """Return the offsets that the partitions of each sink topic have."""
         found = await self._offsets(self._topology.sink_topics)
         return {p.topic: [found[q] for q in found if q.topic == p.topic] for p in found}

@@ -1,4 +1,4 @@
-"""What the cluster remembers of an application: its steps with state, and where that state is.
+"""The cluster's record of an application: its steps with state, and where that state is.
 
 A deployment describes a topology without its functions. So it can be stored, and the next version
 of the application can be compared with it.
@@ -263,7 +263,7 @@ def has_message_keys(topology: Topology, port: Port) -> bool:
 
 
 def _key_field(topology: Topology, port: Port) -> str:
-    """Return what the keys at a port are; "" if that cannot be told."""
+    """Return what the keys at a port are; "" if that is unknown."""
     node = _writer(topology, port)
     while node.inputs:
         if isinstance(node.spec, Merge | CapturedTable | GroupBy | View):

@@ -1,4 +1,4 @@
-"""What differs between the stored deployment and a new topology, as a pure function."""
+"""Computes the differences between the stored deployment and a new topology, as a pure function."""
 
 from __future__ import annotations
 

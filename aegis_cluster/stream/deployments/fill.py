@@ -1,7 +1,7 @@
 """Fills the state of new steps with the records that a task had processed before they were added.
 
 The task's partition is paused meanwhile, and its committed offset stays where it is. The fill is
-committed piece by piece like any other work, so another worker can go on with it.
+committed step by step like any other work, so another worker can go on with it.
 """
 
 from __future__ import annotations

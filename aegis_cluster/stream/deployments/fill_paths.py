@@ -1,7 +1,7 @@
 """Finds the paths on which old records go from the sources to new steps, to fill their state.
 
 The task of a source runs these paths alone, with copies of the kept steps that lie on them. Behind
-a repartition topic, old records cannot be told from new ones, and reach every step.
+a repartition topic, old records cannot be distinguished from new ones, and reach every step.
 
 The rule it protects: no kept step, and no sink that has had a record, gets that record again.
 """

@@ -12,7 +12,12 @@ from typing import TYPE_CHECKING, Literal
 
 from msgspec import structs
 
-from aegis_cluster.stream.deployments.decisions import Decision, Facts, decide, listed
+from aegis_cluster.stream.deployments.decisions import (
+    DeploymentStatus,
+    StepDecision,
+    decide,
+    listed,
+)
 from aegis_cluster.stream.deployments.deployment import (
     Fill,
     sink_names,
@@ -32,7 +37,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class StepPlan:
-    """What a start does with the state of one step.
+    """The action that a start takes on the state of one step.
 
     action: `"kept"`; `"filled"` from the start of its sources, or a live table from its current
         rows; `"partial"` if it lacks some of their records; `"dropped"`; or `"rejected"` if it does
@@ -47,7 +52,7 @@ class StepPlan:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What a start of a processor would do.
+    """The actions that a start of a processor would take.
 
     refusals: the reasons for which it would be rejected, each with its remedy; empty if it would
         start.
@@ -60,23 +65,27 @@ class Plan:
     warnings: tuple[str, ...] = ()
 
 
-class Comparison:
+class DeploymentComparison:
     """The result of comparing a topology with the stored deployment."""
 
     def __init__(
-        self, topology: Topology, settings: ProcessorSettings, stored: Deployment, facts: Facts
+        self,
+        topology: Topology,
+        settings: ProcessorSettings,
+        stored: Deployment,
+        status: DeploymentStatus,
     ) -> None:
-        self.topology = with_stored_names(topology, stored, is_finalized=facts.is_finalized)
+        self.topology = with_stored_names(topology, stored, is_finalized=status.is_finalized)
         """The one to run."""
-        self._diff = changes = diff(stored, self.topology, settings, facts.blank)
+        self._diff = changes = diff(stored, self.topology, settings, status.blank)
         names = [*(name for name in changes.gone if name not in changes.new), *changes.new]
-        decisions = {name: decide(name, changes, facts) for name in names}
+        decisions = {name: decide(name, changes, status) for name in names}
         fill = _fill(changes, decisions.values())
-        self.deployment = _deployment(changes, facts, fill)
+        self.deployment = _deployment(changes, status, fill)
         """The one to store, if the plan has no refusals."""
         refusals = [decision.refusal for decision in decisions.values() if decision.refusal]
         if not refusals:
-            refusals = list(_unfinished_work(changes, facts, fill, self.deployment))
+            refusals = list(_unfinished_work(changes, status, fill, self.deployment))
         self.is_about_state = bool(refusals)
         """Whether a reset would remove a refusal."""
         steps = tuple(
@@ -99,7 +108,7 @@ class Comparison:
         )
 
 
-def _fill(diff: Diff, decisions: Collection[Decision]) -> Fill:
+def _fill(diff: Diff, decisions: Collection[StepDecision]) -> Fill:
     """Return one fill that does the work of all."""
     return Fill(
         _joined(*(decision.fill.steps for decision in decisions)),
@@ -109,8 +118,8 @@ def _fill(diff: Diff, decisions: Collection[Decision]) -> Fill:
     )
 
 
-def _is_shown(diff: Diff, name: str, decision: Decision) -> bool:
-    """The application does not know automatic steps, so it sees only their trouble."""
+def _is_shown(diff: Diff, name: str, decision: StepDecision) -> bool:
+    """The application does not know automatic steps, so it sees only their problems."""
     step = diff.new.get(name) or diff.old[name]
     return not step.is_automatic or decision.action in ("partial", "rejected")
 
@@ -141,7 +150,7 @@ def _blank_sinks(diff: Diff, report: SinkReport) -> Iterator[str]:
             yield f"{why} To write all its rows again, {remedy}."
 
 
-def _deployment(diff: Diff, facts: Facts, fill: Fill) -> Deployment:
+def _deployment(diff: Diff, status: DeploymentStatus, fill: Fill) -> Deployment:
     stored = diff.stored
     topology = diff.topology
     # The state is still that of the earlier functions, so the next start warns again.
@@ -160,7 +169,7 @@ def _deployment(diff: Diff, facts: Facts, fill: Fill) -> Deployment:
     )
     if deployment.places == stored.places and not diff.is_rebuilt:
         return deployment
-    generation = stored.next_generation(facts.now_ms)
+    generation = stored.next_generation(status.now_ms)
     dropped = stored.dropped | dict.fromkeys(diff.gone, generation)
     histories = {name: generation for name, step in diff.new.items() if step.is_table_sink}
     histories |= {name: old for name, old in stored.histories.items() if name in diff.kept}
@@ -171,29 +180,31 @@ def _deployment(diff: Diff, facts: Facts, fill: Fill) -> Deployment:
         dropped=dropped,
         histories=histories,
         rebuilt=generation if diff.is_rebuilt else stored.rebuilt,
-        resent=stored.resent | dict.fromkeys(_resent(diff, facts), generation),
+        resent=stored.resent | dict.fromkeys(_resent(diff, status), generation),
         is_guarded=stored.is_guarded or diff.is_rebuilt,
     )
 
 
-def _resent(diff: Diff, facts: Facts) -> list[str]:
+def _resent(diff: Diff, status: DeploymentStatus) -> list[str]:
     """Return the outputs whose sinks may have been emptied along with a reset."""
-    whole = {f"topic {topic}" for topic in facts.whole}
+    whole = {f"topic {topic}" for topic in status.whole}
     outputs = [] if diff.stored.is_deployed else map(diff.new.__getitem__, diff.kept)
     return [step.name for step in outputs if step.is_output and not {*step.behind} <= whole]
 
 
-def _unfinished_work(diff: Diff, facts: Facts, fill: Fill, deployment: Deployment) -> Iterator[str]:
+def _unfinished_work(
+    diff: Diff, status: DeploymentStatus, fill: Fill, deployment: Deployment
+) -> Iterator[str]:
     """Yield a refusal for all that the previous version has to finish first."""
     stored = diff.stored
-    if stranded := [topic for topic in sorted(facts.busy) if _is_rerouted(diff, fill, topic)]:
+    if stranded := [topic for topic in sorted(status.busy) if _is_rerouted(diff, fill, topic)]:
         yield (
             f"Records in {listed(stranded)} would miss their steps. Run the previous version"
             " until it has processed all records, and stop it."
         )
     if deployment.generation == stored.generation:
         return
-    if facts.is_filling and (filling := {*stored.fill.steps} - {*diff.gone}):
+    if status.is_filling and (filling := {*stored.fill.steps} - {*diff.gone}):
         yield (
             f"The state of {listed(filling)} is still being filled. Run the previous version"
             " until it has processed all records."
@@ -201,7 +212,7 @@ def _unfinished_work(diff: Diff, facts: Facts, fill: Fill, deployment: Deploymen
     # Release 0.4 stores no digests, and would take the records of a rebuild for its own.
     routes = [step for step in stored.steps if step.shape.startswith("Route")]
     is_blind = diff.is_rebuilt and any(not step.digest for step in routes)
-    if facts.has_workers and (is_blind or not stored.is_deployed):
+    if status.has_workers and (is_blind or not stored.is_deployed):
         yield (
             "Workers of an earlier release are running, and would not notice that the steps"
             " have changed. Stop them first."

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Reset:
-    """What a reset does.
+    """The changes that a reset makes.
 
     positions: the offsets at which the application continues.
     topics: the internal topics whose contents it gives up.

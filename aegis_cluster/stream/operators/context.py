@@ -128,7 +128,7 @@ class Context:
     """The number of records that came too late, by step."""
     failures: int = 0
     last_error: Exception | None = None
-    """That of the last skipped record, until it is reported."""
+    """The error of the last skipped record, until it is reported."""
     repeating: set[int] = field(default_factory=set)
     """The steps that have had these records before a fill, and have reported their failures."""
     write_rows: Callable[[DatabaseSink, list[Any]], Awaitable[dict[int, Exception]]] = _unfenced

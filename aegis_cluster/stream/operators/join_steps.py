@@ -14,7 +14,7 @@ from aegis_cluster.client.user_functions import as_value, call
 from aegis_cluster.stream.errors import WindowTooLarge
 from aegis_cluster.stream.guarded_aggregates import guarded
 from aegis_cluster.stream.operators.steps import GatheringStep, Step
-from aegis_cluster.stream.operators.terms import folding_of
+from aegis_cluster.stream.operators.terms import batch_aggregator_of
 from aegis_cluster.stream.operators.waiting_lookups import WaitingLookups, WaitingRecord
 from aegis_cluster.stream.operators.window_steps import Values
 from aegis_cluster.stream.runtime.columns import Columns
@@ -181,7 +181,9 @@ class RunningAggregateStep(Step):
         self._expiry = Expiry(context, node.number, node.spec.ttl_ms)
         self.kept = [self._states, self._expiry]
         self._aggregate = guarded(node.spec.aggregate)
-        self._folding = None if node.spec.ttl_ms else folding_of(node.spec.aggregate)
+        self._batch_aggregator = (
+            None if node.spec.ttl_ms else batch_aggregator_of(node.spec.aggregate)
+        )
 
     async def process(self, batch: Columns, index: int) -> None:
         await self.emit(self._added_together(batch) or self._added_singly(batch))
@@ -190,8 +192,8 @@ class RunningAggregateStep(Step):
         """Read and write each key's state once. Returns None, and changes nothing, if any record
         may fail."""
         aggregate = self._aggregate
-        folding = self._folding
-        if folding is None or None in folding.terms(batch.values):
+        batch_aggregator = self._batch_aggregator
+        if batch_aggregator is None or None in batch_aggregator.terms(batch.values):
             return None
         results = []
         try:

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 _FAILED: Final = object()
 
 
-class Kept(Protocol):
+class StateCache(Protocol):
     """A cache of a step's state."""
 
     def flush(self) -> object:
@@ -64,7 +64,7 @@ class Step:
         """For each output, the steps that follow, with the number of their input."""
         self.delay = 0
         """The number of milliseconds by which its watermark is behind the task's."""
-        self.kept: list[Kept] = []
+        self.kept: list[StateCache] = []
         """The caches of its state, in the order in which they are written."""
         self.shifts: list[int] = []
         """For each input, the milliseconds by which its watermarks are ahead of this step's."""

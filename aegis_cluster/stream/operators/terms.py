@@ -37,8 +37,8 @@ _SUM_MAX: Final = 1e100
 """No terms make a smaller sum overflow."""
 
 
-class Folding(NamedTuple):
-    """An aggregate's way with terms.
+class BatchAggregator(NamedTuple):
+    """The functions by which an aggregate takes many terms at once.
 
     fields: those that it reads; None: the whole value.
     terms: returns a term or None for each value.
@@ -53,12 +53,12 @@ class Folding(NamedTuple):
     add: Callable[[Any, Sequence[Any]], Any]
 
 
-def folding_of(aggregate: Any) -> Folding | None:
+def batch_aggregator_of(aggregate: Any) -> BatchAggregator | None:
     """Return None for an aggregate that runs the application's code, as a subclass may, unless that
     is a pure function."""
     kind = type(aggregate)
     if kind is Together:
-        parts = [folding_of(part) for part in aggregate.parts.values()]
+        parts = [batch_aggregator_of(part) for part in aggregate.parts.values()]
         return None if None in parts else _together(aggregate, [part for part in parts if part])
     if kind not in _WAYS or (callable(by := aggregate._by) and not is_pure(by)):
         return None
@@ -67,15 +67,15 @@ def folding_of(aggregate: Any) -> Folding | None:
     if callable(by):
         keys = keys_looked_up(by)
         fields = None if keys is None else DictKeys(keys)
-        return Folding(fields, lambda values: terms(_results_of(by, values)), *rest)
+        return BatchAggregator(fields, lambda values: terms(_results_of(by, values)), *rest)
     if by is not None:
-        return Folding(frozenset({by}), lambda values: terms(column_of(values, by)), *rest)
+        return BatchAggregator(frozenset({by}), lambda values: terms(column_of(values, by)), *rest)
     if kind is Count:
-        return Folding(frozenset(), lambda values: [1] * len(values), *rest)
-    return Folding(None, terms, *rest)
+        return BatchAggregator(frozenset(), lambda values: [1] * len(values), *rest)
+    return BatchAggregator(None, terms, *rest)
 
 
-def _together(aggregate: Together, parts: list[Folding]) -> Folding:
+def _together(aggregate: Together, parts: list[BatchAggregator]) -> BatchAggregator:
     def terms(values: list[Any]) -> list[Any]:
         columns = [part.terms(values) for part in parts]
         return [None if None in row else row for row in zip(*columns, strict=True)]
@@ -88,7 +88,7 @@ def _together(aggregate: Together, parts: list[Folding]) -> Folding:
         return [part.add(part_state, column) for part, part_state, column in columns]
 
     fields = joined_fields(part.fields for part in parts)
-    return Folding(fields, terms, aggregate.initial, takes, add)
+    return BatchAggregator(fields, terms, aggregate.initial, takes, add)
 
 
 def _results_of(function: Callable[[Any], Any], values: list[Any]) -> list[Any]:
@@ -136,26 +136,28 @@ class Collected(dict[bytes, list[Any]]):
     """For each key of one window, its state and then the terms that are not in it yet. Looking a
     key up raises `KeyError` if its state takes no terms."""
 
-    def __init__(self, context: Context, states: Agenda, due: int, folding: Folding) -> None:
+    def __init__(
+        self, context: Context, states: Agenda, due: int, batch_aggregator: BatchAggregator
+    ) -> None:
         self._states = states
         self._due = due
         self._slot = states.at(due)
         self._context = context
-        self._folding = folding
+        self._batch_aggregator = batch_aggregator
 
     def __missing__(self, name: bytes) -> list[Any]:
         state = self._states.get_from(self._slot, self._due, name, UNKNOWN)
         if state is UNKNOWN:
-            state = self._folding.initial()
-        elif not self._folding.takes(state):
+            state = self._batch_aggregator.initial()
+        elif not self._batch_aggregator.takes(state):
             raise KeyError(name)
         self._context.output.states += 1
         entry = self[name] = [state]
         return entry
 
-    def fold(self, *names: bytes) -> None:
+    def apply_terms(self, *names: bytes) -> None:
         """Add the terms of these keys to their states. Call it before the agenda is flushed."""
         for name in names:
             entry = self.pop(name, ())
             if len(entry) > 1:
-                self._slot.fresh[name] = self._folding.add(entry[0], entry[1:])
+                self._slot.fresh[name] = self._batch_aggregator.add(entry[0], entry[1:])

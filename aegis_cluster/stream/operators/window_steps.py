@@ -25,7 +25,7 @@ from aegis_cluster.stream.aggregates import Aggregator
 from aegis_cluster.stream.errors import WindowTooLarge
 from aegis_cluster.stream.guarded_aggregates import guarded
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.operators.terms import Collected, folding_of
+from aegis_cluster.stream.operators.terms import Collected, batch_aggregator_of
 from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.stores.state import (
     NEVER,
@@ -300,24 +300,24 @@ class AlignedStep(WindowingStep):
         self._passing = Agenda(context.state, node.number, b"p")
         """For sliding windows, the times after which no window needs a key's values of a given
         time."""
-        self._folding = folding_of(self._incremental)
-        self.counts_states = self._folding is not None
+        self._batch_aggregator = batch_aggregator_of(self._incremental)
+        self.counts_states = self._batch_aggregator is not None
         self._collected: dict[int, Collected] = {}
         """The terms that are not in `_open` yet, by end plus grace."""
         self._collected_dues: list[int] = []
-        """The same times, as a heap."""
+        """The keys of `_collected`, as a heap."""
         self._terms = 0
         self._pane_ms = self._calendar.pane_ms if self._calendar else gcd(self._size, self._every)
         self._panes: dict[int, list[Collected]] = {}
         """The open windows of each pane: a span of time in which no window begins or ends."""
 
     def _single_rows(self, batch: Columns) -> Iterable[int]:
-        if self._folding is not None and self._failed.next_due == NEVER:
+        if self._batch_aggregator is not None and self._failed.next_due == NEVER:
             if self._terms > STREAM_TERMS_MAX:
-                self._fold_until(NEVER)
+                self._apply_terms_until(NEVER)
             self._terms += len(batch) * (self._size // self._every)
             with suppress(Exception):  # a bad key or state fails again, with its record
-                columns = batch, names_of(batch.keys), self._folding.terms(batch.values)
+                columns = batch, names_of(batch.keys), self._batch_aggregator.terms(batch.values)
                 return () if self._collect_all(*columns) else self._collect(*columns)
         return super()._single_rows(batch)
 
@@ -346,8 +346,8 @@ class AlignedStep(WindowingStep):
         held = 0
         for row, name, term, time, mark in rows:
             if held > STREAM_BATCH_TERMS_MAX:
-                self._fold_until(NEVER)
-                held, self._terms = 0, held  # so that the next batch folds the rest
+                self._apply_terms_until(NEVER)
+                held, self._terms = 0, held  # so that the next batch applies the rest
             if term is None or mark >= opened.next_due or mark >= self._early_at:
                 yield row
                 continue
@@ -369,27 +369,29 @@ class AlignedStep(WindowingStep):
                 touched[name] = batch.keys[row]
 
     def _pane_at(self, time: int) -> list[Collected]:
-        assert self._folding is not None
+        assert self._batch_aggregator is not None
         dues = self._open_dues(time)
         for due in dues:
             if due not in self._collected:
-                self._collected[due] = Collected(self.context, self._open, due, self._folding)
+                self._collected[due] = Collected(
+                    self.context, self._open, due, self._batch_aggregator
+                )
                 heappush(self._collected_dues, due)
         windows = self._panes[time // self._pane_ms] = [self._collected[due] for due in dues]
         return windows
 
-    def _fold_until(self, mark: int) -> None:
+    def _apply_terms_until(self, mark: int) -> None:
         """Add the collected terms of the windows that are due by then to their states."""
         while self._collected and self._collected_dues[0] <= mark:
             window = self._collected.pop(heappop(self._collected_dues))
-            window.fold(*window)
+            window.apply_terms(*window)
         self._panes.clear()
         if not self._collected:
             self._terms = 0
 
-    def _fold(self, due: int, name: bytes) -> None:
+    def _apply_terms(self, due: int, name: bytes) -> None:
         if due in self._collected:
-            self._collected[due].fold(name)
+            self._collected[due].apply_terms(name)
 
     async def close(self) -> None:
         # A local day may be longer than its size.
@@ -459,14 +461,14 @@ class AlignedStep(WindowingStep):
         aggregate = self._incremental
         assert aggregate is not None
         if self.counts_states:
-            self._fold(due, name)
+            self._apply_terms(due, name)
             self.context.output.states += 1
         state = self._open.get_from(slot, due, name, _NOTHING)
         return aggregate.add(aggregate.initial() if state is _NOTHING else state, value)
 
     async def _advance(self, mark: int, origin: int) -> None:
         if mark >= self._open.next_due:
-            self._fold_until(mark)
+            self._apply_terms_until(mark)
         for due, name, state in self._open.take_until(mark):
             key, _ = split_key(name)
             end = due - self._grace
@@ -494,7 +496,7 @@ class AlignedStep(WindowingStep):
 
     def flush(self) -> None:
         """Write cached state to the store."""
-        self._fold_until(NEVER)
+        self._apply_terms_until(NEVER)
         for due, name, error in self._open.flush():
             self._failed.put(due, name, True)
             end = due - self._grace
@@ -507,7 +509,7 @@ class AlignedStep(WindowingStep):
         name = key_bytes(key)
         open_windows: list[tuple[int, int, Any]] = []
         for due in self._open.dues:
-            self._fold(due, name)
+            self._apply_terms(due, name)
             state = self._open.get(due, name, _NOTHING)
             if state is not _NOTHING:
                 end = due - self._grace

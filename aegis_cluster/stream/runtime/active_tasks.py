@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.stores.sqlite_store import SqliteStore
     from aegis_cluster.stream.stores.state_files import StateFiles
-    from aegis_cluster.stream.stores.state_queries import Query
+    from aegis_cluster.stream.stores.state_queries import StateQuery
 
 GATHERED_RECORDS_MIN: Final = 1_000
 GATHER_MS: Final = 2_000
@@ -219,7 +219,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
 
     async def follow_catalogs(self) -> None:
         """Give all tasks the catalogs of their feeds. Raises `ConfigError`."""
-        for task in await self.catalogs.tend(self.values()):
+        for task in await self.catalogs.maintain(self.values()):
             self.cycle.add(task)
 
     async def process(self, batch: MessageBatch, fetched: int, *, has_more: bool) -> None:
@@ -314,7 +314,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
                 fills.append(task)
         return min(fills, key=lambda fill: (fill.context.stamp, fill.time.watermark), default=None)
 
-    def answer(self, query: Query) -> Answer:
+    def answer(self, query: StateQuery) -> Answer:
         """Answer a query from the state of these tasks."""
         results: dict[str, Any] = {}
         tasks = [task for task in self.values() if _can_answer(task, query.step)]

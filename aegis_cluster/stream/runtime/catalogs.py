@@ -54,7 +54,7 @@ async def check_catalogs(
         refusals = catalogs.refusals
         if not refusals:
             return catalogs
-        if engine.cluster.now() - begun >= min(map(catalogs.patience_s, refusals)):
+        if engine.cluster.now() - begun >= min(map(catalogs.timeout_s, refusals)):
             raise _refused(refusals)
         await asyncio.sleep(ASK_EVERY_S)
 
@@ -88,7 +88,7 @@ class Catalogs:
         self._covered: WeakKeyDictionary[Task, int] = WeakKeyDictionary()
         self._ask_at = 0.0
         self._refused_at: float | None = None
-        self._told: set[str] | None = None
+        self._logged: set[str] | None = None
 
     @property
     def refusals(self) -> list[Refusal]:
@@ -112,7 +112,7 @@ class Catalogs:
 
     @property
     def _common_refusals(self) -> list[Refusal]:
-        """Those that stop a running worker. The others stay with their views."""
+        """Return the refusals that stop a running worker. The others stay with their views."""
         return [refusal for refusal in self.refusals if not refusal.views]
 
     def _remedy(self, feed: str) -> str:
@@ -152,7 +152,7 @@ class Catalogs:
         table = self._shapes.tables.get(node.number)
         return table.full_name if table else ""
 
-    def patience_s(self, refusal: Refusal) -> float:
+    def timeout_s(self, refusal: Refusal) -> float:
         """Return how long a refusal may be due to a migration that is not in the catalog yet."""
         if refusal.feed not in self._catalogs:
             return 0.0
@@ -215,10 +215,10 @@ class Catalogs:
     # ---- in a worker
 
     def hurry(self) -> None:
-        """Let the next `tend` ask."""
+        """Let the next `maintain` ask."""
         self._ask_at = 0.0
 
-    async def tend(self, tasks: Iterable[Task]) -> list[Task]:
+    async def maintain(self, tasks: Iterable[Task]) -> list[Task]:
         """Follow migrations that no record shows. Returns the tasks that have changed. Raises
         `ConfigError` once the topology has not fitted its catalogs for some time."""
         if not self._readers:
@@ -238,16 +238,16 @@ class Catalogs:
         if is_time:
             if self._ask_at:  # the pause begins now, so that slow answers leave time for records
                 self._ask_at = self._cluster.now() + ASK_EVERY_S
-            self._judge(now)
+            self._check_topology(now)
         return changed
 
-    def _judge(self, now: float) -> None:
+    def _check_topology(self, now: float) -> None:
         name = self._topology.application_id
         warnings = self.warnings
-        if self._told is not None:
-            for warning in sorted({*warnings} - self._told):
-                LOG.warning("%s: %s", name, warning)  # the start has told the first ones
-        self._told = {*warnings}
+        if self._logged is not None:
+            for warning in sorted({*warnings} - self._logged):
+                LOG.warning("%s: %s", name, warning)  # the start has logged the first ones
+        self._logged = {*warnings}
         if not (refusals := self._common_refusals):
             self._refused_at = None
         elif self._refused_at is None:

@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     Original = Callable[[Task, Dead, Records | None], Message]
 
 _HELD_BYTES: Final = 64
-"""What a record grows by in the changelog while it is held."""
+"""The bytes by which a record grows in the changelog while it is held."""
 _KEYS_REMEMBERED: Final = 4_096
 _RESULTS_TOGETHER_MIN: Final = 4
 """With fewer for each window, single messages are quicker."""
@@ -95,7 +95,8 @@ class Cycle:
         self.records = 0
         """The number of records that were processed."""
         self.absorbed = 0
-        """Those of them that have only changed states that were changed already."""
+        """The number of processed records that have only changed states that were changed
+        already."""
         self.counts: Counter[str] = Counter()
         """The numbers of records, by field of `Totals`."""
         self.dropped: Counter[str] = Counter()

@@ -4,7 +4,7 @@ A source's task ends at the offset that its partition had at the request, or at 
 point of a feed. The task of a repartition topic ends where its partition does once all writers have
 finished. A task has finished when it has closed its windows, and that is committed.
 
-Workers tell each other of finished tasks.
+Workers notify each other of finished tasks.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from aegis_cluster.stream.runtime.notices import WARN_EVERY_S
 if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
-    from aegis_cluster.stream.runtime.shared_time import Board, EventTime
+    from aegis_cluster.stream.runtime.shared_time import EventTime, WatermarkExchange
     from aegis_cluster.stream.runtime.task import Task
 
 LOG = logging.getLogger(__name__)
@@ -32,7 +32,9 @@ class EndOfInput:
     closes: whether they close their windows.
     """
 
-    def __init__(self, tasks: ActiveTasks, board: Board, time: EventTime, *, closes: bool) -> None:
+    def __init__(
+        self, tasks: ActiveTasks, board: WatermarkExchange, time: EventTime, *, closes: bool
+    ) -> None:
         self._time = time
         self._closes = closes
         self._tasks = tasks

@@ -42,7 +42,7 @@ class FeedEnds:
         self._ask_at = self._backlogs_at = 0.0
         self._warn_at: dict[TopicPartition, float] = {}
 
-    async def tend(self, subscriber: Subscriber) -> None:
+    async def maintain(self, subscriber: Subscriber) -> None:
         """Look after each task that waits. Call it before a task gets its first batch."""
         now = self._cluster.now()
         is_time = now >= self._ask_at
@@ -72,7 +72,7 @@ class FeedEnds:
             self._backlogs_at = self._cluster.now() + ASK_EVERY_S
 
     async def _find_ends(self) -> None:
-        """Tell the tasks with failing rows how far to read before these count."""
+        """Inform the tasks with failing rows how far to read before these count."""
         self._backlogs = {
             task: self._backlogs.get(task) or Backlog(self._tasks, source)
             for source, task in self._tasks.items()

@@ -34,11 +34,11 @@ HISTORY_MIN: Final = 20_000
 HISTORY_SHARE: Final = 0.25
 """The share of the work that may be spent on history."""
 OTHER_COST: Final = 0.1
-"""What it costs to pass over a record of another table, if one of these tables costs 1."""
+"""The cost of passing over a record of another table, if one of these tables costs 1."""
 PROBES = 8
 PROBE_RECORDS = 200
 ASK_AGAIN_S: Final = 5.0
-PATIENCE_S: Final = 10.0
+SNAPSHOT_WAIT_S: Final = 10.0
 """The longest wait for a snapshot to begin, if the feed has the rows without it."""
 
 
@@ -134,7 +134,7 @@ class FeedRows:
             is_long = self._may_skip and not self._ask_at and await self._is_history(offsets)
             if not (is_long and await self._has_connector()):
                 return False
-            self._fallback = max(0, *begins.values()), self._now() + PATIENCE_S
+            self._fallback = max(0, *begins.values()), self._now() + SNAPSHOT_WAIT_S
         last, until = self._fallback
         if (older := [table for table in begins if begins[table] <= last]) and self._now() < until:
             try:
@@ -228,7 +228,7 @@ class FeedRows:
             )
 
     async def _send(self, wishes: list[Wish]) -> bool:
-        """Returns False if no connector can hear of them yet."""
+        """Ask the connector for rows. Return False if no connector can hear of them yet."""
         feed = self._source.topic
         if (connector := running_connector(self._engine, feed)) is not None:
             for wish in wishes:

@@ -34,7 +34,7 @@ class KeyMoves:
         self._app = Application(tasks.engine, tasks.application_id)
         self._ask_at = 0.0
 
-    async def tend(self, subscriber: Subscriber) -> None:
+    async def maintain(self, subscriber: Subscriber) -> None:
         now = self._tasks.engine.cluster.now()
         if now < self._ask_at or subscriber.consumer.transactional.must_go_back:
             return

@@ -63,7 +63,7 @@ class Membership:
         self._engine = tasks.engine
         self._group = tasks.application_id
         self.subscriber: Subscriber | None = None
-        self._patience: asyncio.Timeout | None = None
+        self._join_timeout: asyncio.Timeout | None = None
         """The timeout of the current wait, which `stop` ends early."""
         timeout = tasks.settings.stall_timeout
         self.stall = StallDetector(
@@ -95,10 +95,10 @@ class Membership:
 
     def stop(self) -> None:
         self.is_stopping = True
-        patience = self._patience
-        self._patience = None
-        if patience is not None:
-            patience.reschedule(asyncio.get_running_loop().time())
+        join_timeout = self._join_timeout
+        self._join_timeout = None
+        if join_timeout is not None:
+            join_timeout.reschedule(asyncio.get_running_loop().time())
 
     async def confirm(self, partition: TopicPartition) -> None:
         """Ask the group whether this worker still has a partition. Raises `MemberFenced`."""
@@ -116,14 +116,14 @@ class Membership:
     async def until_stopped(self, work: Awaitable[T]) -> T | None:
         """Wait for some work. Returns None if the worker is stopped meanwhile."""
         try:
-            async with asyncio.timeout(0 if self.is_stopping else None) as self._patience:
+            async with asyncio.timeout(0 if self.is_stopping else None) as self._join_timeout:
                 return await work
         except TimeoutError:
             if not self.is_stopping:
                 raise
             return None
         finally:
-            self._patience = None
+            self._join_timeout = None
 
     async def _join(self, work: Callable[[Subscriber], Awaitable[None]]) -> None:
         """Join the group and work, until the worker is stopped or an error occurs."""

@@ -7,7 +7,7 @@ from typing import Any, TypeAlias
 
 from aegis_cluster.client.read.message_batch import UNDECODED
 from aegis_cluster.stream.bytecode import keys_looked_up
-from aegis_cluster.stream.operators.terms import folding_of
+from aegis_cluster.stream.operators.terms import batch_aggregator_of
 from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.tables.logged import reads_messages
 from aegis_cluster.stream.topology import (
@@ -72,8 +72,8 @@ def _of_step(topology: Topology, node: Node) -> Needs:
         and isinstance(spec.window, Tumbling | Hopping)
         and not topology.fed_by(Port(node.number, 1))
     )
-    folding = folding_of(node.aggregator) if keeps_no_values else None
-    return None if folding is None else folding.fields
+    batch_aggregator = batch_aggregator_of(node.aggregator) if keeps_no_values else None
+    return None if batch_aggregator is None else batch_aggregator.fields
 
 
 def _of_function(function: Callable[..., Any], position: int = 0) -> Needs:

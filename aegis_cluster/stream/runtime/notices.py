@@ -73,16 +73,16 @@ class Notices:
         """Count rows that a database has rejected after their commit."""
         self._counts["skipped"] += rows
 
-    def tell(self, now: float) -> None:
+    def log_due(self, now: float) -> None:
         """Log the counted records, unless the last warning was recent.
 
         now: the loop's time in seconds.
         """
         if now >= self._quiet_until and (self._late or self._ahead or self._unmatched):
             self._quiet_until = now + WARN_EVERY_S
-            self.tell_all()
+            self.log_all()
 
-    def tell_all(self) -> None:
+    def log_all(self) -> None:
         """Log the records that were counted since the last warning."""
         if self._late:
             LOG.warning(
@@ -110,7 +110,7 @@ class Notices:
         self._late.clear()
         self._ahead.clear()
 
-    def tell_of_waits(self, awaited: Mapping[str, tuple[str, int]], now: float) -> None:
+    def log_waits(self, awaited: Mapping[str, tuple[str, int]], now: float) -> None:
         """Warn of writers that have held a join up for a minute.
 
         awaited: by task, the slowest writer and its rank.

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 LOG = logging.getLogger(__name__)
 
 
-class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
+class SourceProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     """The progress of a source's task.
 
     offset: the next one to process; None: not known.
@@ -62,14 +62,14 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
 
 async def read_entries(
     app: Application, logs: Mapping[TopicPartition, int]
-) -> dict[TopicPartition, Entry]:
+) -> dict[TopicPartition, SourceProgress]:
     """Return the last committed entry for each of these partitions, or an empty one."""
-    entries = {partition: Entry(log) for partition, log in logs.items()}
+    entries = {partition: SourceProgress(log) for partition, log in logs.items()}
     keys = {str(partition).encode(): partition for partition in logs}
     for topic in app.logs([app.names.offsets_topic] if keys else []):
         for key, value in (await last_values(app.engine, topic, keys)).items():
             with suppress(msgspec.DecodeError, UnicodeError):  # of another program
-                entries[keys[key]] = msgspec.json.decode(value, type=Entry)
+                entries[keys[key]] = msgspec.json.decode(value, type=SourceProgress)
     renewed = [partition for partition, log in logs.items() if entries[partition].log != log]
     for name in sorted({partition.topic for partition in renewed}):
         LOG.warning(
@@ -77,7 +77,7 @@ async def read_entries(
             " stream reset %s` begins without them.",
             *(name, app.id, app.id),
         )
-    entries |= {p: Entry(logs[p], generation=entries[p].generation) for p in renewed}
+    entries |= {p: SourceProgress(logs[p], generation=entries[p].generation) for p in renewed}
     return entries
 
 
@@ -132,7 +132,7 @@ async def losses(app: Application, topology: Topology, deployment: Deployment) -
         app, app.logs(filter(topology.feeds_state, topology.source_topics))
     )
     for partition, log in app.logs(topology.task_topics).items():
-        entry = entries.get(partition, Entry(log))
+        entry = entries.get(partition, SourceProgress(log))
         group = positions.get(partition)
         offset = entry.offset if group is None else group.offset
         try:
@@ -152,7 +152,7 @@ async def _require_continuity(app: Application, partition: TopicPartition, point
 async def _require_history(
     app: Application,
     partition: TopicPartition,
-    entry: Entry,
+    entry: SourceProgress,
     group: GroupPosition | None,
     deployment: Deployment,
 ) -> None:
@@ -177,8 +177,8 @@ class OwnOffsets:
         self._sources = self._topology.source_topics if layout.stateful_tasks else []
         self._coming: list[TopicPartition] = []
         self._group: dict[TopicPartition, GroupPosition] = {}
-        self._entries: dict[TopicPartition, Entry] = {}
-        self._sent: dict[TopicPartition, Entry] = {}
+        self._entries: dict[TopicPartition, SourceProgress] = {}
+        self._sent: dict[TopicPartition, SourceProgress] = {}
         self.gaps: set[TopicPartition] = set()
         """The partitions whose captured tables have missed changes, until their next commit."""
         self.written: dict[TopicPartition, dict[str, Written]] = {}
@@ -246,7 +246,7 @@ class OwnOffsets:
     async def _has_gap(self, task: Task) -> bool:
         """Whether a task's feed does not continue its state, whatever a reset has accepted."""
         partition = task.source
-        entry = self._entries.get(task.source) or Entry(-1)
+        entry = self._entries.get(task.source) or SourceProgress(-1)
         point = entry.last if entry.last and entry.last.offset == task.position else None
         continuity = await self._app.continuity(partition, point or Point(task.position))
         is_skipped = task.position < self._deployment.floors.get(entry.log, 0)
@@ -322,7 +322,7 @@ class OwnOffsets:
                 )
                 generation = self._deployment.generation
                 last = task.last or entry.last
-                self._sent[partition] = Entry(
+                self._sent[partition] = SourceProgress(
                     entry.log, positions[partition], generation, filled, last
                 )
         # Unchanged entries are sent with the others, so that all are near the end of the topic.

@@ -43,18 +43,18 @@ async def read_some(
     cluster = engine.cluster
     ranges = {partition.partition: offsets}
     info = await cluster.topic(partition.topic, engine.deadline(None))
-    pieces = scan(cluster, info, ranges, lambda: engine.deadline(None), Fetcher.next_batches)
+    chunks = scan(cluster, info, ranges, lambda: engine.deadline(None), Fetcher.next_batches)
     batches = []
     size = 0
-    async with aclosing(pieces):
-        async for piece in pieces:
-            for batch in piece.batches:
-                first = bisect_left(batch.offsets, piece.offsets.start)
-                if (end := bisect_left(batch.offsets, piece.offsets.stop)) > first:
+    async with aclosing(chunks):
+        async for chunk in chunks:
+            for batch in chunk.batches:
+                first = bisect_left(batch.offsets, chunk.offsets.start)
+                if (end := bisect_left(batch.offsets, chunk.offsets.stop)) > first:
                     batches.append(batch.part(first, end))
                     records -= end - first
                     size += sum(map(len, filter(None, batch.values)))
-            offsets = range(piece.offsets.stop, offsets.stop)
+            offsets = range(chunk.offsets.stop, offsets.stop)
             if records <= 0 or size >= _BYTES_MAX:
                 break
     return batches, offsets

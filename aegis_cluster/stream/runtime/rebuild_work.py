@@ -1,4 +1,4 @@
-"""Does the pieces of a rebuild on one task, without any I/O; see `tables.rebuild`."""
+"""Does the steps of a rebuild on one task, without any I/O; see `tables.rebuild`."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ def is_at_point(task: Task) -> bool:
 
 
 async def become_ready(task: Task) -> None:
-    """Send all rows to the later tasks, and tell them so; unless a row fails."""
+    """Send all rows to the later tasks, and notify them; unless a row fails."""
     progress = task.rebuild.progress
     progress.is_ready = True
     await task.settle()

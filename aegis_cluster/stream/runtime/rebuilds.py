@@ -1,6 +1,6 @@
 """Drives the rebuilds of a worker's tasks; see `tables.rebuild`.
 
-A rebuild is committed piece by piece like any other work, so another worker can go on with it. A
+A rebuild is committed step by step like any other work, so another worker can go on with it. A
 task's partition is paused while it processes stored rows, or records that it had passed.
 """
 
@@ -41,7 +41,7 @@ CHANGES_PER_ROW: Final = 2
 
 @dataclass(slots=True)
 class _Known:
-    """What the cluster has told about a task's source.
+    """The cluster's answers about a task's source.
 
     end: the offset at which it is caught up.
     unread: the changes that a snapshot may replace; None: not looked for yet.
@@ -73,7 +73,7 @@ class Rebuilds:
         self._guard_at = 0.0
 
     async def advance(self, subscriber: Subscriber) -> bool:
-        """Do the next piece of each rebuild. Returns whether there is more to do at once."""
+        """Do the next step of each rebuild. Returns whether there is more to do at once."""
         active = [task for task in self._tasks.values() if task.rebuild.is_active]
         self._known = {task: self._known.get(task) or _Known() for task in active}
         if self._is_guarded and not active and self._engine.cluster.now() >= self._guard_at:

@@ -101,7 +101,7 @@ class Repartitions:
             self._context.output.sent.append(marked)
 
     def send_ready(self, epoch: int) -> None:
-        """Tell the tasks of later tables that they have all rows of this one."""
+        """Notify the tasks of later tables that they have all rows of this one."""
         context = self._context
         nodes = (s.node for s in self.steps if s.node.number in context.topology.before_tables)
         context.output.sent += [Marked(node, NO_TIME, context.stamp, epoch) for node in nodes]

@@ -30,22 +30,22 @@ if TYPE_CHECKING:
 
 Source = TypeVar("Source")
 
-TELL_S: Final = 1.0
+SHARE_S: Final = 1.0
 LAG_S: Final = 2.0
 """The timeout for finding out whether partitions are idle. Nothing is processed meanwhile."""
 FRESH_S: Final = 5.0
 """The age in seconds above which information is ignored."""
 
 
-class Standing(NamedTuple):
+class PartitionTime(NamedTuple):
     """The watermark of a source partition, and whether the partition is idle."""
 
     mark: int
     is_idle: bool
 
 
-class Board:
-    """Publishes the standings of this worker, and stores those of the others."""
+class WatermarkExchange:
+    """Publishes the partition times of this worker, and stores those of the others."""
 
     def __init__(self, tasks: ActiveTasks) -> None:
         self.wanted = 0
@@ -54,12 +54,12 @@ class Board:
         """The tasks that have come to the end of their input, here or elsewhere."""
         self.is_finishing = False
         self.pending: dict[str, Pending] = {}
-        """What this worker's tasks wait for, by topic, with `close_after_idle`."""
+        """The windows for which this worker's tasks wait, by topic, with `close_after_idle`."""
         self._tasks = tasks
         self._engine = tasks.engine
         self._topic = tasks.layout.topology.progress_topic
         self._name = tasks.files.folder.identity
-        self._heard: dict[TopicPartition, tuple[float, Standing]] = {}
+        self._heard: dict[TopicPartition, tuple[float, PartitionTime]] = {}
         self._pending: dict[str, tuple[float, dict[str, Pending]]] = {}
 
     def pending_elsewhere(self, now: float) -> list[dict[str, Pending]]:
@@ -69,36 +69,40 @@ class Board:
         }
         return [pending for _, pending in self._pending.values()]
 
-    def of_others(self, now: float) -> dict[TopicPartition, Standing]:
-        """Return standings that are not too old at the loop's time `now`."""
-        return {p: standing for p, (at, standing) in self._heard.items() if now - at <= FRESH_S}
+    def of_others(self, now: float) -> dict[TopicPartition, PartitionTime]:
+        """Return the partition times that are not too old at the loop's time `now`."""
+        return {
+            p: partition_time
+            for p, (at, partition_time) in self._heard.items()
+            if now - at <= FRESH_S
+        }
 
-    async def share(self, mine: Callable[[], Mapping[TopicPartition, Standing]]) -> None:
-        """Exchange standings until cancelled.
+    async def share(self, mine: Callable[[], Mapping[TopicPartition, PartitionTime]]) -> None:
+        """Exchange partition times until cancelled.
 
-        mine: returns the current standings of this worker; if there are none and no record waits,
-            nothing is sent.
+        mine: returns the current partition times of this worker; if there are none and no record
+            waits, nothing is sent.
         """
         await listen(self._engine, self._topic, partial(self._share, mine))
 
     async def _share(
-        self, mine: Callable[[], Mapping[TopicPartition, Standing]], subscriber: Subscriber
+        self, mine: Callable[[], Mapping[TopicPartition, PartitionTime]], subscriber: Subscriber
     ) -> None:
         while True:
-            standings = [[*partition, *standing] for partition, standing in mine().items()]
+            times = [[*partition, *partition_time] for partition, partition_time in mine().items()]
             now_ms = self._tasks.now_ms()
             wanted = max((t.wanted_at(now_ms) for t in self._tasks.values() if t.held), default=0)
             pending = self._pending_to_share()
-            if standings or wanted or self.finished or pending:
-                news = {"worker": self._name, "standings": standings, "wanted": wanted}
+            if times or wanted or self.finished or pending:
+                news = {"worker": self._name, "standings": times, "wanted": wanted}
                 if self.finished:
                     news |= {"finished": sorted(self.finished)}
                 if pending:
                     news |= {"pending": pending}
                 await self._engine.publish(self._topic, Message(payload=news))
-            for message in await subscriber.poll(timeout=TELL_S):
-                self._hear(message.payload)
-            await asyncio.sleep(TELL_S / 4)
+            for message in await subscriber.poll(timeout=SHARE_S):
+                self._on_news(message.payload)
+            await asyncio.sleep(SHARE_S / 4)
 
     def _pending_to_share(self) -> dict[str, list[int]]:
         """Return what waits for the tasks of other workers."""
@@ -109,7 +113,7 @@ class Board:
             if not here.issuperset(self._tasks.layout.writers(topic))
         }
 
-    def _hear(self, news: Any) -> None:
+    def _on_news(self, news: Any) -> None:
         if news["worker"] == self._name:
             return
         if (wanted := int(news.get("wanted", 0))) <= TIME_MS_MAX:
@@ -121,7 +125,7 @@ class Board:
             pending = {topic: Pending(*dues) for topic, dues in news.get("pending", {}).items()}
             self._pending[news["worker"]] = now, pending
         for topic, partition, mark, is_idle in news["standings"]:
-            self._heard[TopicPartition(topic, partition)] = now, Standing(mark, is_idle)
+            self._heard[TopicPartition(topic, partition)] = now, PartitionTime(mark, is_idle)
 
 
 def followed(watermarks: Mapping[Source, int], idle: Collection[Source]) -> dict[Source, int]:
@@ -147,9 +151,9 @@ async def _lag(subscriber: Subscriber) -> dict[TopicPartition, int]:
 class EventTime:
     """Moves the event time of a worker's idle partitions forward with all others."""
 
-    def __init__(self, tasks: ActiveTasks, board: Board) -> None:
+    def __init__(self, tasks: ActiveTasks, board: WatermarkExchange) -> None:
         self._tasks = tasks
-        self._board = board
+        self._exchange = board
         topology = tasks.layout.topology
         self._followed = {t: followed_topics(topology, t) for t in topology.source_topics}
         idle_ms = tasks.settings.close_after_idle_ms
@@ -161,12 +165,12 @@ class EventTime:
         """Share event time with other workers, once the sources have several partitions."""
         has_topic = self._tasks.layout.shares_progress
         while not has_topic:
-            await asyncio.sleep(TELL_S)
-            if len(self._tasks.sources()) > 1 or self._board.is_finishing or self._idle_input:
+            await asyncio.sleep(SHARE_S)
+            if len(self._tasks.sources()) > 1 or self._exchange.is_finishing or self._idle_input:
                 with suppress(AegisError):  # the next round retries
                     await make_progress_topic(self._tasks.engine, self._tasks.layout.topology)
                     has_topic = True
-        await self._board.share(self._standings_to_share)
+        await self._exchange.share(self._times_to_share)
 
     async def advance(self, subscriber: Subscriber, *, is_paused: bool, was_blocked: bool) -> None:
         """Move the partitions that are idle, or go by the clock."""
@@ -180,8 +184,8 @@ class EventTime:
             if task.goes_by_clock and not is_paused:
                 await self._move_on(task, self._tasks.now_ms())
         await self._find_idle(subscriber, mine, now)
-        standings = self._board.of_others(now) | self._standings()
-        moves = [*self._moves(standings, sources), *await self._closing_moves(standings, now)]
+        times = self._exchange.of_others(now) | self._times()
+        moves = [*self._moves(times, sources), *await self._closing_moves(times, now)]
         # An idle partition may have got records that cannot be read yet: it has no leader, or an
         # open transaction. So it is asked again, after the others have reached their watermarks.
         lag = await _lag(subscriber) if moves else {}
@@ -192,14 +196,14 @@ class EventTime:
             await self._move(task, end, mark)
 
     async def _closing_moves(
-        self, standings: Mapping[TopicPartition, Standing], now: float
+        self, times: Mapping[TopicPartition, PartitionTime], now: float
     ) -> list[tuple[Task, None, int]]:
         """Return the watermarks that close the windows of idle sources."""
         if self._idle_input is None or not self._idle_input.take_turn():
             return []
         latest_ms = self.present_ms() - self._idle_input.idle_ms
-        pending = pending_by_topic(self._tasks.values(), self._board.pending_elsewhere(now))
-        self._board.pending = pending
+        pending = pending_by_topic(self._tasks.values(), self._exchange.pending_elsewhere(now))
+        self._exchange.pending = pending
         peers = {
             topic: set[str]().union(*followed_by.values())
             for topic, followed_by in self._followed.items()
@@ -207,7 +211,7 @@ class EventTime:
         }
         idle = await self._idle_input.idle_topics(set[str]().union(*peers.values()))
         for source in self._tasks.sources():
-            if source not in standings or not standings[source].is_idle:
+            if source not in times or not times[source].is_idle:
                 idle.discard(source.topic)
         moves = []
         for (topic, _), task in self._tasks.items():
@@ -226,8 +230,11 @@ class EventTime:
 
     async def follow_fastest(self, task: Task) -> None:
         """Move a task as if all partitions were idle, because they are read to their ends."""
-        standings = self._board.of_others(asyncio.get_running_loop().time()) | self._standings()
-        idle = {source: Standing(standing.mark, True) for source, standing in standings.items()}
+        times = self._exchange.of_others(asyncio.get_running_loop().time()) | self._times()
+        idle = {
+            source: PartitionTime(partition_time.mark, True)
+            for source, partition_time in times.items()
+        }
         for moved, end, mark in list(self._moves(idle, self._tasks.sources())):
             if moved is task:
                 await self._move(task, end, mark)
@@ -238,7 +245,7 @@ class EventTime:
         await self._move_on(task, mark if end is None else NO_TIME)
 
     def _moves(
-        self, standings: Mapping[TopicPartition, Standing], sources: Collection[TopicPartition]
+        self, times: Mapping[TopicPartition, PartitionTime], sources: Collection[TopicPartition]
     ) -> Iterator[tuple[Task, int | None, int]]:
         """Yield new watermarks for idle tasks, or for one of their repartition nodes."""
         # Workers of release 0.1.0 do not limit their watermarks.
@@ -247,12 +254,12 @@ class EventTime:
         for topic, followed_by in self._followed.items():
             for end, topics in followed_by.items():
                 peers = sorted(source for source in sources if source.topic in topics)
-                if not all(peer in standings for peer in peers):
+                if not all(peer in times for peer in peers):
                     continue  # the unknown partition may be the slowest
                 written = self._written_marks(end)
-                marks = {p: max(standings[p].mark, written.get(str(p), NO_TIME)) for p in peers}
+                marks = {p: max(times[p].mark, written.get(str(p), NO_TIME)) for p in peers}
                 marks = {p: mark if mark <= latest else NO_TIME for p, mark in marks.items()}
-                idle = dict.fromkeys(peer for peer in peers if standings[peer].is_idle)
+                idle = dict.fromkeys(peer for peer in peers if times[peer].is_idle)
                 for source, mark in followed(marks, idle).items():
                     task = self._tasks.get(source) if source.topic == topic else None
                     if task and (end is None or task.ends.followed.get(end, NO_TIME) < mark):
@@ -285,18 +292,18 @@ class EventTime:
         the clock may be slow."""
         return max(self._tasks.now_ms(), self.newest_ms)
 
-    def _standings(self) -> dict[TopicPartition, Standing]:
-        """Return the standings of this worker's source partitions."""
+    def _times(self) -> dict[TopicPartition, PartitionTime]:
+        """Return the times of this worker's source partitions."""
         sources = self._tasks.sources()
         return {
-            partition: Standing(task.time.watermark, partition not in self._tasks.active_at)
+            partition: PartitionTime(task.time.watermark, partition not in self._tasks.active_at)
             for partition, task in self._tasks.items()
             if partition in sources
         }
 
-    def _standings_to_share(self) -> dict[TopicPartition, Standing]:
-        """Return the standings to publish; none if this worker has all partitions."""
-        mine = self._standings()
+    def _times_to_share(self) -> dict[TopicPartition, PartitionTime]:
+        """Return the times to publish; none if this worker has all partitions."""
+        mine = self._times()
         return mine if len(mine) < len(self._tasks.sources()) else {}
 
     async def _find_idle(

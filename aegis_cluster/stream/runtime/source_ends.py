@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
     from aegis_cluster.stream.runtime.notices import Notices
-    from aegis_cluster.stream.runtime.shared_time import Board
+    from aegis_cluster.stream.runtime.shared_time import WatermarkExchange
     from aegis_cluster.stream.runtime.task import Task
 
 OFFSETS_TIMEOUT_S: Final = 2.0
@@ -28,7 +28,7 @@ they are asked."""
 class JoinOrder:
     """Keeps the held records of a worker's joins moving."""
 
-    def __init__(self, tasks: ActiveTasks, board: Board, notices: Notices) -> None:
+    def __init__(self, tasks: ActiveTasks, board: WatermarkExchange, notices: Notices) -> None:
         self._tasks = tasks
         self._board = board
         self._notices = notices
@@ -59,7 +59,7 @@ class JoinOrder:
             tasks.cycle.add(tasks[partition])
         waits = {task.name: task.held.awaited for task in tasks.values() if task.held}
         awaited = {name: wait for name, wait in waits.items() if wait is not None}
-        self._notices.tell_of_waits(awaited, tasks.engine.cluster.now())
+        self._notices.log_waits(awaited, tasks.engine.cluster.now())
 
     async def _find_ends(self, partitions: list[TopicPartition], wanted: int) -> None:
         cluster = self._tasks.engine.cluster

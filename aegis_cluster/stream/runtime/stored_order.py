@@ -33,7 +33,7 @@ _NUMBER: Final = 0xFFFE
 RANKS: Final = prefix_of(_NUMBER, b"t")
 
 
-class Run(NamedTuple):
+class RecordRun(NamedTuple):
     """Encoded records with one stamp and rising offsets, which are processed as one batch."""
 
     stamp: int
@@ -53,7 +53,7 @@ def holds_records(ranks: bytes) -> bool:
     return bool(newest and newest >= min(by_writer.values(), default=0))
 
 
-class Held:
+class HeldRuns:
     """The records that wait until they are due, as a part of a task's state.
 
     A *rank* is twice a stamp, and one more for a record that looks a row up.
@@ -97,16 +97,16 @@ class Held:
         self._records.put(rank, writer.encode() + b"\0" + time_bytes(offset), value)
         self._newest = max(self._newest, rank)
 
-    def take(self, limit: int | None) -> list[Run]:
+    def take(self, limit: int | None) -> list[RecordRun]:
         """Remove about `limit` records whose rank has come, and return them in order. None: all
         records, without waiting for any writer."""
-        runs: list[Run] = []
+        runs: list[RecordRun] = []
         self.taken = {}
         for records in self._merge.take(NEVER if limit is None else None):
             for rank, name, value in records:
                 offset = time_of(name[-TIME_BYTES:])
                 if not runs or runs[-1].stamp != rank // 2 or runs[-1].offsets[-1] > offset:
-                    runs.append(Run(rank // 2, [], []))
+                    runs.append(RecordRun(rank // 2, [], []))
                 runs[-1].offsets.append(offset)
                 runs[-1].values.append(value)
                 self.taken[offset] = value, rank // 2

@@ -43,7 +43,7 @@ from aegis_cluster.stream.runtime.repartition import (
     Repartitions,
     ready_in,
 )
-from aegis_cluster.stream.runtime.stored_order import Held, is_stamped
+from aegis_cluster.stream.runtime.stored_order import HeldRuns, is_stamped
 from aegis_cluster.stream.runtime.watermarks import TaskTime
 from aegis_cluster.stream.stores.state import (
     NO_TIME,
@@ -167,7 +167,9 @@ class Task:
         self.rebuild = self.context.rebuild
         self._load()
         self._labels = labels_of(topology, topic, state.numbers)
-        self.held = Held(state, writers) if topic in self._ordered or Held.is_in(state) else None
+        self.held = (
+            HeldRuns(state, writers) if topic in self._ordered or HeldRuns.is_in(state) else None
+        )
         """The records that wait for slower writers."""
         self._build()
 
@@ -483,7 +485,7 @@ class Task:
         if any(step.waiting.first_due <= self.context.stamp for step in self._lookups):
             await self._finish()
 
-    def _hold(self, records: Records, held: Held) -> None:
+    def _hold(self, records: Records, held: HeldRuns) -> None:
         is_join = len(self.roots[0].node.inputs) > 1
         rows = zip(records.keys, records.timestamps, records.offsets, records.values, strict=True)
         for writer, stamp, offset, value in rows:

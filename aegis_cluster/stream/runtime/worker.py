@@ -35,7 +35,7 @@ from aegis_cluster.stream.runtime.own_offsets import with_advice
 from aegis_cluster.stream.runtime.reading import read_some
 from aegis_cluster.stream.runtime.rebuilds import Rebuilds
 from aegis_cluster.stream.runtime.reporting import definition_of, report_of, subject_of
-from aegis_cluster.stream.runtime.shared_time import Board, EventTime
+from aegis_cluster.stream.runtime.shared_time import EventTime, WatermarkExchange
 from aegis_cluster.stream.runtime.shown import ShownOffsets
 from aegis_cluster.stream.runtime.source_ends import JoinOrder
 from aegis_cluster.stream.sinks.table_sinks import Databases, TableSinks
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.stores.changelog import Progress
     from aegis_cluster.stream.stores.sqlite_store import StateFolder
-    from aegis_cluster.stream.stores.state_queries import Query
+    from aegis_cluster.stream.stores.state_queries import StateQuery
     from aegis_cluster.wire.messages.reports import Report
 
 POLL_S: Final = 0.1
@@ -99,7 +99,7 @@ class StreamWorker(Work):
         self._tasks = tasks = ActiveTasks(StateFiles(engine, layout, folder, on_restore), settings)
         self._committer = Committer(tasks)
         self._member = Membership(tasks, self._committer)
-        self._board = board = Board(tasks)
+        self._board = board = WatermarkExchange(tasks)
         self._time = EventTime(tasks, board)
         self._joins = JoinOrder(tasks, board, self._committer.notices)
         self._feeds = FeedEnds(tasks, board.finished)
@@ -122,7 +122,7 @@ class StreamWorker(Work):
 
     @property
     def label(self) -> str:
-        """What logs and errors call it."""
+        """The name in logs and errors."""
         return f"StreamProcessor {self._tasks.application_id}"
 
     # ---- from outside
@@ -208,7 +208,7 @@ class StreamWorker(Work):
         """Continue after `pause`."""
         self._paused = False
 
-    async def _ask(self, query: Query, timeout: Timeout) -> list[Any]:
+    async def _ask(self, query: StateQuery, timeout: Timeout) -> list[Any]:
         """Return the answers of all processes. Raises the errors of `Running.query`."""
         tasks = list(map(str, self._tasks.layout.stateful_tasks))
         limit = (
@@ -220,7 +220,7 @@ class StreamWorker(Work):
             self._member.failure.raised(error)
             raise
 
-    def _answer(self, query: Query) -> Answer:
+    def _answer(self, query: StateQuery) -> Answer:
         if self._main is None or self._main.done():  # also while a query waits for other processes
             raise self._member.failure.error or Misuse(
                 "This processor has stopped; start it to ask it."
@@ -302,7 +302,7 @@ class StreamWorker(Work):
                 raise
             raise caused_by(error, Misuse("A step has awaited a cancelled task.")) from error
         finally:
-            self._committer.notices.tell_all()
+            self._committer.notices.log_all()
             self._table_sinks.close()
             self._tasks.files.folder.close()
 
@@ -364,7 +364,7 @@ class StreamWorker(Work):
                 if is_tick := now() >= tick_at and not member.is_stopping:
                     stall = now() - last_round > STALL_S
                     await self._time.advance(subscriber, is_paused=is_paused, was_blocked=stall)
-                    committer.notices.tell(now())
+                    committer.notices.log_due(now())
                     tick_at = now() + TICK_S
                     self._ticks = self._ticks + 1
                 is_behind = not is_paused and subscriber.consumer.buffer.has_more
@@ -380,7 +380,8 @@ class StreamWorker(Work):
         member.stall.stop()
 
     async def _write_tables(self) -> bool:
-        """Returns False during an outage of a database, which does not count as a slow commit."""
+        """Write the table sinks. Return False during an outage of a database, which does not count
+        as a slow commit."""
         now = asyncio.get_running_loop().time
         begun = now()
         has_rows = bool(Databases.unwritten(self._tasks.values()))
@@ -390,12 +391,12 @@ class StreamWorker(Work):
         return is_written
 
     async def _process(self, subscriber: Subscriber) -> None:
-        """Process a piece of a fill or a rebuild, a batch, and the held records that are due."""
+        """Process a step of a fill or a rebuild, a batch, and the held records that are due."""
         tasks = self._tasks
         due = self._joins.due() if self._tasks.layout.ordered else []
         fill = tasks.next_fill(subscriber)
-        await self._feeds.tend(subscriber)
-        await self._key_moves.tend(subscriber)
+        await self._feeds.maintain(subscriber)
+        await self._key_moves.maintain(subscriber)
         is_rebuilding = await self._rebuilds.advance(subscriber)
         self._is_filling = bool(fill or is_rebuilding)
         if fill:

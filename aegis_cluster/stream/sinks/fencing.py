@@ -28,7 +28,7 @@ from aegis_cluster.databases.drivers import Connector
 from aegis_cluster.databases.errors import described, is_unavailable
 from aegis_cluster.errors import AegisError, ProcessingFailed, TransactionAborted
 from aegis_cluster.host.loop_thread import in_thread_to_end
-from aegis_cluster.stream.database import Batch, DatabaseSink
+from aegis_cluster.stream.database import BatchWriter, DatabaseSink
 from aegis_cluster.stream.sinks.outage import Outage
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class _Behind(Exception):
     """The database has only so many rows of the task, and so lacks some before this batch."""
 
 
-class _Fenced(Batch):
+class _Fenced(BatchWriter):
     """The transactions of one batch.
 
     rows: the keys of the task's row and of its count.

@@ -37,7 +37,7 @@ _TOGETHER: Final = 2_000
 """The most rows of one statement. SQLite's limit for values may allow fewer (before 3.32: 999
 values)."""
 _ROW_BYTES: Final = 160
-"""What a row takes in memory besides its value."""
+"""The memory that a row takes besides its value."""
 _READ: Final = "SELECT value FROM state WHERE name = ?"
 _READ_MANY: Final = "SELECT name, value FROM state WHERE name IN (?{})"
 _READ_TOGETHER: Final = 512
@@ -98,7 +98,7 @@ class SqliteStore:
         self._path = path
         self._waiting: dict[bytes, bytes | None] = {}
         self._waiting_max = STREAM_STORE_ROWS_WAITING * (2 if behind_bytes else 1)
-        """It takes all rows of a commit, if these may stay in memory."""
+        """The limit holds all rows of a commit, if these may stay in memory."""
         self._committed: dict[bytes, bytes | None] = {}
         """The rows of the commits that the file lacks. No transaction is open meanwhile."""
         self._committed_bytes = 0

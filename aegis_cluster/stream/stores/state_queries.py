@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 LOG = logging.getLogger(__name__)
 REPEAT_S: Final = 0.5
 """A query is published again after this time without a part of an answer."""
-PIECE_BYTES: Final = 512 * KIB
+CHUNK_BYTES: Final = 512 * KIB
 """The largest part of an answer in one message, in bytes."""
 
 
-class Query(NamedTuple):
+class StateQuery(NamedTuple):
     """A query of state.
 
     kind: `"key"` or `"range"`.
@@ -54,7 +54,7 @@ class Answer(NamedTuple):
     results: dict[str, Any]
 
 
-class _Piece(NamedTuple):
+class _AnswerChunk(NamedTuple):
     """Part number `at`, from 0, of the `total` parts of the answer of worker `who`."""
 
     who: str
@@ -75,17 +75,17 @@ class Desk:
         engine: StreamingEngine,
         topic: str,
         name: str,
-        answer: Callable[[Query], Answer],
+        answer: Callable[[StateQuery], Answer],
     ) -> None:
         self._engine = engine
         self._topic = topic
         self._name = name
         self._answer = answer
-        self._open: dict[str, asyncio.Queue[_Piece]] = {}
+        self._open: dict[str, asyncio.Queue[_AnswerChunk]] = {}
         self.listens = asyncio.Event()
         """Set while answers can be received."""
 
-    async def ask(self, query: Query, tasks: Collection[str], timeout_s: float) -> list[Any]:
+    async def ask(self, query: StateQuery, tasks: Collection[str], timeout_s: float) -> list[Any]:
         """Return the answers of all workers.
 
         tasks: the names of the tasks that have to answer.
@@ -95,7 +95,7 @@ class Desk:
         number = uuid.uuid4().hex
         message = Message(payload=pack(["?", number, self._name, list(query)]))
         queue = self._open[number] = asyncio.Queue()
-        pieces: dict[str, list[bytes]] = {}
+        chunks: dict[str, list[bytes]] = {}
         theirs: list[Answer] = []
         missing: set[str] = set()
         try:
@@ -108,7 +108,7 @@ class Desk:
                         return [mine.results, *(answer.results for answer in theirs)]
                     if await is_set_within(self.listens, REPEAT_S):
                         await self._engine.publish(self._topic, message)
-                        theirs += await _heard(queue, pieces, missing)
+                        theirs += await _heard(queue, chunks, missing)
         except TimeoutError:
             raise RequestTimeout(
                 f"No answer within {timeout_s} s from {', '.join(sorted(missing)[:5])}. Ask again."
@@ -126,13 +126,13 @@ class Desk:
             async for message in subscriber:
                 kind, number, who, content = unpack(message.payload)
                 if kind == "?" and who != self._name:
-                    await self._reply(number, Query(*content))
+                    await self._reply(number, StateQuery(*content))
                 elif kind == "!" and number in self._open:
-                    self._open[number].put_nowait(_Piece(who, *content))
+                    self._open[number].put_nowait(_AnswerChunk(who, *content))
         finally:
             self.listens.clear()
 
-    async def _reply(self, number: str, query: Query) -> None:
+    async def _reply(self, number: str, query: StateQuery) -> None:
         try:
             answer = self._answer(query)
             reply = pack(list(answer))
@@ -141,39 +141,39 @@ class Desk:
             return
         if not answer.tasks:
             return
-        starts = range(0, len(reply), PIECE_BYTES)
+        starts = range(0, len(reply), CHUNK_BYTES)
         for at, start in enumerate(starts):
-            piece = [at, len(starts), reply[start : start + PIECE_BYTES]]
-            message = pack(["!", number, self._name, piece])
+            chunk = [at, len(starts), reply[start : start + CHUNK_BYTES]]
+            message = pack(["!", number, self._name, chunk])
             await self._engine.publish(self._topic, Message(payload=message))
 
 
 async def _heard(
-    queue: asyncio.Queue[_Piece], pieces: dict[str, list[bytes]], missing: set[str]
+    queue: asyncio.Queue[_AnswerChunk], chunks: dict[str, list[bytes]], missing: set[str]
 ) -> list[Answer]:
     """Return the answers that arrive until no task is missing, or nothing arrives for a while.
 
-    pieces: the parts of incomplete answers.
+    chunks: the parts of incomplete answers.
     """
     answers: list[Answer] = []
     left = set(missing)
     with suppress(TimeoutError):
         while left:
             async with asyncio.timeout(REPEAT_S):
-                answer = _whole(pieces, await queue.get())
+                answer = _whole(chunks, await queue.get())
             if answer is not None and left & set(answer.tasks):
                 left -= set(answer.tasks)
                 answers.append(answer)
     return answers
 
 
-def _whole(pieces: dict[str, list[bytes]], piece: _Piece) -> Answer | None:
+def _whole(chunks: dict[str, list[bytes]], chunk: _AnswerChunk) -> Answer | None:
     """Add a part, and return the answer once it is complete. A worker sends its answers one after
     the other."""
-    if piece.at == 0:
-        pieces[piece.who] = []
-    mine = pieces.get(piece.who, [])
-    if len(mine) != piece.at:
+    if chunk.at == 0:
+        chunks[chunk.who] = []
+    mine = chunks.get(chunk.who, [])
+    if len(mine) != chunk.at:
         return None  # its beginning was missed, and the query is repeated
-    mine.append(piece.data)
-    return Answer(*unpack(b"".join(mine))) if len(mine) == piece.total else None
+    mine.append(chunk.data)
+    return Answer(*unpack(b"".join(mine))) if len(mine) == chunk.total else None

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True)
-class _Group:
+class _GroupState:
     """The state of a group.
 
     custom: that of the application's own aggregators; None if it has to be computed again from the
@@ -49,14 +49,14 @@ class GroupStep(QueriedStep):
         }
         self._terms = self._prefix(b"r")
         self._members = self._prefix(b"m")
-        self._open: dict[bytes, _Group] = {}
+        self._open: dict[bytes, _GroupState] = {}
         """The groups of `_changed`."""
 
-    def _group(self, name: bytes) -> _Group:
+    def _group(self, name: bytes) -> _GroupState:
         if name not in self._open:
             stored = self._load(self._rows + name)
             initial = (each.initial() for each in self._built_in.values())
-            self._open[name] = _Group(*stored) if stored else _Group(0, [*initial], None)
+            self._open[name] = _GroupState(*stored) if stored else _GroupState(0, [*initial], None)
         return self._open[name]
 
     def _store(self, side: int, key: Any, route: Any, row: Any) -> None:
@@ -89,7 +89,7 @@ class GroupStep(QueriedStep):
                 group, self._state.replace(self._members + name + row, whole), whole
             )
 
-    def _change_custom(self, group: _Group, old: bytes | None, new: bytes | None) -> None:
+    def _change_custom(self, group: _GroupState, old: bytes | None, new: bytes | None) -> None:
         states, group.custom = group.custom, None  # an aggregator that fails may leave it torn
         if new is not None:  # also without a state, so that a bad row fails alone
             added = self._added(states, new)

@@ -4,8 +4,8 @@ A rebuild gives up the state of all derived steps, and sends the current rows of
 them: those of captured tables, and of tables of topics. A captured table that lacks rows is
 *loaded* from its feed first. Outputs remember what they have sent, and hold everything back.
 
-A source's task is *ready* once it has caught up, and any other once all its writers are. It tells
-the later tasks so. Then the outputs send how the new result differs from the old one.
+A source's task is *ready* once it has caught up, and any other once all its writers are. It
+notifies the later tasks so. Then the outputs send how the new result differs from the old one.
 
 Queries get the old result meanwhile, from the steps that still have it.
 
@@ -47,7 +47,7 @@ class Load(msgspec.Struct):
 
 
 class Progress(msgspec.Struct):
-    """What a task saves of its rebuild.
+    """The saved progress of a task's rebuild.
 
     is_repeat: whether its tables have had rows before.
     stale: the numbers of steps whose state is yet to be deleted.

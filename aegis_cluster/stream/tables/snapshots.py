@@ -72,7 +72,7 @@ class AwaitTableStep(Step):
 class SeenKeysStep(Step):
     """Remembers the keys of inserted rows, each with the number of its table's truncates.
 
-    Keys outlast a truncate, since a connector also sends one before it reads a table again.
+    Keys survive a truncate, since a connector also sends one before it reads a table again.
     """
 
     async def process(self, batch: Columns, index: int) -> None:
