@@ -29,7 +29,7 @@ PACKAGE = ROOT / "aegis_cluster"
 # layers and of its own. It belongs to the longest name here that begins its own name.
 BOTH_SIDES = (
     "errors", "limits", "basics.topic_roles", "ids", "basics", "host", "versions", "config",
-    "node_options", "node_config", "security.acl", "network.pacing", "wire", "security", "network",
+    "node_options", "node_config", "security.acl", "security", "network.pacing", "wire", "logins", "network",
 )  # fmt: skip
 NODES = (
     "raft", "cluster",
@@ -109,6 +109,7 @@ CORES = (
     "broker/metadata/state_machine.py",
     "broker/*/table.py",
     "broker/replica/log_time.py",
+    "broker/replica/producer_state.py",
     "broker/replica/producers.py",
     "basics/assignor.py",
     "basics/handover.py",
@@ -116,7 +117,9 @@ CORES = (
     "broker/groups/readers.py",
     "broker/groups/reports.py",
     "broker/subscriptions/dispatcher.py",
+    "broker/subscriptions/progress.py",
     "broker/subscriptions/queues.py",
+    "broker/subscriptions/subscription.py",
     "broker/subscriptions/ranges.py",
     "broker/subscriptions/allowance.py",
     "broker/subscriptions/task_dispatcher.py",

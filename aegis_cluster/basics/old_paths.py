@@ -106,6 +106,7 @@ PACKAGES = {
     "kafka.security": "kafka.access kafka.acls kafka.login=sasl"
     " kafka.login_dialogues=sasl_mechanisms kafka.needs=permissions kafka.quotas"
     " kafka.pacing=throttling kafka.users",
+    "logins": "security.passwords security.tokens",
     "monitoring": "http.metrics.moments=append_times http.metrics.append_times"
     " http.ui.letter_counts"
     " monitoring.census=consumer_collector",

@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.leases import Lease
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.wire.descriptions import TopicInfo
-    from aegis_cluster.wire.messages.records import FeedPosition
+    from aegis_cluster.wire.messages.feeds import FeedPosition
 
 FRAME_BYTES: Final = 6 << 20
 """The size at which a partition's part of a batch is split into frames. A snapshot's chunk fits

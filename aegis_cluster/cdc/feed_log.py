@@ -16,7 +16,7 @@ from aegis_cluster.client.connection.leaders import ask_partition
 from aegis_cluster.errors import StalePosition
 from aegis_cluster.wire.feed_writers import CatalogNote, catalog_note, consistent_at, notes_after
 from aegis_cluster.wire.messages.base import Message, Request
-from aegis_cluster.wire.messages.records import AppendToFeed, FeedPosition, FenceFeed, ReadFeed
+from aegis_cluster.wire.messages.feeds import AppendToFeed, FeedPosition, FenceFeed, ReadFeed
 from aegis_cluster.wire.protocol import IDENTITY_CHARS_MAX
 
 if TYPE_CHECKING:

@@ -25,7 +25,7 @@ from aegis_cluster.client.admin.tokens import tokens_of
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.responses import Refusal
 from aegis_cluster.limits import PASSWORD_BYTES_MAX, USER_NAME_CHARS_MAX
-from aegis_cluster.security import passwords, tokens
+from aegis_cluster.logins import passwords, tokens
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session

@@ -30,7 +30,7 @@ from aegis_cluster.monitoring.model import KINDS, ObservedConsumer, name_of
 from aegis_cluster.monitoring.readers import LagMeter
 from aegis_cluster.monitoring.stillness import Stillness
 from aegis_cluster.wire.messages.reports import IN_GROUP, ListReports, Subject
-from aegis_cluster.wire.messages.subscriptions import RUNNING_LISTED_MAX, DescribeSubscription
+from aegis_cluster.wire.messages.subscription_admin import RUNNING_LISTED_MAX, DescribeSubscription
 
 if TYPE_CHECKING:
     from aegis_cluster.background.scheduling.store import StoredSchedule

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from aegis_cluster.monitoring.groups import GroupFigures
     from aegis_cluster.monitoring.stillness import Stillness
     from aegis_cluster.wire.messages.reports import Reported, Subject
-    from aegis_cluster.wire.messages.subscriptions import SubscriptionState
+    from aegis_cluster.wire.messages.subscription_admin import SubscriptionState
 
 
 class _Expiry(NamedTuple):

@@ -19,7 +19,7 @@ from aegis_cluster.schemas.catalog import Catalog
 from aegis_cluster.security.acl.feed_topics import control_topic_of
 from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.feed_writers import CatalogNote, catalog_note
-from aegis_cluster.wire.messages.records import ReadFeed
+from aegis_cluster.wire.messages.feeds import ReadFeed
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient

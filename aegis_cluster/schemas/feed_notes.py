@@ -16,7 +16,7 @@ from aegis_cluster.ids import CDC_TOPIC
 from aegis_cluster.schemas.feed_catalog import TRY_S
 from aegis_cluster.security.acl.feed_topics import control_topic_of
 from aegis_cluster.wire.feed_writers import consistent_at
-from aegis_cluster.wire.messages.records import ReadFeed
+from aegis_cluster.wire.messages.feeds import ReadFeed
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient

@@ -10,7 +10,7 @@ import re
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
-    from aegis_cluster.wire.messages.records import FeedPosition
+    from aegis_cluster.wire.messages.feeds import FeedPosition
 
 
 class Restored(NamedTuple):

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster import limits
 from aegis_cluster.broker.api import listeners
 from aegis_cluster.broker.events.table import EventStateMachine
-from aegis_cluster.broker.replica import last_snapshot, producers
+from aegis_cluster.broker.replica import last_snapshot, producer_state, producers
+from aegis_cluster.broker.subscriptions import subscription
 from aegis_cluster.broker.subscriptions import table as subscription_table
 from aegis_cluster.broker.transactions import table as transaction_table
 from aegis_cluster.client.publish import partition_queue
@@ -129,11 +130,11 @@ def small_limits(plan: Plan) -> AbstractContextManager[None]:
             (controller, "INTERNAL_PARTITIONS", 3),
             (last_snapshot, "SNAPSHOT_FRAMES", 8),
             (producers, "PRODUCERS_MAX", 2),
-            (producers, "PRODUCER_WINDOW_BATCHES", 5),
+            (producer_state, "PRODUCER_WINDOW_BATCHES", 5),
             (partition_queue, "PRODUCER_WINDOW_BATCHES", 5),
             (transaction_table, "OUTCOMES_KEPT", 4),
             (transaction_table, "TOKENS_KEPT", 2),
-            (subscription_table, "SUBSCRIPTION_SESSIONS_KEPT", 2),
+            (subscription, "SUBSCRIPTION_SESSIONS_KEPT", 2),
             (subscription_table, "SUBSCRIPTIONS_DELETED_KEPT", 1),
             (limits, "CONNECTIONS_MAX", 12 + 2 * len(plan.residents)),
             (limits, "TIMELINE_TERMS_MAX", 1),

@@ -28,7 +28,7 @@ from aegis_cluster.kafka.messages.records import (
 from aegis_cluster.kafka.records import batch_checks
 from aegis_cluster.kafka.records.repeated_fetch import RepeatedFetch
 from aegis_cluster.kafka.security.sasl_mechanisms import Challenge, read_opening, read_plain
-from aegis_cluster.security.passwords import decoy
+from aegis_cluster.logins.passwords import decoy
 from aegis_cluster.wire.batch import decode_batch
 from aegis_cluster.wire.payload import decode_keys, decode_payloads
 from chaos.decoders.inputs import Decoder, mixed, of_text, spoil

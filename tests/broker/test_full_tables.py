@@ -14,6 +14,7 @@ import pytest
 from aegis_cluster.broker.events import table
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.replica.producers import ProducerTable
+from aegis_cluster.broker.subscriptions import subscription
 from aegis_cluster.broker.subscriptions import table as subscription_table
 from aegis_cluster.broker.subscriptions.commands import Create, Key, Rules, Settle
 from aegis_cluster.broker.subscriptions.table import SubscriptionTable
@@ -130,7 +131,7 @@ TABLES = [Producers, EventIds, Settlements]
 
 @pytest.fixture(autouse=True)
 def _small(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subscription_table, "SUBSCRIPTION_SESSIONS_KEPT", CAPACITY)
+    monkeypatch.setattr(subscription, "SUBSCRIPTION_SESSIONS_KEPT", CAPACITY)
 
 
 def check(make: Callable[[], Table], seed: int) -> None:

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster.broker.replica.producers import SEQUENCES, BatchDecision, ProducerTable
+from aegis_cluster.broker.replica.producer_state import SEQUENCES, BatchDecision
+from aegis_cluster.broker.replica.producers import ProducerTable
 from aegis_cluster.errors import (
     InvariantBroken,
     OutOfOrderSequence,

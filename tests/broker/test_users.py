@@ -11,8 +11,8 @@ from aegis_cluster.cluster.metadata import Finalize, SetUser
 from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
 from aegis_cluster.errors import Refused, UnsupportedVersion
 from aegis_cluster.limits import TOKENS_MAX, USERS_MAX
-from aegis_cluster.security.passwords import new_user
-from aegis_cluster.security.tokens import new_token
+from aegis_cluster.logins.passwords import new_user
+from aegis_cluster.logins.tokens import new_token
 from aegis_cluster.wire.messages.users import User, user_to_fields
 from aegis_cluster.wire.protocol import Api
 from tests.broker.harness import Client

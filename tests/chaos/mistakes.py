@@ -15,7 +15,7 @@ from aegis_cluster.broker.maintenance.retention import Retention
 from aegis_cluster.broker.reconcile.members import MemberReconciler
 from aegis_cluster.broker.reconcile.replicas import ReplicaReconciler
 from aegis_cluster.broker.records.fetch import Fetches
-from aegis_cluster.broker.replica import producers, replicas
+from aegis_cluster.broker.replica import producer_state, producers, replicas
 from aegis_cluster.broker.replica.frames import Frames
 from aegis_cluster.broker.replica.log_time import LogTime
 from aegis_cluster.broker.replica.partition import Partition
@@ -457,13 +457,13 @@ def repeats_are_not_recognised(patch: pytest.MonkeyPatch) -> None:
 
 def old_epochs_are_let_in(patch: pytest.MonkeyPatch) -> None:
     """A former holder of a lease can still write (etcd's locks under Jepsen)."""
-    right = producers._check_sequence
+    right = producer_state.check_sequence
 
     def judge(state: Any, batch: Any) -> Any:
         is_old = state is not None and batch.producer_epoch < state.epoch
-        return producers.APPEND if is_old else right(state, batch)
+        return producer_state.APPEND if is_old else right(state, batch)
 
-    patch.setattr(producers, "_check_sequence", judge)
+    patch.setattr(producers, "check_sequence", judge)
     patch.setattr(producers, "invariant", lambda *_, **__: None)
 
 

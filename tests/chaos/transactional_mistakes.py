@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.broker.groups import decisions as group_coordinator
 from aegis_cluster.broker.records.fetch import Fetches
-from aegis_cluster.broker.replica import producers
+from aegis_cluster.broker.replica import producer_state
 from aegis_cluster.broker.replica.partition import Partition
 from aegis_cluster.broker.replica.producers import ProducerTable
 from aegis_cluster.broker.replica.state import PartitionState
@@ -69,7 +69,7 @@ def sequences_are_lost_with_the_leader(patch: pytest.MonkeyPatch) -> None:
     def decide(self: ProducerTable, *batch: Any) -> Any:
         found = right_decide(self, *batch)
         is_older = found.known is not None and found.known.index <= getattr(self, "known_from", 0)
-        return producers.APPEND if is_older else found
+        return producer_state.APPEND if is_older else found
 
     patch.setattr(Partition, "_note_role", note_role)
     patch.setattr(ProducerTable, "decide", decide)

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster.broker.replica.producers import BatchDecision, ProducerTable
+from aegis_cluster.broker.replica.producer_state import BatchDecision
+from aegis_cluster.broker.replica.producers import ProducerTable
 from aegis_cluster.client.publish.partition_queue import (
     EPOCH_MAX,
     SEQUENCES,

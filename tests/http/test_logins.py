@@ -11,9 +11,9 @@ import pytest
 from aegis_cluster.client.admin.tokens import remove_token
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.http import authentication
+from aegis_cluster.logins import passwords
 from aegis_cluster.node.gateways import gateways_of
 from aegis_cluster.node_config import node_config_of
-from aegis_cluster.security import passwords
 from aegis_cluster.wire.messages.users import User
 from tests.http.visitors import basic, visit
 

@@ -16,9 +16,9 @@ from confluent_kafka.schema_registry import Schema, SchemaRegistryClient, Schema
 
 from aegis_cluster import ClientKeys, StreamingEngine
 from aegis_cluster.http import __main__ as door
+from aegis_cluster.logins.passwords import new_user
 from aegis_cluster.network.gateway_arguments import HTTP_LIBRARIES
 from aegis_cluster.node.supervision import EXIT_CONFIG
-from aegis_cluster.security.passwords import new_user
 from tests.gateway_nodes import TLS, GatewayNodes, certify, gateway_nodes
 from tests.http.route_table import check_every_route
 from tests.http.visitors import EVERYTHING, Site

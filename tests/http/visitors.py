@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from aegis_cluster import StreamingEngine
 from aegis_cluster.client.admin.acls import change_rules, set_mode
 from aegis_cluster.client.admin.tokens import add_token
+from aegis_cluster.logins.tokens import new_token
 from aegis_cluster.security.acl.model import (
     CLUSTER_NAME,
     Effect,
@@ -22,7 +23,6 @@ from aegis_cluster.security.acl.model import (
     Rule,
     name_and_pattern,
 )
-from aegis_cluster.security.tokens import new_token
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.gateways import HTTP_PORT
 from aegis_cluster.wire.messages.users import User

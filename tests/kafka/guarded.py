@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from aegis_cluster.client.admin.acls import change_rules, read_acls, set_mode
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.kafka.messages.security import AlterUserScramCredentialsRequest
+from aegis_cluster.logins.passwords import new_user
 from aegis_cluster.security.acl.model import Effect, Kind, Mode, Operation, Rule, name_and_pattern
-from aegis_cluster.security.passwords import new_user
 from chaos.kafka.rights.login import PASSWORD, logged_in, upsertion
 from chaos.kafka.rights.table import ADMIN, ADMIN_RULES
 from tests.kafka.simulated_broker import SimulatedBroker

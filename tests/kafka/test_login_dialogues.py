@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from aegis_cluster.errors import Unauthorized
 from aegis_cluster.kafka.security.sasl_mechanisms import Challenge, read_opening, read_plain
-from aegis_cluster.security.passwords import decoy, derive, new_user
+from aegis_cluster.logins.passwords import decoy, derive, new_user
 
 SALT = b"W22ZaJ0SNY7soEsUEjb6gQ=="
 CREDENTIAL = derive("SCRAM-SHA-256", b"pencil", b64decode(SALT), 4_096)

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.source import SourceBatch
     from aegis_cluster.event.model import Event
     from aegis_cluster.wire.descriptions import TopicInfo
-    from aegis_cluster.wire.messages.records import FeedPosition
+    from aegis_cluster.wire.messages.feeds import FeedPosition
 
 # ---- the event store
 

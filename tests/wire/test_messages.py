@@ -9,7 +9,7 @@ import pytest
 from aegis_cluster.errors import NotLeader, PeerViolation
 from aegis_cluster.ids import LogId, RecordOffset, TopicPartition
 from aegis_cluster.wire.codes import error_to_reply
-from aegis_cluster.wire.messages import events, groups, records, subscriptions, transactions
+from aegis_cluster.wire.messages import events, feeds, groups, records, subscriptions, transactions
 from aegis_cluster.wire.messages.base import Message, OfPartition, Request, read, read_result
 from aegis_cluster.wire.protocol import Acks, decode_fields, encode_fields
 
@@ -70,7 +70,7 @@ SENT: list[tuple[Message, list[Any]]] = [
     (records.Fetch(500, [records.FetchItem(LOG, RecordOffset(5), 100)]), [500, [[7, 5, 100, 0]]]),
     (records.Produce([records.Batch(LOG, "t", 0)]), [[[7, "t", 0]]]),
     (records.Produce([records.Batch(LOG, "t", 0)], Acks.LEADER), [[[7, "t", 0]], 1]),
-    (records.AppendToFeed(LOG, 1, "w", 2, 3, b"mark"), [7, 1, "w", 2, 3, b"mark"]),
+    (feeds.AppendToFeed(LOG, 1, "w", 2, 3, b"mark"), [7, 1, "w", 2, 3, b"mark"]),
     (
         events.AppendEvents(
             (events.Append(LOG, (events.StreamAppend("s", -1, bytes(16), None),)),)

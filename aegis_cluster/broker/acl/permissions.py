@@ -21,6 +21,7 @@ from aegis_cluster.wire.messages import (
     bootstrap,
     delayed,
     events,
+    feeds,
     groups,
     hosted,
     joining,
@@ -29,6 +30,7 @@ from aegis_cluster.wire.messages import (
     records,
     recovery,
     reports,
+    subscription_admin,
     subscriptions,
     tasks,
     tokens,
@@ -141,7 +143,7 @@ def _reshaped(request: records.AlterTopic) -> list[str]:
     return [request.name] if has_counts or not request.settings else []
 
 
-def _republisher(request: subscriptions.ReplayLetters) -> int | None:
+def _republisher(request: subscription_admin.ReplayLetters) -> int | None:
     return request.producer if request.republishes else None
 
 
@@ -222,9 +224,9 @@ DECLARED: Final[dict[type[Request[Any]], RequestNeeds]] = {
     records.DeleteRecords: RequestNeeds((_topic(DELETE, "log"),), is_audited=True),
     records.RestoreBatches: RequestNeeds((_topic(WRITE, "log"),)),
     records.DescribeProducers: RequestNeeds((_topic(READ, "log"),)),
-    records.ReadFeed: RequestNeeds((_topic(READ, "log"),)),
-    records.FenceFeed: RequestNeeds((_topic(WRITE, "log"),)),
-    records.AppendToFeed: RequestNeeds((_topic(WRITE, "log"),)),
+    feeds.ReadFeed: RequestNeeds((_topic(READ, "log"),)),
+    feeds.FenceFeed: RequestNeeds((_topic(WRITE, "log"),)),
+    feeds.AppendToFeed: RequestNeeds((_topic(WRITE, "log"),)),
     events.AppendEvents: RequestNeeds(
         (),
         "appends",
@@ -288,18 +290,18 @@ DECLARED: Final[dict[type[Request[Any]], RequestNeeds]] = {
     subscriptions.SettleMessages: _CONSUME,
     subscriptions.SettleDeadLetters: RequestNeeds(_queue(READ), producer=lambda r: r.producer),
     subscriptions.LeaveSubscription: _CONSUME,
-    subscriptions.ListParked: _CONSUME,
-    subscriptions.ReplayParked: RequestNeeds(_queue(READ), is_audited=True),
-    subscriptions.ReplayLetters: RequestNeeds(
+    subscription_admin.ListParked: _CONSUME,
+    subscription_admin.ReplayParked: RequestNeeds(_queue(READ), is_audited=True),
+    subscription_admin.ReplayLetters: RequestNeeds(
         (*_queue(READ), _topic(READ, "log")), is_audited=True, producer=_republisher
     ),
-    subscriptions.DismissParked: RequestNeeds(_queue(READ), is_audited=True),
-    subscriptions.DismissLetters: RequestNeeds(
+    subscription_admin.DismissParked: RequestNeeds(_queue(READ), is_audited=True),
+    subscription_admin.DismissLetters: RequestNeeds(
         (*_queue(READ), _topic(READ, "log")), is_audited=True
     ),
-    subscriptions.PurgeSubscription: RequestNeeds(_queue(READ), is_audited=True),
-    subscriptions.ResetSubscription: RequestNeeds(_queue(READ), is_audited=True),
-    subscriptions.DescribeSubscription: RequestNeeds(
+    subscription_admin.PurgeSubscription: RequestNeeds(_queue(READ), is_audited=True),
+    subscription_admin.ResetSubscription: RequestNeeds(_queue(READ), is_audited=True),
+    subscription_admin.DescribeSubscription: RequestNeeds(
         (
             On(DESCRIBE, Kind.QUEUE, lambda r: [] if r.of_group is True else [r.name]),
             On(DESCRIBE, Kind.GROUP, lambda r: [r.name] if r.of_group is True else []),
@@ -307,8 +309,8 @@ DECLARED: Final[dict[type[Request[Any]], RequestNeeds]] = {
         ),
         reply_filter=reply_filters.dead_letter,
     ),
-    subscriptions.DeleteSubscription: RequestNeeds(_queue(DELETE, DESCRIBE), is_audited=True),
-    subscriptions.ListSubscriptions: RequestNeeds(reply_filter=reply_filters.queues),
+    subscription_admin.DeleteSubscription: RequestNeeds(_queue(DELETE, DESCRIBE), is_audited=True),
+    subscription_admin.ListSubscriptions: RequestNeeds(reply_filter=reply_filters.queues),
     # ---- tasks; their handlers refuse a log that is not the first of the topic
     tasks.UseTasks: RequestNeeds((_topic(WRITE, "topic"),)),
     tasks.EnqueueTasks: RequestNeeds((_topic(WRITE, "topic"),)),

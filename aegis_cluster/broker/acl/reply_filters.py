@@ -16,7 +16,13 @@ if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.security.acl.authorizer import Authorizer
     from aegis_cluster.security.acl.model import Caller
-    from aegis_cluster.wire.messages import delayed, records, subscriptions, transactions
+    from aegis_cluster.wire.messages import (
+        delayed,
+        records,
+        subscription_admin,
+        subscriptions,
+        transactions,
+    )
     from aegis_cluster.wire.messages import groups as of_groups
     from aegis_cluster.wire.messages import moves as of_moves
     from aegis_cluster.wire.messages.reports import Reports
@@ -91,13 +97,13 @@ def reports(visibility: Visibility, reply: Reports) -> None:
 
 def dead_letter(
     visibility: Visibility,
-    reply: subscriptions.Opened | subscriptions.Polled | subscriptions.SubscriptionState,
+    reply: subscriptions.Opened | subscriptions.Polled | subscription_admin.SubscriptionState,
 ) -> None:
     if reply.rules.dead_letter and not visibility.topic(reply.rules.dead_letter):
         reply.rules.dead_letter = HIDDEN_TOPIC
 
 
-def queues(visibility: Visibility, reply: subscriptions.ListedSubscriptions) -> None:
+def queues(visibility: Visibility, reply: subscription_admin.ListedSubscriptions) -> None:
     reply.subscriptions = tuple(
         row
         for row in reply.subscriptions

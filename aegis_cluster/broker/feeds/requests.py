@@ -9,7 +9,7 @@ from aegis_cluster.broker.feeds.table import FeedTable
 from aegis_cluster.broker.records.produce import check_batch
 from aegis_cluster.errors import InvalidTopic, Refused
 from aegis_cluster.wire.descriptions import FEED_KIND
-from aegis_cluster.wire.messages.records import AppendToFeed, FenceFeed, ReadFeed
+from aegis_cluster.wire.messages.feeds import AppendToFeed, FenceFeed, ReadFeed
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment

@@ -17,23 +17,33 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
-from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
 from aegis_cluster.broker.events.table import EventStateMachine
+from aegis_cluster.broker.maintenance.compaction_state import (
+    CompactionState,
+    LastPass,
+    all_hold,
+    compacted_to,
+    frees_more,
+    frees_tombstones,
+    has_expired,
+    may_rest,
+    old_enough_to,
+    settled_alone,
+)
 from aegis_cluster.broker.maintenance.scavenging import (
     RARELY_MS,
     Closed,
     hides_events,
     is_worth_a_pass,
 )
-from aegis_cluster.broker.replica.ages import age_from, age_of, all_older
+from aegis_cluster.broker.replica.ages import age_from, age_of
 from aegis_cluster.broker.replica.check_rotation import CheckRotation
-from aegis_cluster.broker.replica.settled import NOTHING_SETTLED, Settled
-from aegis_cluster.errors import Corruption, CorruptRecord, OffsetOutOfRange
+from aegis_cluster.broker.replica.settled import Settled
+from aegis_cluster.errors import CorruptRecord, OffsetOutOfRange
 from aegis_cluster.ids import LogIndex, RecordOffset
 from aegis_cluster.limits import COMPACTION_MEMORY_BYTES, INDEX_INTERVAL_BYTES
 from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult, Shrinking
@@ -43,9 +53,7 @@ from aegis_cluster.wire.kafka_configs import (
     COMPACTION_LAG_MS,
     DIRTY_RATIO,
     SEGMENT_SIZE,
-    UNCOMPACTED_MS,
     at_most,
-    number_of,
 )
 
 if TYPE_CHECKING:
@@ -75,8 +83,6 @@ SHORT_SEGMENTS_MAX: Final = 500
 add a file each second, for as long as nothing joins or deletes them."""
 ROLLS_PER_RETENTION: Final = 4
 """A segment spans at most the retention time divided by this."""
-UNSETTLED_SHARE: Final = 10
-"""Markers and gaps that were kept for other replicas get a pass if they are this part of a log."""
 STOP_NEW_BYTES = 16 * 1024 * 1024
 """A pass at a stop takes about this much data that was never compacted."""
 STOP_BYTES = 128 * 1024 * 1024
@@ -93,48 +99,6 @@ def compact_here(store: ShardStore, job: CompactionJob) -> CompactionResult | No
         # The scrub job decides whether this is damage, because it reads with the current log.
         log.warning("Compaction of log %s gave up: %s", job.log_id, error)
         return None
-
-
-class LastPass(NamedTuple):
-    """The outcome of a replica's last pass; see `CompactionResult`."""
-
-    clean_to: RecordOffset
-    last_tombstone: int | None
-    unsettled_bytes: int
-    settled: Settled
-    """The settled state at the beginning of the pass."""
-    last_index: LogIndex
-    """The end of the segments that it could rewrite."""
-    at_ms: int
-    """When the pass ended, on the shard's clock."""
-
-
-@dataclass(slots=True)
-class CompactionState:
-    """The state of one partition's compaction since this process started."""
-
-    installs: int
-    """The store's count of installed logs. A new log starts over."""
-    clean_to: RecordOffset
-    since_ms: int
-    """When this process first checked the partition, on the shard's clock."""
-    shrinks: bool
-    """Whether frames could go at that time, or at the last pass."""
-    last: LastPass | None = None
-    hidden_events: int = 0
-    """The number of hidden events in an event store at the last pass."""
-    wanted_to: int = 0
-    """The offset up to which the leader has compacted."""
-    awaited: tuple[LogIndex, Settled] | None = None
-    """The index of the snapshot that a due pass waits for, and what is settled in it."""
-    own: Settled = NOTHING_SETTLED
-    """The times of tombstones by this process alone, while the log cannot have them."""
-    quiet: tuple[int, int] = (0, 0)
-    """The log's end, and since when it is there."""
-    not_before_ms: int = 0
-    passes: int = 0
-    saved_bytes: int = 0
-    dropped: int = 0
 
 
 @dataclass(slots=True)
@@ -243,12 +207,12 @@ class Compaction:
         if self._is_complete(partition, state, settings):
             self._env.store.compactions.roll(log_id)
         settled = partition.settled
-        if state.last is None and _has_expired(partition, settings):
+        if state.last is None and has_expired(partition, settings):
             return True
-        if state.last is not None and _frees_tombstones(state.last, settled):
+        if state.last is not None and frees_tombstones(state.last, settled):
             return True
         done_to = max(state.clean_to, settled.clean_to)
-        below = min(partition.last_stable_offset, _aged_to(partition, state, settings))
+        below = min(partition.last_stable_offset, old_enough_to(partition, state, settings))
         ends = (segment.header.before.offset for segment in partition.log.segments)
         due_ms = at_most(settings, COMPACTION_LAG_MS, WAITED_MS if settings.compacts else RARELY_MS)
         return (
@@ -263,7 +227,7 @@ class Compaction:
             return False
         last = self.last_pass(partition)
         return last is not None and (
-            partition.settled.clean_to < last.clean_to or _has_expired(partition, settings)
+            partition.settled.clean_to < last.clean_to or has_expired(partition, settings)
         )
 
     def _begin_overdue(self, partition: Partition) -> bool:
@@ -272,7 +236,7 @@ class Compaction:
         settings = self._settings(partition)
         assert settings is not None
         self._watch(partition)
-        below = min(partition.last_stable_offset, _aged_to(partition, state, settings))
+        below = min(partition.last_stable_offset, old_enough_to(partition, state, settings))
         closed = partition.log.segments[:-1]
         index, settled = state.awaited = state.awaited or (partition.applied, partition.settled)
         if partition.snapshot.index < index:
@@ -367,7 +331,9 @@ class Compaction:
         installs = self._env.store.logs.get(partition.log_id).installs
         state = self._states.get(partition.log_id)
         if state is None or state.installs != installs:
-            state = CompactionState(installs, _clean_to(partition), self._env.now_ms, self._shrinks)
+            state = CompactionState(
+                installs, compacted_to(partition), self._env.now_ms, self._shrinks
+            )
             if state.clean_to:  # an earlier process has compacted it
                 state.hidden_events = partition.state.of(EventStateMachine).hidden_events
             self._states[partition.log_id] = state
@@ -383,11 +349,11 @@ class Compaction:
             return False
         self._watch(partition)
         # A record of an open transaction may still be aborted, so it must replace nothing.
-        below = min(partition.last_stable_offset, _aged_to(partition, state, settings))
+        below = min(partition.last_stable_offset, old_enough_to(partition, state, settings))
         specs = segments_of(partition.log, partition.applied, below)
-        settled = partition.settled if self._shrinks else _settled_alone(partition, state, settings)
+        settled = partition.settled if self._shrinks else settled_alone(partition, state, settings)
         if not (specs and self._is_due(partition, state, settings, specs, settled)):
-            if self._may_rest(partition, state, settings):
+            if may_rest(partition, state, settings):
                 self._resting[partition.log_id] = partition.applied
                 self._watched.remove(partition.log_id)
             return False
@@ -468,7 +434,7 @@ class Compaction:
         is_wanted = state.wanted_to > (0 if last is None else last.clean_to)
         if state.shrinks != self._shrinks or (is_wanted and (dirty > 0 or last is None)):
             return True
-        if last is not None and _frees_more(last, settled, total):
+        if last is not None and frees_more(last, settled, total):
             return True
         has_hidden = partition.state.of(EventStateMachine).hidden_events > state.hidden_events
         if self._is_full and (dirty > 0 or has_hidden):
@@ -528,21 +494,6 @@ class Compaction:
         is_most = growing.end >= max(QUIET_BYTES, sum(segment.end for segment in closed))
         return state.shrinks and is_most and quiet_ms >= QUIET_MS
 
-    def _may_rest(
-        self, partition: Partition, state: CompactionState, settings: TopicSettings
-    ) -> bool:
-        """Whether all records are compacted on all replicas, and no tombstone has time left."""
-        last = state.last
-        settled = partition.settled
-        return (
-            last is not None
-            and settings.compacts
-            and min(last.clean_to, settled.clean_to) >= partition.log.end_offset
-            and (last.last_tombstone is None or last.last_tombstone < settled.expired_to)
-            and not settled.waiting
-            and not has_old_terms(partition)
-        )
-
     def _usable_space(self, partition: Partition) -> int:
         """Return the number of bytes that a pass may write without filling the disk.
 
@@ -595,7 +546,7 @@ class Compaction:
         if not self._env.has(partition):
             return False
         is_alone = job.shrinking is None and job.tombstones_to > 0
-        return not is_alone or _all_hold(partition, job.segments[-1].after.index)
+        return not is_alone or all_hold(partition, job.segments[-1].after.index)
 
     def _discard(self, job: CompactionJob) -> None:
         compactions = self._env.store.compactions
@@ -639,54 +590,6 @@ class Compaction:
         )
 
 
-def has_old_terms(partition: Partition) -> bool:
-    """Whether Raft still distinguishes several terms in the closed segments."""
-    terms = partition.replica.log
-    closed = partition.log.segments[-1].header.before
-    return closed.index >= terms.first_index and terms.term_at(terms.first_index) < closed.term
-
-
-def _settled_alone(
-    partition: Partition, state: CompactionState, settings: TopicSettings
-) -> Settled:
-    """Return the tombstones that may go in a cluster that is not finalized.
-
-    Only a leader removes them then, and only while every member has them. Otherwise, a member
-    without the tombstone could bring an older value back. A restart begins their time anew.
-    """
-    last = state.last
-    if last is None:
-        return NOTHING_SETTLED
-    state.own = state.own._replace(clean_to=last.clean_to).timed(
-        last.last_tombstone, partition.time, settings.tombstone_retention_ms
-    )
-    closed = partition.log.segments[-1].header.before.index
-    return state.own if _all_hold(partition, closed) else NOTHING_SETTLED
-
-
-def _all_hold(partition: Partition, index: LogIndex) -> bool:
-    """Whether this replica leads, and knows that every member has the frames up to `index`."""
-    others = partition.replica.progress.values()
-    return partition.serving and all(progress.matched >= index for progress in others)
-
-
-def _frees_more(last: LastPass, settled: Settled, total: int) -> bool:
-    """Whether what was settled since the last pass is worth another one."""
-    if _frees_tombstones(last, settled):
-        return True
-    return settled.held > last.settled.held and last.unsettled_bytes * UNSETTLED_SHARE >= total
-
-
-def _frees_tombstones(last: LastPass, settled: Settled) -> bool:
-    return settled.expired_to > last.settled.expired_to and last.last_tombstone is not None
-
-
-def _has_expired(partition: Partition, settings: TopicSettings) -> bool:
-    """Whether the time of some tombstones is over, and the log does not say so yet."""
-    settled = partition.settled
-    return settled.timed(None, partition.time, settings.tombstone_retention_ms) != settled
-
-
 def _limited(specs: tuple[SegmentSpec, ...], done_to: RecordOffset) -> tuple[SegmentSpec, ...]:
     """Return the first segments, up to `STOP_NEW_BYTES` above an offset."""
     new_bytes = 0
@@ -695,30 +598,3 @@ def _limited(specs: tuple[SegmentSpec, ...], done_to: RecordOffset) -> tuple[Seg
         if new_bytes >= STOP_NEW_BYTES:
             return specs[:count]
     return specs
-
-
-def _aged_to(partition: Partition, state: CompactionState, settings: TopicSettings) -> RecordOffset:
-    """Return the offset from which records may be too young to be compacted."""
-    lag_ms = number_of(settings, UNCOMPACTED_MS) if settings.compacts else None
-    if not lag_ms:
-        return partition.log.end_offset
-    aged_to = state.clean_to
-    with suppress(Corruption):  # the scrub job reports the damage
-        for segment, following in pairwise(partition.log.segments):
-            end = following.header.before
-            if end.offset > aged_to:
-                is_committed = end.index <= partition.applied
-                if not (is_committed and all_older(partition, segment, following, int(lag_ms))):
-                    break
-                aged_to = end.offset
-    return aged_to
-
-
-def _clean_to(partition: Partition) -> RecordOffset:
-    """Return the offset up to which earlier processes have compacted the log.
-
-    Passes go from the oldest segment on, so everything below the newest rewritten segment is
-    compacted.
-    """
-    compacted = [s.header.before.offset for s in partition.log.segments if s.header.compactions]
-    return max(compacted, default=RecordOffset(0))

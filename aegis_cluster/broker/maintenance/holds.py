@@ -19,7 +19,7 @@ from aegis_cluster.broker.transactions.leaders import Leaders
 from aegis_cluster.errors import AegisError, NotLeader, NotReady, PeerViolation
 from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.messages.subscriptions import AgedLog, AskHolds, Holds
+from aegis_cluster.wire.messages.subscription_admin import AgedLog, AskHolds, Holds
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment

@@ -16,7 +16,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.broker.maintenance.compaction import AGAIN_MS, has_old_terms
+from aegis_cluster.broker.maintenance.compaction import AGAIN_MS
+from aegis_cluster.broker.maintenance.compaction_state import has_old_terms
 from aegis_cluster.errors import AegisError, NotLeader
 from aegis_cluster.ids import LogIndex, RecordOffset
 from aegis_cluster.wire.messages.base import read
@@ -24,7 +25,8 @@ from aegis_cluster.wire.messages.peers import AskCompacted, Compacted
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
-    from aegis_cluster.broker.maintenance.compaction import Compaction, LastPass
+    from aegis_cluster.broker.maintenance.compaction import Compaction
+    from aegis_cluster.broker.maintenance.compaction_state import LastPass
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.settled import Settled

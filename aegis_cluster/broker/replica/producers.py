@@ -22,33 +22,35 @@ from __future__ import annotations
 
 import heapq
 from bisect import bisect_left
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 from itertools import chain, islice, starmap
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
-from msgspec.structs import astuple
 
-from aegis_cluster.basics.values import Value
 from aegis_cluster.broker.replica.producer_archive import ProducerArchive
+from aegis_cluster.broker.replica.producer_state import (
+    APPEND,
+    SEQUENCES,
+    BatchDecision,
+    ProducerState,
+    apply_marker,
+    check_sequence,
+    from_row,
+    is_idle_row,
+    record_batch,
+    to_row,
+)
 from aegis_cluster.errors import (
-    InvalidBatch,
-    NotReady,
-    OutOfOrderSequence,
-    ProducerFenced,
-    Refused,
     Throttled,
-    UnknownProducer,
     invariant,
 )
 from aegis_cluster.ids import NO_INDEX, LogIndex, ProducerId, RecordOffset
 from aegis_cluster.limits import (
     ABORTED_PER_FETCH_MAX,
     OPEN_TRANSACTIONS_PER_PARTITION_MAX,
-    PRODUCER_WINDOW_BATCHES,
     PRODUCERS_PER_PARTITION_MAX,
 )
 from aegis_cluster.wire.layout import CONTROL_BIT, TRANSACTIONAL_BIT
@@ -60,52 +62,12 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.markers import Marker
 
-SEQUENCES: Final = 2**31
-"""Sequence numbers are int32, and wrap to 0."""
 
 NO_PRODUCER: Final = -1
 SLICE_PRODUCERS = 200
 """The producers in one slice of a snapshot, which take about a millisecond."""
 SLICE_ABORTED = 2_000
 PRODUCERS_MAX = PRODUCERS_PER_PARTITION_MAX
-NOT_OPEN: Final = -1
-
-
-class KnownBatch(Value):
-    """One batch, with sequence numbers first..last (inclusive) and offsets from `offset` on."""
-
-    first: int
-    last: int
-    offset: RecordOffset
-    index: LogIndex
-    time_ms: int
-
-
-BATCH_FIELDS: Final = len(KnownBatch.__struct_fields__)
-
-
-@dataclass(slots=True)
-class ProducerState:
-    """A producer's newest epoch in this partition, and its last batches, the oldest first."""
-
-    epoch: int
-    batches: deque[KnownBatch] = field(
-        default_factory=lambda: deque(maxlen=PRODUCER_WINDOW_BATCHES)
-    )
-    captures: int = 0
-    """The number of snapshots started before this object was created. Only later ones share it."""
-    open_since: RecordOffset | None = None
-    """The first offset of its open transaction in `epoch`; None if it has none here."""
-    serial: int = 0
-    """The serial of its last marker in `epoch`; 0 unless it keeps its epoch."""
-    index: LogIndex = NO_INDEX
-    """The index of its newest entry, which may be uncommitted."""
-    used_ms: int = 0
-    """When that entry was applied, by the shard's clock."""
-
-    def copy(self, captures: int = 0) -> ProducerState:
-        batches = self.batches.copy()
-        return ProducerState(self.epoch, batches, captures, self.open_since, self.serial)
 
 
 class Aborted(NamedTuple):
@@ -118,24 +80,6 @@ class Aborted(NamedTuple):
 
 _LAST: Final = attrgetter("last")
 _FIRST: Final = attrgetter("first")
-
-
-class BatchDecision(NamedTuple):
-    """The decision on a batch.
-
-    known: it is a repeat; return the original result.
-    error: refuse it.
-    wait_for: send the answer once this index is committed (0: at once).
-
-    Without `known` and `error`, the batch is to be appended.
-    """
-
-    known: KnownBatch | None = None
-    error: Refused | None = None
-    wait_for: LogIndex = LogIndex(0)
-
-
-APPEND: Final = BatchDecision()
 
 
 class ProducerTable:
@@ -176,7 +120,7 @@ class ProducerTable:
         producer = ProducerId(batch.producer_id)
         ahead = self._overlay.get(producer)
         state = ahead or self.committed(producer)
-        decision = APPEND if any_sequence and state is None else _check_sequence(state, batch)
+        decision = APPEND if any_sequence and state is None else check_sequence(state, batch)
         if batch.attributes & TRANSACTIONAL_BIT and decision is APPEND:
             decision = self._admit_another(producer)
         if decision.error is None or ahead is None:
@@ -265,9 +209,9 @@ class ProducerTable:
             self._overlay[producer] = state
         state.index = index
         if batch.attributes & CONTROL_BIT:
-            _end(state, batch.producer_epoch, serial_of(batch))
+            apply_marker(state, batch.producer_epoch, serial_of(batch))
         else:
-            _record(state, batch, index, offset, time_ms)
+            record_batch(state, batch, index, offset, time_ms)
 
     def apply(
         self, batch: BatchHeader, *, index: LogIndex, offset: RecordOffset, time_ms: int
@@ -279,7 +223,7 @@ class ProducerTable:
         is_new = producer not in self.applied_states
         state = self._own_state(producer, batch.producer_epoch)
         invariant(batch.producer_epoch >= state.epoch, "an old epoch was committed", at=index)
-        _record(state, batch, index, offset, time_ms)
+        record_batch(state, batch, index, offset, time_ms)
         if state.open_since is not None and producer not in self._open:
             self._open[producer] = state.open_since
         self._applied(producer, state, index, may_archive=is_new)
@@ -292,7 +236,7 @@ class ProducerTable:
         first = self._open.pop(producer, None)
         if first is not None and not marker.committed:
             self.aborted_ranges.append(Aborted(producer, first, offset))
-        _end(state, marker.producer_epoch, marker.serial)
+        apply_marker(state, marker.producer_epoch, marker.serial)
         self._applied(producer, state, index, may_archive=True)
 
     def _own_state(self, producer: ProducerId, epoch: int) -> ProducerState:
@@ -371,7 +315,7 @@ class ProducerTable:
                 break
             idle.append((producer, state))
         if idle:
-            self._add_archived([_fields_of(producer, state) for producer, state in idle])
+            self._add_archived([to_row(producer, state) for producer, state in idle])
         for producer, _ in idle:
             del self.applied_states[producer]
         if idle and not self.applied_states:
@@ -444,7 +388,7 @@ class ProducerTable:
         copied.
         """
         self._captures += 1
-        in_memory = starmap(_fields_of, list(self.applied_states.items()))
+        in_memory = starmap(to_row, list(self.applied_states.items()))
         archived = () if self._archive is None else self._archive.rows()
         decoded = map(msgspec.msgpack.decode, map(itemgetter(1), archived))
         return _slices(chain(decoded, in_memory))
@@ -462,13 +406,13 @@ class ProducerTable:
 
     def add(self, chunk: list[Any]) -> None:
         """Add one chunk of a snapshot, in order."""
-        is_idle = all(map(_is_idle_row, chunk))
+        is_idle = all(map(is_idle_row, chunk))
         if self.memory is not None and is_idle and not self.applied_states:
             self._add_archived(chunk)
             return
         for row in chunk:
             producer = ProducerId(row[0])
-            state = _state_from(row)
+            state = from_row(row)
             state.captures = self._captures
             state.used_ms = 0 if self.memory is None else self.memory.now_ms
             self.applied_states[producer] = state
@@ -496,38 +440,8 @@ def _slices(rows: Iterator[list[Any]]) -> Iterator[list[Any]]:
         yield some
 
 
-def _fields_of(producer: ProducerId, state: ProducerState) -> list[Any]:
-    """Return a producer's row in a snapshot, or in the archive."""
-    return [
-        producer,
-        state.epoch,
-        [[*astuple(batch)] for batch in state.batches],
-        NOT_OPEN if state.open_since is None else state.open_since,
-        *([state.serial] if state.serial else []),
-    ]
-
-
-def _state_from(row: Any) -> ProducerState:
-    _, epoch, batches, *later = row
-    known = [KnownBatch(*values) for values in batches]
-    state = ProducerState(epoch, deque(known, PRODUCER_WINDOW_BATCHES))
-    if later and later[0] != NOT_OPEN:
-        state.open_since = RecordOffset(later[0])
-    if len(later) > 1:
-        state.serial = later[1]
-    return state
-
-
-def _is_idle_row(row: Any) -> bool:
-    """Whether a row has no open transaction. Raises for a malformed one, as `_state_from` does."""
-    producer, _, batches, *later = row
-    if not -(2**63) <= producer < 2**63 or any(len(values) != BATCH_FIELDS for values in batches):
-        raise ValueError("a producer is malformed")
-    return not later or later[0] == NOT_OPEN
-
-
 def _unpacked(state: bytes) -> ProducerState:
-    return _state_from(msgspec.msgpack.decode(state))
+    return from_row(msgspec.msgpack.decode(state))
 
 
 def _unpacked_rows(rows: Iterator[Row]) -> Iterator[tuple[ProducerId, ProducerState]]:
@@ -538,98 +452,3 @@ def _unpacked_rows(rows: Iterator[Row]) -> Iterator[tuple[ProducerId, ProducerSt
 def _aborted_slices(aborted: list[Aborted]) -> Iterator[list[Any]]:
     for start in range(0, len(aborted), SLICE_ABORTED):
         yield aborted[start : start + SLICE_ABORTED]
-
-
-def _check_sequence(state: ProducerState | None, batch: BatchHeader) -> BatchDecision:
-    if batch.base_sequence < 0 or batch.producer_epoch < 0:
-        return BatchDecision(
-            error=InvalidBatch("A batch with a producer id needs epoch and sequence.")
-        )
-    if state is None:
-        return APPEND if batch.base_sequence == 0 else BatchDecision(error=_unknown(batch))
-    if batch.producer_epoch < state.epoch:
-        return BatchDecision(error=_fenced(state, batch))
-    transactional = bool(batch.attributes & TRANSACTIONAL_BIT)
-    if batch.producer_epoch > state.epoch:
-        if state.open_since is not None:
-            return BatchDecision(error=_still_open(state, batch))
-        return APPEND if batch.base_sequence == 0 else BatchDecision(error=_gap(0, batch))
-    if not state.batches:  # a marker has started this epoch
-        return APPEND if batch.base_sequence == 0 else BatchDecision(error=_gap(0, batch))
-    if transactional != (state.open_since is not None or state.serial > 0):
-        return BatchDecision(error=_mixed(batch))
-    first = batch.base_sequence
-    for known in state.batches:
-        if known.first == first and known.last == _last_sequence(batch):
-            return BatchDecision(known=known, wait_for=known.index)
-    wanted = (state.batches[-1].last + 1) % SEQUENCES
-    return APPEND if batch.base_sequence == wanted else BatchDecision(error=_gap(wanted, batch))
-
-
-def _record(
-    state: ProducerState, batch: BatchHeader, index: LogIndex, offset: RecordOffset, time_ms: int
-) -> None:
-    if batch.producer_epoch > state.epoch:
-        state.epoch = batch.producer_epoch
-        state.serial = 0
-        state.batches.clear()
-    if batch.attributes & TRANSACTIONAL_BIT and state.open_since is None:
-        state.open_since = offset
-    first = batch.base_sequence
-    state.batches.append(KnownBatch(first, _last_sequence(batch), offset, index, time_ms))
-
-
-def _end(state: ProducerState, epoch: int, serial: int) -> None:
-    """Apply a marker, which ends the open transaction and, without a serial, its epoch."""
-    if epoch > state.epoch or not serial:
-        state.batches.clear()
-    state.epoch = epoch
-    state.serial = serial
-    state.open_since = None
-
-
-def _last_sequence(batch: BatchHeader) -> int:
-    return (batch.base_sequence + batch.last_offset_delta) % SEQUENCES
-
-
-def _unknown(batch: BatchHeader) -> UnknownProducer:
-    return UnknownProducer(
-        f"Producer {batch.producer_id} is unknown here, and its batch starts at sequence"
-        f" {batch.base_sequence}, so it could be a repeat. Start over with a new epoch.",
-        producer_id=batch.producer_id,
-    )
-
-
-def _fenced(state: ProducerState, batch: BatchHeader) -> ProducerFenced:
-    return ProducerFenced(
-        f"Producer {batch.producer_id} has epoch {state.epoch} by now; a batch of epoch"
-        f" {batch.producer_epoch} is too late.",
-        have=state.epoch,
-        got=batch.producer_epoch,
-    )
-
-
-def _still_open(state: ProducerState, batch: BatchHeader) -> NotReady:
-    return NotReady(
-        f"The transaction of epoch {state.epoch} of producer {batch.producer_id} has no marker here"
-        " yet; it is on its way.",
-        have=state.epoch,
-        got=batch.producer_epoch,
-    )
-
-
-def _mixed(batch: BatchHeader) -> InvalidBatch:
-    return InvalidBatch(
-        f"Epoch {batch.producer_epoch} of producer {batch.producer_id} is a transaction, or is"
-        " none; batches of both kinds do not go together.",
-        producer_id=batch.producer_id,
-    )
-
-
-def _gap(wanted: int, batch: BatchHeader) -> OutOfOrderSequence:
-    return OutOfOrderSequence(
-        f"Producer {batch.producer_id} sent sequence {batch.base_sequence} where {wanted} was due;"
-        " a batch before it is missing.",
-        have=batch.base_sequence,
-        want=wanted,
-    )

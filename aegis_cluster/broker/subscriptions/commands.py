@@ -257,7 +257,7 @@ class Remember(Command, frozen=True, tag="remember"):
 
 
 class SpilledMessage(NamedTuple):
-    """A message that waits on disk; see `spilling`, and `table.Delivery`."""
+    """A message that waits on disk; see `spilling`, and `progress.Delivery`."""
 
     offset: int
     count: int  # type: ignore[assignment] # hides tuple.count

@@ -31,7 +31,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     key_of,
 )
 from aegis_cluster.broker.subscriptions.live import LiveSubscription, LiveSubscriptions
-from aegis_cluster.broker.subscriptions.table import created
+from aegis_cluster.broker.subscriptions.subscription import created
 from aegis_cluster.errors import (
     ConfigError,
     NotReady,
@@ -45,8 +45,9 @@ from aegis_cluster.limits import ACK_TIMEOUT_MS_MAX
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.broker.subscriptions.table import Subscription
+    from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.ids import LogId, ProducerId
+    from aegis_cluster.wire.messages import subscription_admin
     from aegis_cluster.wire.messages import subscriptions as messages
 
 DRIFT_MS: Final = 10_000
@@ -157,7 +158,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         live.answer(exchange, [live.state.token, list(rules.stored)])
         live.serve()
 
-    def reset(self, exchange: Exchange, request: messages.ResetSubscription) -> None:
+    def reset(self, exchange: Exchange, request: subscription_admin.ResetSubscription) -> None:
         """Restart at these offsets, and forget all deliveries, acknowledgements and parked
         messages.
 
@@ -182,7 +183,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
             self.restart_dispatch(live)
         live.answer(exchange, [])
 
-    def drop(self, exchange: Exchange, request: messages.DeleteSubscription) -> None:
+    def drop(self, exchange: Exchange, request: subscription_admin.DeleteSubscription) -> None:
         """Delete a subscription with its parked messages."""
         key = key_of(request)
         live = self.find(key)  # not `known`, which refuses a subscription without its topic

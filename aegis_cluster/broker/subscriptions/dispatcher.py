@@ -48,11 +48,11 @@ from aegis_cluster.limits import (
     SUBSCRIPTION_READY_MAX,
     SUBSCRIPTION_UNSETTLED_MAX,
 )
-from aegis_cluster.wire.messages.subscriptions import NO_RESULT, DeadLetter
-from aegis_cluster.wire.messages.subscriptions import DeliveredRun as DeliveredRun
+from aegis_cluster.wire.messages.subscriptions import NO_RESULT, DeadLetter, DeliveredRun
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.subscriptions.table import Delivery, Sent, Subscription
+    from aegis_cluster.broker.subscriptions.progress import Delivery, Sent
+    from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.ids import LogId
 
 NO_CAPACITY_MS: Final = 10_000

@@ -10,10 +10,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from aegis_cluster.wire.messages.subscriptions import AgedLog, Holds, Start
+from aegis_cluster.wire.messages.subscription_admin import AgedLog, Holds
+from aegis_cluster.wire.messages.subscriptions import Start
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.subscriptions.table import Subscription
+    from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.ids import LogId
 
 

@@ -40,7 +40,8 @@ from aegis_cluster.broker.subscriptions.consumers import Consumers, QueueConsume
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher, Lock
 from aegis_cluster.broker.subscriptions.readers import Batches, PartitionReaders, WaitingReport
 from aegis_cluster.broker.subscriptions.settling import add_runs, settle
-from aegis_cluster.broker.subscriptions.table import Subscription, SubscriptionStateMachine
+from aegis_cluster.broker.subscriptions.subscription import Subscription
+from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
 from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
 from aegis_cluster.broker.subscriptions.tasks import succession
 from aegis_cluster.broker.subscriptions.tasks.deliveries import (

@@ -10,7 +10,7 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.subscriptions.table import LogProgress
+    from aegis_cluster.broker.subscriptions.progress import LogProgress
 
 
 class Losses(NamedTuple):

@@ -16,7 +16,7 @@ from aegis_cluster.wire.protocol import NUMBER_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Create, Reset
-    from aegis_cluster.broker.subscriptions.table import Subscription
+    from aegis_cluster.broker.subscriptions.subscription import Subscription
 
 
 def at_creation(command: Create, left: Remember | None, now_ms: int) -> Remember | None:

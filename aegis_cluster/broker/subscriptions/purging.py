@@ -11,7 +11,7 @@ from aegis_cluster.wire.task_header import is_task
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
-    from aegis_cluster.broker.subscriptions.table import Subscription
+    from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.ids import LogId
 
 

@@ -26,7 +26,7 @@ from aegis_cluster.broker.subscriptions.replaying import replay_letters
 from aegis_cluster.broker.subscriptions.tasks.sweep import sweep
 from aegis_cluster.errors import NotReady, Refused
 from aegis_cluster.ids import LogId, ProducerId
-from aegis_cluster.wire.messages import subscriptions as messages
+from aegis_cluster.wire.messages import subscription_admin
 from aegis_cluster.wire.messages.tasks import State, key_at
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ class Repairs:
         self,
         coordinator: SubscriptionCoordinator,
         exchange: Exchange,
-        request: messages.PurgeSubscription,
+        request: subscription_admin.PurgeSubscription,
     ) -> None:
         """Settle the waiting messages below the request's offsets. Replies `Replayed`."""
         live = coordinator.known(key_of(request))
@@ -92,7 +92,7 @@ class Repairs:
         self,
         coordinator: SubscriptionCoordinator,
         exchange: Exchange,
-        request: messages.ResetSubscription,
+        request: subscription_admin.ResetSubscription,
     ) -> None:
         coordinator.reset(exchange, request)
         self._notify_watchers(coordinator.known(key_of(request)))
@@ -108,11 +108,11 @@ class Repairs:
         self,
         coordinator: SubscriptionCoordinator,
         exchange: Exchange,
-        request: messages.ReplayParked | messages.DismissParked,
+        request: subscription_admin.ReplayParked | subscription_admin.DismissParked,
     ) -> None:
         """Deliver parked messages again, or drop them. Replies `Replayed`."""
         live = coordinator.known(key_of(request))
-        dismisses = isinstance(request, messages.DismissParked)
+        dismisses = isinstance(request, subscription_admin.DismissParked)
         if request.messages is None:
             left = [(log, offset) for log, offset, _ in live.state.parked_after(LogId(0), -1)]
         else:
@@ -142,11 +142,11 @@ class Repairs:
         self,
         coordinator: SubscriptionCoordinator,
         exchange: Exchange,
-        request: messages.ReplayLetters | messages.DismissLetters,
+        request: subscription_admin.ReplayLetters | subscription_admin.DismissLetters,
     ) -> None:
         """Deliver the messages of dead letters again, or drop them. Replies `FreshLetters`."""
         key = key_of(request)
-        dismisses = isinstance(request, messages.DismissLetters)
+        dismisses = isinstance(request, subscription_admin.DismissLetters)
         originals = [
             (letter.original.log, letter.original.offset)
             for letter in request.letters
@@ -158,7 +158,7 @@ class Repairs:
             raise NotReady("This node has not heard yet that the cluster is finalized.")
 
         def decide(live: LiveSubscription, lookup: Lookup | None) -> None:
-            if isinstance(request, messages.ReplayLetters) and request.republishes:
+            if isinstance(request, subscription_admin.ReplayLetters) and request.republishes:
                 producer = ProducerId(request.producer)
                 if not coordinator.accepts(
                     exchange, producer, request.epoch, f"subscription {key}"

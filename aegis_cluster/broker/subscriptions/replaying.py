@@ -23,14 +23,15 @@ from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.errors import NotReady, Throttled
 from aegis_cluster.ids import ProducerId
 from aegis_cluster.limits import SUBSCRIPTION_UNSETTLED_MAX
-from aegis_cluster.wire.messages.subscriptions import Letter, ReplayLetters
+from aegis_cluster.wire.messages.subscription_admin import ReplayLetters
+from aegis_cluster.wire.messages.subscriptions import Letter
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Change
     from aegis_cluster.broker.subscriptions.live import LiveSubscription
-    from aegis_cluster.broker.subscriptions.table import Subscription
+    from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.subscriptions import DismissLetters, WrittenLetter
+    from aegis_cluster.wire.messages.subscription_admin import DismissLetters, WrittenLetter
 
 
 class Replay(NamedTuple):

@@ -17,8 +17,8 @@ from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinat
 from aegis_cluster.broker.subscriptions.holds import holds_of
 from aegis_cluster.broker.subscriptions.losses import losses_below
 from aegis_cluster.broker.subscriptions.offers import answer_poll
+from aegis_cluster.broker.subscriptions.progress import LogProgress
 from aegis_cluster.broker.subscriptions.repairs import Repairs
-from aegis_cluster.broker.subscriptions.table import LogProgress
 from aegis_cluster.broker.subscriptions.tasks.store import RowStore
 from aegis_cluster.errors import NotReady, PeerViolation, SubscriptionNotFound
 from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC, LogId
@@ -28,6 +28,7 @@ from aegis_cluster.limits import (
     SUBSCRIPTION_REPORT_OFFSETS_MAX,
     TASK_VALUE_BYTES_MAX,
 )
+from aegis_cluster.wire.messages import subscription_admin
 from aegis_cluster.wire.messages import subscriptions as messages
 from aegis_cluster.wire.messages.tasks import RESULTS, key_named, read_part
 from aegis_cluster.wire.task_header import DELIVERIES_MAX, OPTIONS_SHIFT
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.subscriptions.live import LiveSubscription
-    from aegis_cluster.broker.subscriptions.table import Subscription
+    from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
     from aegis_cluster.wire.descriptions import TopicInfo
 
@@ -64,18 +65,18 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
                 messages.SettleMessages: self._settle,
                 messages.SettleDeadLetters: lambda to, r: self._live(r).settle_on_commit(to, r),
                 messages.LeaveSubscription: lambda to, r: self._live(r).leave(to, r),
-                messages.DescribeSubscription: self.answers(self._describe),
-                messages.ListSubscriptions: self.answers(_list),
-                messages.ListParked: self.answers(self._parked),
-                messages.ReplayParked: self.passes(self.repairs.resolve_parked),
-                messages.DismissParked: self.passes(self.repairs.resolve_parked),
-                messages.ReplayLetters: self.passes(self.repairs.resolve_letters),
-                messages.DismissLetters: self.passes(self.repairs.resolve_letters),
-                messages.PurgeSubscription: self.passes(self.repairs.purge),
-                messages.ResetSubscription: self._reset,
-                messages.DeleteSubscription: self.passes(SubscriptionCoordinator.drop),
+                subscription_admin.DescribeSubscription: self.answers(self._describe),
+                subscription_admin.ListSubscriptions: self.answers(_list),
+                subscription_admin.ListParked: self.answers(self._parked),
+                subscription_admin.ReplayParked: self.passes(self.repairs.resolve_parked),
+                subscription_admin.DismissParked: self.passes(self.repairs.resolve_parked),
+                subscription_admin.ReplayLetters: self.passes(self.repairs.resolve_letters),
+                subscription_admin.DismissLetters: self.passes(self.repairs.resolve_letters),
+                subscription_admin.PurgeSubscription: self.passes(self.repairs.purge),
+                subscription_admin.ResetSubscription: self._reset,
+                subscription_admin.DeleteSubscription: self.passes(SubscriptionCoordinator.drop),
             },
-            peer_handlers={messages.AskHolds: self.answers(_holds)},
+            peer_handlers={subscription_admin.AskHolds: self.answers(_holds)},
         )
 
     def make(self, partition: Partition, clients_are_gone: bool) -> SubscriptionCoordinator:
@@ -154,7 +155,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         else:
             self._live(poll).poll(exchange, poll)
 
-    def _reset(self, exchange: Exchange, request: messages.ResetSubscription) -> None:
+    def _reset(self, exchange: Exchange, request: subscription_admin.ResetSubscription) -> None:
         coordinator = self.of(request)
         release = self._env.table.release
         if request.keeps_others is True and not versions.may_write(versions.SHARE_GROUPS, release):
@@ -191,8 +192,8 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
     # ---- queries
 
     def _describe(
-        self, coordinator: SubscriptionCoordinator, request: messages.DescribeSubscription
-    ) -> messages.SubscriptionState:
+        self, coordinator: SubscriptionCoordinator, request: subscription_admin.DescribeSubscription
+    ) -> subscription_admin.SubscriptionState:
         state = coordinator.committed(key_of(request))
         live = coordinator.known(key_of(request))
         if request.of_group is True and not state.token.startswith(messages.OF_GATEWAY):
@@ -205,13 +206,13 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         if live.tasks is not None:
             limits += live.tasks.limits()
         delayed = known.delayed + state.spilled
-        return messages.SubscriptionState(
+        return subscription_admin.SubscriptionState(
             token=state.token,
             rules=messages.Rules(*state.rules),
             coordinator=self._env.context.me.node,
             progress=tuple(_progress(live, state, dict(request.log_starts))),
             consumers=tuple(_consumers(live)),
-            counts=messages.Counts(known.ready, known.held, delayed, known.dead_letters),
+            counts=subscription_admin.Counts(known.ready, known.held, delayed, known.dead_letters),
             skipped=live.state.skipped,
             limits=tuple(limits),
             running=tuple(_running(live, request.running)) if request.running else (),
@@ -220,11 +221,13 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         )
 
     def _parked(
-        self, coordinator: SubscriptionCoordinator, request: messages.ListParked
+        self, coordinator: SubscriptionCoordinator, request: subscription_admin.ListParked
     ) -> Iterable[Any]:
         key = key_of(request)
         if request.unwritten is True:
-            return messages.ParkedMessages(tuple(_unwritten(coordinator.known(key), request)), True)
+            return subscription_admin.ParkedMessages(
+                tuple(_unwritten(coordinator.known(key), request)), True
+            )
         state = coordinator.committed(key)
         logs = self._logs_of(key.topic)
         page = islice(state.parked_after(request.log, request.offset), request.count)
@@ -237,7 +240,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
 
 def _progress(
     live: LiveSubscription, committed: Subscription, starts: dict[int, int]
-) -> Iterator[messages.PartitionProgress]:
+) -> Iterator[subscription_admin.PartitionProgress]:
     for log, partition in live.logs.items():
         progress = committed.progress.get(log) or LogProgress()
         # To clients, a spilled message is one that is open again.
@@ -251,35 +254,45 @@ def _progress(
             live.state.of(log), starts.get(partition, 0), partial(live.is_held, log)
         )
         lowest = progress.lowest_needed
-        yield messages.PartitionProgress(partition, position, ahead, *counts, *losses, lowest)
+        yield subscription_admin.PartitionProgress(
+            partition, position, ahead, *counts, *losses, lowest
+        )
 
 
-def _consumers(live: LiveSubscription) -> Iterator[messages.ConsumerState]:
+def _consumers(live: LiveSubscription) -> Iterator[subscription_admin.ConsumerState]:
     for name, consumer in sorted(live.consumers.items()):
         holds = live.dispatcher.held_by(name)
         reading = live.readers.partitions_of(name)
         silent_ms = max(0, live.now_ms - consumer.heard_ms)
-        yield messages.ConsumerState(name, consumer.poll.client, holds, reading, silent_ms)
+        yield subscription_admin.ConsumerState(
+            name, consumer.poll.client, holds, reading, silent_ms
+        )
 
 
-def _running(live: LiveSubscription, count: int) -> Iterator[messages.RunningMessage]:
+def _running(live: LiveSubscription, count: int) -> Iterator[subscription_admin.RunningMessage]:
     for since_ms, log, offset, consumer in nsmallest(count, live.dispatcher.running()):
         if (partition := live.logs.get(log)) is not None:
             deliveries = live.state.of(log).deliveries(offset)
             for_ms = live.now_ms - since_ms
-            yield messages.RunningMessage(partition, offset, consumer, deliveries, max(0, for_ms))
+            yield subscription_admin.RunningMessage(
+                partition, offset, consumer, deliveries, max(0, for_ms)
+            )
 
 
-def _unwritten(live: LiveSubscription, request: messages.ListParked) -> Iterator[messages.Parked]:
+def _unwritten(
+    live: LiveSubscription, request: subscription_admin.ListParked
+) -> Iterator[subscription_admin.Parked]:
     later = (at for at in live.dispatcher.unwritten() if at > (request.log, request.offset))
     for log, offset in nsmallest(request.count, later):
         progress = live.state.of(log)
         (error, _) = live.dispatcher.failure_of(log, offset)
         why = progress.deliveries(offset), error, progress.open[offset].at_ms or live.log_ms
-        yield messages.Parked(live.logs.get(log, -1), log, offset, *why)
+        yield subscription_admin.Parked(live.logs.get(log, -1), log, offset, *why)
 
 
-def _list(coordinator: SubscriptionCoordinator, _: messages.ListSubscriptions) -> list[list[Any]]:
+def _list(
+    coordinator: SubscriptionCoordinator, _: subscription_admin.ListSubscriptions
+) -> list[list[Any]]:
     consumers = {key: len(live.consumers) for key, live in coordinator.live.items()}
     rows = [
         [*key, consumers.get(key, 0), state.unsettled + state.spilled, state.parked]
@@ -289,7 +302,9 @@ def _list(coordinator: SubscriptionCoordinator, _: messages.ListSubscriptions) -
     return [rows]
 
 
-def _holds(coordinator: SubscriptionCoordinator, request: messages.AskHolds) -> messages.Holds:
+def _holds(
+    coordinator: SubscriptionCoordinator, request: subscription_admin.AskHolds
+) -> subscription_admin.Holds:
     queues = coordinator.state_machine.table.subscriptions.values()
     return holds_of(filterfalse(coordinator.is_orphan, queues), request.logs)
 

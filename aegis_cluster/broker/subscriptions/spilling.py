@@ -37,7 +37,7 @@ from aegis_cluster.wire.messages.delayed import SCHEDULE, Schedule
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Key
     from aegis_cluster.broker.subscriptions.live import LiveSubscription, LiveSubscriptions
-    from aegis_cluster.broker.subscriptions.table import Subscription
+    from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.wire.batch import Row
 
 LONG_MS = 10_000

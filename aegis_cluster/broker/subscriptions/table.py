@@ -1,9 +1,4 @@
-"""The subscriptions in one partition of `__subscriptions`.
-
-For each partition of a topic (*log*), this has the position below which everything is settled, the
-ranges that are settled above it, the open messages with their delivery counts, and the parked
-messages. If dead letters are written in a transaction, their messages stay open until its marker is
-in this log.
+"""The subscriptions in one partition of `__subscriptions`, and their form in snapshots.
 
 All replicas apply the same commands and hold the same table. A coordinator also applies them to a
 copy before they are committed, and decides on that copy.
@@ -11,11 +6,8 @@ copy before they are committed, and decides on that copy.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
-from heapq import nlargest
-from itertools import chain, islice
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -23,59 +15,45 @@ import msgspec
 from aegis_cluster.broker.command_log import CommandStateMachine
 from aegis_cluster.broker.subscriptions.commands import (
     CODEC,
-    REPLAYED,
-    TRACKED,
     AssignKeys,
     AttemptFailure,
-    Change,
-    ClearSpillSets,
-    Configure,
     Create,
     Drop,
-    Fail,
     Flushed,
-    Handed,
-    HandOut,
     Key,
     OffsetRun,
     Ownership,
-    Poll,
     Post,
     Posted,
-    Relabel,
     Remember,
-    Replay,
     Reset,
     Residence,
-    Return,
     Rules,
-    Settle,
     SettleOnCommit,
-    Spill,
-    Started,
     Starts,
     SubscriptionCommand,
     Succession,
-    TakeBack,
     TaskChanges,
     TaskCommand,
-    add_starts,
 )
-from aegis_cluster.broker.subscriptions.key_ids import KeyIds
-from aegis_cluster.broker.subscriptions.parking import Parked, Parking
-from aegis_cluster.broker.subscriptions.ranges import Ranges
+from aegis_cluster.broker.subscriptions.parking import Parked
+from aegis_cluster.broker.subscriptions.progress import Delivery, Sent, SpillSet
+from aegis_cluster.broker.subscriptions.subscription import (
+    DeadLetterTransaction,
+    Reply,
+    Settled,
+    Subscription,
+    created,
+)
 from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
-from aegis_cluster.errors import invariant
 from aegis_cluster.ids import LogId, ProducerId
-from aegis_cluster.limits import SUBSCRIPTION_SESSIONS_KEPT, SUBSCRIPTIONS_DELETED_KEPT
+from aegis_cluster.limits import SUBSCRIPTIONS_DELETED_KEPT
 from aegis_cluster.wire.messages.subscriptions import Period
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.state_machine import Restore
-    from aegis_cluster.broker.subscriptions.commands import SpilledMessage
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
-    from aegis_cluster.wire.messages.subscriptions import Letter
 
     TransactionEnded = Callable[[Key, ProducerId, int, bool], None]
 
@@ -99,41 +77,6 @@ SLICE_ROWS = 1_000
 SLICE_FAILURES: Final = 20
 
 
-class Delivery(NamedTuple):
-    """A message that was delivered and is not settled.
-
-    count: the number of deliveries, which never falls.
-    not_counted: the number of deliveries that do not count as tries.
-    at_ms: the earliest time of the next delivery; 0 while a consumer may hold the message.
-    key: a hash of its key, if keys matter; see `Handed`.
-    """
-
-    count: int  # type: ignore[assignment] # hides tuple.count
-    not_counted: int = 0
-    at_ms: int = 0
-    key: int | None = None
-
-    @property
-    def tries(self) -> int:
-        return self.count - self.not_counted
-
-
-FIRST: Final = Delivery(1)
-"""The first delivery of a message when keys do not matter."""
-
-
-class SpillSet(NamedTuple):
-    """The spilled messages of one log; see `spilling`.
-
-    name: the subscription's token when the first one was spilled.
-    lowest: none has a lower offset.
-    """
-
-    name: str = ""
-    messages: int = 0
-    lowest: int = 0
-
-
 class OutboxBatch(NamedTuple):
     """The batch of a `Post`, with the term and index of its frame."""
 
@@ -141,481 +84,6 @@ class OutboxBatch(NamedTuple):
     index: int  # type: ignore[assignment] # hides tuple.index
     batch: bytes
     target: tuple[str, LogId] | None = None
-
-
-class Settled(NamedTuple):
-    """A consumer's last settle request, with the refused part."""
-
-    number: int
-    refused: tuple[OffsetRun, ...]
-
-
-class Sent(NamedTuple):
-    """The offsets [first, end) of a log in a reply, with their delivery count."""
-
-    log: LogId
-    first: int
-    end: int
-    count: int  # type: ignore[assignment] # hides tuple.count
-
-
-class Reply(NamedTuple):
-    """The last poll of a consumer that has got messages."""
-
-    number: int
-    runs: tuple[Sent, ...]
-
-
-@dataclass(slots=True)
-class DeadLetterTransaction:
-    """The messages that one transaction settles if it is committed, with their delivery counts."""
-
-    epoch: int
-    letters: dict[tuple[LogId, int], int] = field(default_factory=dict)
-
-
-@dataclass(slots=True)
-class LogProgress:
-    """The progress in one log.
-
-    position: everything below is settled, except for spilled messages and those that are open
-        again.
-    failures: those of open messages that wait for their dead letters.
-    returned: the open messages that were spilled, and never replayed.
-    spilled: the offsets of spilled messages that are tracked. These are neither open nor settled,
-        and `spill_set` does not count them.
-    """
-
-    position: int = 0
-    ahead: Ranges = field(default_factory=Ranges)
-    open: dict[int, Delivery] = field(default_factory=dict)
-    parked: Parking = field(default_factory=Parking)
-    failures: dict[int, AttemptFailure] = field(default_factory=dict)
-    spill_set: SpillSet = field(default_factory=SpillSet)
-    returned: dict[int, None] = field(default_factory=dict)
-    spilled: Ranges = field(default_factory=Ranges)
-
-    def copy(self) -> LogProgress:
-        parked = self.parked.copy()
-        failures = dict(self.failures)
-        ahead = self.ahead.copy()
-        opened = dict(self.open)
-        returned = dict(self.returned)
-        spilled = self.spilled.copy()
-        return LogProgress(
-            self.position, ahead, opened, parked, failures, self.spill_set, returned, spilled
-        )
-
-    def is_settled(self, offset: int) -> bool:
-        """Whether an offset was acknowledged, parked or skipped, and is not open again."""
-        was_settled = offset < self.position or offset in self.ahead
-        return was_settled and offset not in self.open and offset not in self.spilled
-
-    def unsettled_in(self, first: int, end: int) -> int:
-        """Return the number of offsets in [first, end) that were never settled."""
-        first = max(first, self.position)
-        return end - first - self.ahead.count_in(first, end) if first < end else 0
-
-    def deliveries(self, offset: int) -> int:
-        """Return how many times programs have received an open message, as far as is known.
-
-        Those that are not counted as tries are left out. After a replay no earlier delivery is a
-        try, but these still count here.
-        """
-        delivery = self.open[offset]
-        if delivery.not_counted and not self.is_replayed(offset):
-            return delivery.tries
-        return delivery.count
-
-    def is_replayed(self, offset: int) -> bool:
-        """Whether an open message was parked or became a dead letter before."""
-        return (offset < self.position or offset in self.ahead) and offset not in self.returned
-
-    @property
-    def settled_below(self) -> int:
-        """Like `position`, but not above a message that was spilled and is still unsettled."""
-        lowest = self.spill_set.lowest if self.spill_set.messages else self.position
-        return min(self.position, lowest, *self.returned)
-
-    def last_unsettled(self, count: int) -> list[int]:
-        """Return the highest offsets that are open or spilled and tracked, in rising order."""
-        spans = (reversed(range(first, end)) for first, end in list(self.spilled)[::-1])
-        spilled = islice(chain.from_iterable(spans), count)
-        return nlargest(count, chain(self.open, spilled))[::-1]
-
-    @property
-    def lowest_needed(self) -> int:
-        """The lowest offset whose message is unfinished or parked, or has yet to come."""
-        parked = next((offset for offset, _ in self.parked.after(-1)), None)
-        lowest = (self.settled_below, min(self.open, default=None), self.spilled.first, parked)
-        return min(offset for offset in lowest if offset is not None)
-
-    @property
-    def seen_end(self) -> int:
-        """The lowest offset above everything that was ever delivered or settled."""
-        return max(self.position, self.ahead.end, self.spilled.end, max(self.open, default=-1) + 1)
-
-    @property
-    def replayed(self) -> int:
-        """The number of messages that are open again after they were settled."""
-        return sum(offset < self.position or offset in self.ahead for offset in self.open)
-
-    def hand_out(self, run: Handed) -> list[Sent]:
-        opened = self.open
-        offsets = range(run.first, run.end)
-        is_fresh = opened.keys().isdisjoint(offsets)
-        if is_fresh:
-            self._check_unsettled(run)
-        if is_fresh and run.keys is None:
-            opened.update(dict.fromkeys(offsets, FIRST))
-        else:
-            self._count_each(run)
-        if is_fresh:
-            return [Sent(run.log, run.first, run.end, FIRST.count)]
-        return [Sent(run.log, offset, offset + 1, opened[offset].count) for offset in offsets]
-
-    def _count_each(self, run: Handed) -> None:
-        opened = self.open
-        for index, offset in enumerate(range(run.first, run.end)):
-            known = opened.get(offset)
-            if known is not None:
-                opened[offset] = known._replace(count=known.count + 1, at_ms=0)
-                self.failures.pop(offset, None)
-            else:
-                invariant(not self.is_settled(offset), "a settled message is out", at=offset)
-                key = None if run.keys is None else run.keys[index]
-                opened[offset] = FIRST if key is None else Delivery(1, key=key)
-
-    def _check_unsettled(self, run: Handed) -> None:
-        is_new = run.first >= self.position and not self.ahead.overlaps(run.first, run.end)
-        invariant(is_new, "a settled message is handed out", log=run.log, at=run.first)
-
-    def relabel(self, offset: int, label: int) -> None:
-        if (delivery := self.open.get(offset)) is not None:
-            self.open[offset] = delivery._replace(key=label)
-
-    def finish(self, first: int, end: int) -> None:
-        """Settle a range, which may have a few messages or millions that retention has deleted."""
-        _remove(self.open, first, end)
-        if self.failures:
-            _remove(self.failures, first, end)
-        if self.returned:
-            _remove(self.returned, first, end)
-        if self.spilled:
-            self.spilled.remove(first, end)
-        if end > self.position:
-            self.ahead.add(max(first, self.position), end)
-            self.position = self.ahead.take_prefix(self.position)
-
-    def spill(self, offsets: Sequence[int], token: str) -> None:
-        """Move delayed messages out of memory.
-
-        offsets: in order.
-        """
-        name, messages, lowest = self.spill_set
-        lowest = min(lowest, offsets[0]) if messages else offsets[0]
-        self.spill_set = SpillSet(name or token, messages + len(offsets), lowest)
-        for offset in offsets:
-            self.finish(offset, offset + 1)
-
-    def spill_tracked(self, offsets: Sequence[int], token: str) -> None:
-        """Move delayed messages out of memory, except for their offsets."""
-        self.spill_set = self.spill_set._replace(name=self.spill_set.name or token)
-        for offset in offsets:
-            if self.open.pop(offset, None) is not None:
-                self.spilled.add(offset, offset + 1)
-
-    def returning(self, command: Return) -> list[SpilledMessage]:
-        """Return the messages that a command opens."""
-        if command.spill_set == self.spill_set.name + TRACKED:
-            return [message for message in command.messages if message.offset in self.spilled]
-        is_ours = command.spill_set == self.spill_set.name
-        return [m for m in command.messages if is_ours and self.is_settled(m.offset)]
-
-    def take_return(self, command: Return, time_ms: int) -> None:
-        for offset, count, not_counted, key, is_replayed in self.returning(command):
-            self.open[offset] = Delivery(count, not_counted, time_ms, key)
-            if offset in self.spilled:
-                self.spilled.remove(offset, offset + 1)
-            elif not is_replayed:
-                self.returned[offset] = None
-        if command.spill_set == self.spill_set.name:
-            left = max(0, self.spill_set.messages - len(command.messages))
-            self.spill_set = self.spill_set._replace(messages=left)
-
-
-def _remove(by_offset: dict[int, Any], first: int, end: int) -> None:
-    if end - first <= len(by_offset):
-        for offset in range(first, end):
-            by_offset.pop(offset, None)
-    else:
-        for offset in [offset for offset in by_offset if first <= offset < end]:
-            del by_offset[offset]
-
-
-class Subscription:
-    """One subscription. `commands.Create` describes its initial values."""
-
-    __slots__ = (
-        "key",
-        "key_ids",
-        "parked",
-        "periods",
-        "progress",
-        "replies",
-        "rules",
-        "settled",
-        "skipped",
-        "starts",
-        "taken_back",
-        "token",
-        "transactions",
-    )
-
-    def __init__(self, key: Key, token: str, rules: Rules) -> None:
-        self.key = key
-        self.token = token
-        self.rules = rules
-        self.transactions: dict[ProducerId, DeadLetterTransaction] = {}
-        """Open transactions that write its dead letters."""
-        self.progress: dict[LogId, LogProgress] = {}
-        self.settled: dict[str, Settled] = {}
-        """The last settle request of each session, the oldest first."""
-        self.replies: dict[str, Reply] = {}
-        """By consumer. The next coordinator repeats a reply that has not arrived."""
-        self.skipped = 0
-        """The number of messages that were given up because retention had removed them."""
-        self.parked = 0
-        """The number of parked messages."""
-        self.taken_back: dict[LogId, Ranges] = {}
-        """For the logs of dead letters, the offsets that have nothing to replay any more."""
-        self.periods: tuple[Period, ...] = ()
-        self.key_ids = KeyIds()
-        self.starts: tuple[deque[Starts], deque[Starts]] = (deque(), deque())
-        """The recent ones for the rate limit of the queue, and for that of its keys."""
-
-    def copy(self) -> Subscription:
-        duplicate = Subscription(self.key, self.token, self.rules)
-        for producer, transaction in self.transactions.items():
-            duplicate.transactions[producer] = DeadLetterTransaction(
-                transaction.epoch, dict(transaction.letters)
-            )
-        duplicate.progress = {log: progress.copy() for log, progress in self.progress.items()}
-        duplicate.periods = self.periods
-        duplicate.key_ids = self.key_ids.copy()
-        duplicate.starts = (self.starts[0].copy(), self.starts[1].copy())
-        duplicate.settled = dict(self.settled)
-        duplicate.replies = dict(self.replies)
-        duplicate.skipped = self.skipped
-        duplicate.parked = self.parked
-        duplicate.taken_back = {log: offsets.copy() for log, offsets in self.taken_back.items()}
-        return duplicate
-
-    def of(self, log: LogId) -> LogProgress:
-        """Return the progress in a log. An unknown log is new, so it starts at offset 0."""
-        progress = self.progress.get(log)
-        if progress is None:
-            progress = self.progress[log] = LogProgress()
-        return progress
-
-    @property
-    def unsettled(self) -> int:
-        """The number of messages that were delivered and are not settled."""
-        return sum(len(progress.open) for progress in self.progress.values())
-
-    @property
-    def spilled(self) -> int:
-        """The number of further unsettled messages, which wait on disk."""
-        return sum(log.spill_set.messages + log.spilled.count for log in self.progress.values())
-
-    @property
-    def is_any_delayed(self) -> bool:
-        """Whether any message has an earliest time for its next delivery, which may have passed."""
-        opened = (progress.open for progress in self.progress.values())
-        return any(delivery.at_ms for deliveries in opened for delivery in deliveries.values())
-
-    def settled_runs(self) -> list[OffsetRun]:
-        """Return the offsets that are settled, and not open again."""
-        runs = []
-        for log, progress in sorted(self.progress.items()):
-            unsettled = Ranges(progress.ahead.gaps(progress.position, progress.seen_end))
-            for first, end in (*progress.spilled, *((at, at + 1) for at in progress.open)):
-                unsettled.add(first, end)
-            runs += [OffsetRun(log, *span) for span in unsettled.gaps(0, progress.seen_end)]
-        return runs
-
-    def park(self, log: LogId, offset: int, parked: Parked) -> None:
-        """Add a parked message."""
-        here = self.of(log).parked
-        before = len(here)
-        here[offset] = parked
-        self.parked += len(here) - before
-
-    def parked_after(self, log: LogId, offset: int) -> Iterator[tuple[LogId, int, Parked]]:
-        """Yield the parked messages after an offset of a log, ordered by log and offset."""
-        for later in sorted(self.progress):
-            if later >= log and self.progress[later].parked:
-                for entry in self.progress[later].parked.after(offset if later == log else -1):
-                    yield (later, *entry)
-
-    def transaction_of(self, log: LogId, offset: int) -> tuple[ProducerId, int] | None:
-        """Return the producer and epoch of the transaction with its dead letter, or None."""
-        for producer, transaction in self.transactions.items():
-            if (log, offset) in transaction.letters:
-                return producer, transaction.epoch
-        return None
-
-    # ---- commands
-
-    def apply(self, command: Change, time_ms: int) -> None:
-        """Apply one command.
-
-        time_ms: the append time of its frame.
-        """
-        match command:
-            case Configure():
-                self.rules = command.rules
-                rates = self.rules.rate_limit, self.rules.rate_limit_per_key
-                for rate, recent in zip(rates, self.starts, strict=True):
-                    if not rate:
-                        recent.clear()
-                if not self.rules.has_key_limits:
-                    self.key_ids = KeyIds()
-            case AssignKeys():
-                self.key_ids.apply(command)
-            case Reset():
-                self._reset(command)
-            case HandOut():
-                sent = [part for run in command.runs for part in self.of(run.log).hand_out(run)]
-                if command.poll is not None:
-                    self._note_reply(command.poll, tuple(sent))
-            case Settle():
-                self._settle(command, time_ms)
-            case SettleOnCommit():
-                self._settle_on_commit(command.producer, command.epoch, command.letters)
-            case Replay():
-                for log, offset in command.messages:
-                    self._replay(log, offset, command.at_ms)
-            case Relabel():
-                for log, offset, label in command.labels:
-                    self.of(log).relabel(offset, label)
-            case Fail():
-                progress = self.of(command.log)
-                failed = filter(progress.open.__contains__, command.offsets)
-                progress.failures.update(dict.fromkeys(failed, command.failure))
-            case Spill(is_tracked=True):
-                self.of(command.log).spill_tracked(command.offsets, self.token)
-            case Spill():
-                self.of(command.log).spill(command.offsets, self.token)
-            case Return() if command.log in self.progress:
-                self.of(command.log).take_return(command, time_ms)
-            case ClearSpillSets():
-                for progress in self.progress.values():
-                    if progress.spill_set.messages:
-                        progress.spill_set = SpillSet(command.name)
-            case Started():
-                recent = self.starts[command.is_by_key]
-                for starts in command.starts:
-                    add_starts(recent, starts)
-                while recent and recent[0].at_ms < command.forget_ms:
-                    recent.popleft()
-            case Remember():
-                self.periods = command.periods
-                for letters in command.replayed:
-                    self.take_back(*letters)
-            case TakeBack():
-                for letters in command.letters:
-                    self.take_back(*letters)
-                for log, offset, count, key in command.messages:
-                    self.of(log).open[offset] = Delivery(count, count, command.at_ms, key)
-
-    def _note_reply(self, poll: Poll, runs: tuple[Sent, ...]) -> None:
-        if self.replies.pop(poll.consumer, None) is None:  # others may have left meanwhile
-            kept = [entry for entry in self.replies.items() if self._may_be_lost(entry[1])]
-            self.replies = dict(kept[-SUBSCRIPTION_SESSIONS_KEPT:])
-        self.replies[poll.consumer] = Reply(poll.number, runs)
-
-    def _may_be_lost(self, reply: Reply) -> bool:
-        """False once a message of the reply is settled or delivered again."""
-        log, offset, _, count = reply.runs[0]
-        delivery = self.of(log).open.get(offset)
-        return delivery is not None and delivery.count == count
-
-    def take_back(self, log: LogId, first: int, end: int) -> None:
-        """Note that these offsets have no dead letter that is still to be replayed."""
-        self.taken_back.setdefault(log, Ranges()).add(first, end)
-
-    def _settle(self, command: Settle, time_ms: int) -> None:
-        self.skipped += command.lost
-        for log, first, end in command.done:
-            self.of(log).finish(first, end)
-        for log, offset, at_ms, not_counted in command.later:
-            opened = self.of(log).open
-            known = opened.get(offset)
-            if known is not None:
-                opened[offset] = known._replace(
-                    at_ms=at_ms, not_counted=known.not_counted + not_counted
-                )
-        for log, offset, reason in command.parked:
-            progress = self.of(log)
-            known = progress.open.get(offset)
-            if known is not None:
-                self.park(log, offset, Parked(known.count, reason, time_ms, known.key))
-                progress.finish(offset, offset + 1)
-        if command.session:
-            self.settled.pop(command.session, None)
-            self.settled[command.session] = Settled(command.number, command.refused)
-            while len(self.settled) > SUBSCRIPTION_SESSIONS_KEPT:
-                del self.settled[next(iter(self.settled))]
-
-    def _reset(self, command: Reset) -> None:
-        self.token = command.token
-        self.transactions.clear()
-        self.settled.clear()
-        self.replies.clear()
-        if not command.keeps_others:
-            self.skipped = 0
-            self.progress.clear()
-        for log, offset in command.starts:
-            self.progress[log] = LogProgress(offset)
-        self.parked = sum(len(progress.parked) for progress in self.progress.values())
-
-    def _settle_on_commit(
-        self, producer: ProducerId, epoch: int, letters: tuple[Letter, ...]
-    ) -> None:
-        transaction = self.transactions.get(producer)
-        if transaction is None or transaction.epoch < epoch:
-            transaction = self.transactions[producer] = DeadLetterTransaction(epoch)
-        if transaction.epoch > epoch:
-            return  # a client broke the protocol: this transaction has already ended here
-        transaction.letters.update({(log, offset): count for log, offset, count in letters})
-
-    def end_transaction(self, producer: ProducerId, epoch: int, *, committed: bool) -> None:
-        """Apply a transaction's marker.
-
-        epoch: the epoch of the transaction.
-        """
-        transaction = self.transactions.get(producer)
-        if transaction is None or transaction.epoch > epoch:
-            return
-        del self.transactions[producer]
-        if not committed or transaction.epoch < epoch:
-            return
-        for (log, offset), count in transaction.letters.items():
-            if count == REPLAYED:
-                self.take_back(log, offset, offset + 1)
-                continue
-            progress = self.of(log)
-            known = progress.open.get(offset)
-            if known is not None and known.count == count:
-                progress.finish(offset, offset + 1)
-
-    def _replay(self, log: LogId, offset: int, at_ms: int) -> None:
-        progress = self.of(log)
-        known = progress.parked.pop(offset, None)
-        if known is not None:
-            self.parked -= 1
-            progress.open[offset] = Delivery(known.count, known.count, at_ms, known.key)
 
 
 class SubscriptionTable:
@@ -809,13 +277,6 @@ class SubscriptionStateMachine(CommandStateMachine[SubscriptionTable]):
         key = self.table.end_transaction(producer, epoch, committed=committed)
         if key is not None and self.on_transaction_ended is not None:
             self.on_transaction_ended(key, producer, epoch, committed)
-
-
-def created(command: Create) -> Subscription:
-    subscription = Subscription(command.key, command.token, command.rules)
-    for log, offset in command.starts:
-        subscription.of(log).position = offset
-    return subscription
 
 
 def _slices(subscriptions: list[Subscription]) -> Iterator[list[Any]]:

@@ -27,10 +27,11 @@ from aegis_cluster.wire.task_header import HIGH, LOW, key_in, max_deliveries_in
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.packed_queue import Waiting
-    from aegis_cluster.broker.subscriptions.table import Delivery, Subscription
+    from aegis_cluster.broker.subscriptions.progress import Delivery
+    from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
     from aegis_cluster.ids import LogId
-    from aegis_cluster.wire.messages.subscriptions import DeliveredRun as DeliveredRun
+    from aegis_cluster.wire.messages.subscriptions import DeliveredRun
     from aegis_cluster.wire.messages.tasks import Position
 
 CATCH_UP_MS: Final = 5_000

@@ -14,7 +14,7 @@ from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.client.admin.tokens import add_token, remove_token, tokens_of
 from aegis_cluster.limits import TOKEN_NOTE_CHARS_MAX, USER_NAME_CHARS_MAX
-from aegis_cluster.security.tokens import id_in, new_token
+from aegis_cluster.logins.tokens import id_in, new_token
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine

@@ -21,9 +21,9 @@ from aegis_cluster.cli.security.token_commands import plain_token, show_tokens, 
 from aegis_cluster.client.admin.acls import read_grants
 from aegis_cluster.client.admin.users import purge_account, read_accounts
 from aegis_cluster.limits import PASSWORD_BYTES_MAX
+from aegis_cluster.logins.passwords import new_user
 from aegis_cluster.security.acl.grants import in_force
 from aegis_cluster.security.acl.model import ADMINISTER, ANONYMOUS, ANY
-from aegis_cluster.security.passwords import new_user
 from aegis_cluster.wire.messages.quotas import DEFAULT
 from aegis_cluster.wire.messages.users import RevokeKeys, name_fault
 

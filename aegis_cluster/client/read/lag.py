@@ -13,13 +13,13 @@ from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.errors import AegisError, SubscriptionNotFound, TopicNotFound
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.wire.messages.groups import NO_POSITION
-from aegis_cluster.wire.messages.subscriptions import DescribeSubscription
+from aegis_cluster.wire.messages.subscription_admin import DescribeSubscription
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status_snapshot import Bounds
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.read.group_description import GroupDescription
-    from aegis_cluster.wire.messages.subscriptions import PartitionProgress
+    from aegis_cluster.wire.messages.subscription_admin import PartitionProgress
 
     BoundsByTopic = Mapping[str, Sequence[Bounds | None]]
     QueueProgress = dict[TopicPartition, PartitionProgress]

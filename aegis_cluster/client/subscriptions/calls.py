@@ -26,15 +26,17 @@ from aegis_cluster.client.connection.coordinators import (
 from aegis_cluster.errors import SubscriptionNotFound, Unavailable
 from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC, LogId, TopicPartition
 from aegis_cluster.wire.messages.base import Message
-from aegis_cluster.wire.messages.subscriptions import (
-    NO_KEY,
+from aegis_cluster.wire.messages.subscription_admin import (
     DescribeSubscription,
     DismissParked,
     ListParked,
-    Opened,
-    OpenSubscription,
     Parked,
     ReplayParked,
+)
+from aegis_cluster.wire.messages.subscriptions import (
+    NO_KEY,
+    Opened,
+    OpenSubscription,
     Rules,
     Start,
     SubscriptionRequest,

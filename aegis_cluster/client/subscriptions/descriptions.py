@@ -32,7 +32,8 @@ from aegis_cluster.limits import (
     SUBSCRIPTION_IN_FLIGHT_MAX,
     TASK_KEPT_MS_MAX,
 )
-from aegis_cluster.wire.messages.subscriptions import DescribeSubscription, ListSubscriptions, Rules
+from aegis_cluster.wire.messages.subscription_admin import DescribeSubscription, ListSubscriptions
+from aegis_cluster.wire.messages.subscriptions import Rules
 
 if TYPE_CHECKING:
     from datetime import datetime

@@ -15,7 +15,7 @@ from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.wire.payload import true_headers
 
 if TYPE_CHECKING:
-    from aegis_cluster.wire.messages.subscriptions import Parked
+    from aegis_cluster.wire.messages.subscription_admin import Parked
 
 
 async def each_parked(

@@ -86,12 +86,8 @@ from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, TASK_PROGRESS_BYTES_MAX
 from aegis_cluster.security.acl.model import Operation
 from aegis_cluster.wire.messages.reports import Subject
-from aegis_cluster.wire.messages.subscriptions import (
-    POSTPONED,
-    DeleteSubscription,
-    ResetSubscription,
-    Start,
-)
+from aegis_cluster.wire.messages.subscription_admin import DeleteSubscription, ResetSubscription
+from aegis_cluster.wire.messages.subscriptions import POSTPONED, Start
 from aegis_cluster.wire.messages.tasks import NoteProgress
 
 if TYPE_CHECKING:

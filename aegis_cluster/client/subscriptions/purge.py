@@ -15,7 +15,8 @@ from aegis_cluster.client.tasks.cancelling import BulkCancellation
 from aegis_cluster.client.tasks.topic_scan import TopicScan
 from aegis_cluster.ids import LATER_TOPIC
 from aegis_cluster.wire.messages.delayed import ListLater
-from aegis_cluster.wire.messages.subscriptions import PurgeSubscription, Start
+from aegis_cluster.wire.messages.subscription_admin import PurgeSubscription
+from aegis_cluster.wire.messages.subscriptions import Start
 
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls

@@ -25,7 +25,8 @@ from aegis_cluster.client.subscriptions.task_runs import Binding, headers_in
 from aegis_cluster.errors import AegisError, OffsetOutOfRange
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import SUBSCRIPTION_REPORT_OFFSETS_MAX, TASKS_AT_ONCE_MAX
-from aegis_cluster.wire.messages.subscriptions import DescribeSubscription, ReportMessages
+from aegis_cluster.wire.messages.subscription_admin import DescribeSubscription
+from aegis_cluster.wire.messages.subscriptions import ReportMessages
 
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.calls import ConsumerKey, SubscriptionCalls

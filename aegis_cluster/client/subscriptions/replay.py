@@ -25,13 +25,13 @@ from aegis_cluster.client.user_functions import as_condition, call
 from aegis_cluster.errors import Forbidden, RequestTimeout
 from aegis_cluster.ids import LogId, TopicPartition
 from aegis_cluster.limits import MIB, SUBSCRIPTION_DEAD_LETTERS_MAX
-from aegis_cluster.wire.messages.subscriptions import (
+from aegis_cluster.wire.messages.subscription_admin import (
     DescribeSubscription,
     DismissLetters,
     ReplayLetters,
-    Start,
     WrittenLetter,
 )
+from aegis_cluster.wire.messages.subscriptions import Start
 from aegis_cluster.wire.partitioner import key_hash, partition_for
 from aegis_cluster.wire.payload import TASK_HEADER, true_headers
 from aegis_cluster.wire.task_header import TaskHeader, header_in, key_digest

@@ -30,7 +30,7 @@ from aegis_cluster.http.ui.parameters import count, page, visibility, wanted
 from aegis_cluster.http.ui.watch import SNAPSHOT_S
 from aegis_cluster.limits import MIB
 from aegis_cluster.security.acl.model import Kind, Need, Operation
-from aegis_cluster.wire.messages.subscriptions import RUNNING_LISTED_MAX, DescribeSubscription
+from aegis_cluster.wire.messages.subscription_admin import RUNNING_LISTED_MAX, DescribeSubscription
 
 if TYPE_CHECKING:
     from starlette.responses import Response

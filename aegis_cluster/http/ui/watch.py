@@ -25,7 +25,7 @@ from aegis_cluster.http.metrics.connectors import Connectors
 from aegis_cluster.http.ui.history import History
 from aegis_cluster.monitoring.consumer_collector import ConsumerCollector, ConsumerList
 from aegis_cluster.monitoring.groups import GROUPS_AT_ONCE, GroupCollector, Groups
-from aegis_cluster.wire.messages.subscriptions import DescribeSubscription
+from aegis_cluster.wire.messages.subscription_admin import DescribeSubscription
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status_snapshot import StatusSnapshot

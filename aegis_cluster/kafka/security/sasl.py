@@ -29,7 +29,7 @@ from aegis_cluster.kafka.messages.security import (
 from aegis_cluster.kafka.security.access import Rules
 from aegis_cluster.kafka.security.sasl_mechanisms import WRONG, Challenge, read_opening, read_plain
 from aegis_cluster.limits import USER_NAME_CHARS_MAX
-from aegis_cluster.security import passwords
+from aegis_cluster.logins import passwords
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers, Peer

@@ -11,7 +11,7 @@ from base64 import b64decode, b64encode
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.errors import Unauthorized
-from aegis_cluster.security import passwords
+from aegis_cluster.logins import passwords
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.messages.users import Credential

@@ -16,7 +16,7 @@ from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.messages import security as messages
 from aegis_cluster.kafka.release import can_store
 from aegis_cluster.kafka.security.access import access_of
-from aegis_cluster.security import passwords
+from aegis_cluster.logins import passwords
 from aegis_cluster.security.acl.model import Kind
 from aegis_cluster.wire.messages.users import ITERATIONS, SALT_BYTES, User, name_fault
 

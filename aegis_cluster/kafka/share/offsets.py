@@ -32,7 +32,8 @@ from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.share import queues
 from aegis_cluster.kafka.topic_ids import topic_id
 from aegis_cluster.security.acl.model import Kind, Operation
-from aegis_cluster.wire.messages.subscriptions import OF_GATEWAY, ResetSubscription, Start
+from aegis_cluster.wire.messages.subscription_admin import ResetSubscription
+from aegis_cluster.wire.messages.subscriptions import OF_GATEWAY, Start
 from aegis_cluster.wire.protocol import NUMBER_MAX
 from aegis_cluster.wire.topic_rules import is_topic_name
 

@@ -23,13 +23,8 @@ from aegis_cluster.limits import GROUP_NAME_CHARS_MAX
 from aegis_cluster.security.acl.model import Kind, Need, Operation
 from aegis_cluster.wire.messages.base import Message
 from aegis_cluster.wire.messages.hosted import AskConfigs, AskMembers, ShareSummary
-from aegis_cluster.wire.messages.subscriptions import (
-    OF_GATEWAY,
-    DeleteSubscription,
-    DescribeSubscription,
-    OpenSubscription,
-    Start,
-)
+from aegis_cluster.wire.messages.subscription_admin import DeleteSubscription, DescribeSubscription
+from aegis_cluster.wire.messages.subscriptions import OF_GATEWAY, OpenSubscription, Start
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Gateway
@@ -37,7 +32,8 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.base import ToCoordinator
     from aegis_cluster.wire.messages.hosted import MembersState
-    from aegis_cluster.wire.messages.subscriptions import Opened, SubscriptionState
+    from aegis_cluster.wire.messages.subscription_admin import SubscriptionState
+    from aegis_cluster.wire.messages.subscriptions import Opened
 
 R = TypeVar("R", bound=Message)
 

@@ -16,7 +16,7 @@ from aegis_cluster.stream.runtime.notices import WARN_EVERY_S
 from aegis_cluster.stream.runtime.reading import stored_offsets
 from aegis_cluster.stream.stores.state import NEVER
 from aegis_cluster.wire.feed_writers import consistent_at
-from aegis_cluster.wire.messages.records import ReadFeed
+from aegis_cluster.wire.messages.feeds import ReadFeed
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import Subscriber

@@ -112,7 +112,7 @@ class MembersChange(Message):
         return compress(CODEC_OF_NAME[PACKING], encode_fields(self))
 
     @classmethod
-    def unpacked(cls, part: Part) -> "Change":
+    def unpacked(cls, part: Part) -> "MembersChange":
         """Decode a change. Raises `PeerViolation`."""
         try:
             data = decompress(CODEC_OF_NAME[PACKING], part)

@@ -8,7 +8,6 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from aegis_cluster import versions
 from aegis_cluster.ids import NodeId, RecordOffset
 from aegis_cluster.limits import (
-    FEED_MARK_BYTES_MAX,
     FETCH_BYTES_MAX,
     REQUEST_PARTS_MAX,
     TOPIC_CHANGES_MAX,
@@ -17,7 +16,6 @@ from aegis_cluster.wire.fingerprint import TermSpan
 from aegis_cluster.wire.messages.base import (
     Log,
     Message,
-    Nothing,
     Number,
     Request,
     Results,
@@ -25,7 +23,7 @@ from aegis_cluster.wire.messages.base import (
     Token,
     TransactionalId,
 )
-from aegis_cluster.wire.protocol import IDENTITY_CHARS_MAX, NUMBER_MAX, Acks, Api, Isolation
+from aegis_cluster.wire.protocol import NUMBER_MAX, Acks, Api, Isolation
 
 # ---- the cluster and its topics
 
@@ -557,55 +555,3 @@ class Produced(Message):
     offset: Number
     time_ms: Number
     is_repeat: bool | UnsetType = UNSET
-
-
-# ---- change feeds
-
-
-class FeedPosition(Message):
-    """The position of a feed in one partition.
-
-    major, minor: the source's own position, compared in order.
-    mark: data that the source needs to continue from there.
-    may_have_lost: False if it has moved under the present leader.
-    """
-
-    epoch: Number
-    writer: Text
-    major: Number
-    minor: Number
-    mark: Annotated[bytes, Meta(max_length=FEED_MARK_BYTES_MAX)]
-    may_have_lost: bool = True
-
-    @property
-    def position(self) -> tuple[int, int]:
-        return self.major, self.minor
-
-
-Writer = Annotated[str, Meta(max_length=IDENTITY_CHARS_MAX)]
-
-
-class ReadFeed(Request[FeedPosition]):
-    api = Api.FEED_READ
-    log: Log
-
-
-class FenceFeed(Request[FeedPosition]):
-    """Take over a partition. From now on, appends with an older epoch are refused."""
-
-    api = Api.FEED_FENCE
-    log: Log
-    epoch: Number
-    writer: Writer
-
-
-class AppendToFeed(Request[Nothing]):
-    """Append the batch in the raw part, if there is one, and move the position."""
-
-    api = Api.FEED_APPEND
-    log: Log
-    epoch: Number
-    writer: Writer
-    major: Number
-    minor: Number
-    mark: Annotated[bytes, Meta(max_length=FEED_MARK_BYTES_MAX)] | None

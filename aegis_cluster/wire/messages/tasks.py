@@ -30,13 +30,13 @@ from aegis_cluster.wire.messages.base import (
     TopicName,
 )
 from aegis_cluster.wire.messages.delayed import AboutLater
+from aegis_cluster.wire.messages.subscription_admin import TaskOptions
 from aegis_cluster.wire.messages.subscriptions import (
     ConsumerRequest,
     KeyDigest,
     KeyHash,
     Start,
     SubscriptionRequest,
-    TaskOptions,
 )
 from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX, Api, Part
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.client.admin.acls import change_rules, set_mode
 from aegis_cluster.client.admin.status import cluster_status
 from aegis_cluster.client.connection.cluster import ClusterClient
+from aegis_cluster.logins.passwords import new_user
 from aegis_cluster.node.local_cluster.control import UP_SECONDS, LocalCluster
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import (
@@ -21,7 +22,6 @@ from aegis_cluster.node.local_cluster.node_files import (
 )
 from aegis_cluster.node.local_cluster.toml_text import with_settings
 from aegis_cluster.security.acl.model import Mode
-from aegis_cluster.security.passwords import new_user
 from chaos.kafka.rights.login import PASSWORD
 from chaos.kafka.rights.table import ADMIN, ADMIN_RULES
 

@@ -26,9 +26,9 @@ from aegis_cluster.client.admin.quotas import list_quotas, set_quotas
 from aegis_cluster.client.admin.tokens import add_token
 from aegis_cluster.cluster import controller
 from aegis_cluster.event import Event, EventStore
+from aegis_cluster.logins.passwords import new_user
+from aegis_cluster.logins.tokens import new_token
 from aegis_cluster.security.acl.model import Mode
-from aegis_cluster.security.passwords import new_user
-from aegis_cluster.security.tokens import new_token
 from aegis_cluster.storage.files.checked_file import unpack_body
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.machine import new_disk

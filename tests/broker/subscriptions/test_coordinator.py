@@ -40,15 +40,12 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import ProducerId
 from aegis_cluster.wire.markers import Marker
-from aegis_cluster.wire.messages.subscriptions import (
+from aegis_cluster.wire.messages.subscription_admin import (
     DeleteSubscription,
-    LeaveSubscription,
-    Letter,
-    Mark,
     ReplayParked,
     ResetSubscription,
-    Start,
 )
+from aegis_cluster.wire.messages.subscriptions import LeaveSubscription, Letter, Mark, Start
 from tests.broker.subscriptions.model import (
     KEY,
     LOG,

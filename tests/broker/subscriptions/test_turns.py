@@ -12,7 +12,7 @@ from aegis_cluster.broker.subscriptions.allowance import MARGIN_MS, Allowance
 from aegis_cluster.broker.subscriptions.commands import HandOut, Key, OffsetRun, Rules, Settle
 from aegis_cluster.broker.subscriptions.consumers import Consumers
 from aegis_cluster.broker.subscriptions.packed_queue import PackedQueue
-from aegis_cluster.broker.subscriptions.table import Subscription
+from aegis_cluster.broker.subscriptions.subscription import Subscription
 from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
 from aegis_cluster.wire.task_header import NO_KEY, OPTIONS_SHIFT, TaskHeader, key_in, priority_in
 from chaos.age.memory import held_bytes

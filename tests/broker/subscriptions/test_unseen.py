@@ -13,7 +13,8 @@ from aegis_cluster.broker.subscriptions import live, settling
 from aegis_cluster.broker.subscriptions.repairs import Repairs
 from aegis_cluster.broker.subscriptions.table import SubscriptionTable
 from aegis_cluster.errors import MessageTooLarge
-from aegis_cluster.wire.messages.subscriptions import Mark, ReplayParked
+from aegis_cluster.wire.messages.subscription_admin import ReplayParked
+from aegis_cluster.wire.messages.subscriptions import Mark
 from aegis_cluster.wire.protocol import NUMBER_MAX
 from tests.broker.subscriptions.model import KEY, LOG, Exchange, Model, deliveries_in
 from tests.broker.subscriptions.test_coordinator import (

@@ -11,11 +11,8 @@ from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.coordinators import ask_coordinator, commit_positions
 from aegis_cluster.errors import Forbidden, ProducerFenced
 from aegis_cluster.ids import GROUPS_TOPIC, LATER_TOPIC, TopicPartition
-from aegis_cluster.wire.messages.subscriptions import (
-    ReplayLetters,
-    SettleDeadLetters,
-    WrittenLetter,
-)
+from aegis_cluster.wire.messages.subscription_admin import ReplayLetters, WrittenLetter
+from aegis_cluster.wire.messages.subscriptions import SettleDeadLetters
 from aegis_cluster.wire.partitioner import partition_for
 from tests.security.acl.world import allow, keyed
 

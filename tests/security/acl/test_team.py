@@ -11,8 +11,8 @@ from aegis_cluster import StreamingEngine
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.errors import Forbidden, Refused
 from aegis_cluster.event import Event, EventStore
+from aegis_cluster.logins.passwords import new_user
 from aegis_cluster.security.key_owner import KeyFile
-from aegis_cluster.security.passwords import new_user
 from chaos.application.cluster import Cluster
 
 pytestmark = pytest.mark.simulation

@@ -22,7 +22,7 @@ from aegis_cluster.wire.task_records import Attempt, Failure, Outcome
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Settle
     from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher, Lock
-    from aegis_cluster.broker.subscriptions.table import Subscription
+    from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.broker.subscriptions.task_dispatcher import Released
     from aegis_cluster.broker.subscriptions.tasks.machine import TaskMachine
     from aegis_cluster.wire.messages.subscriptions import Mark

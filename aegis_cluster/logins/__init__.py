@@ -1,0 +1,1 @@
+"""The passwords and tokens with which users log in to the Kafka and HTTP gateways."""

@@ -1,0 +1,329 @@
+"""Requests that inspect and repair persistent subscriptions: describe, list, replay, purge, reset
+and delete. The requests of consumers are in `subscriptions`.
+"""
+
+from typing import Annotated, Final
+
+from msgspec import UNSET, Meta, UnsetType
+
+from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC
+from aegis_cluster.limits import (
+    SUBSCRIPTION_DEAD_LETTERS_MAX,
+)
+from aegis_cluster.wire.messages.base import (
+    ListRequest,
+    Log,
+    Message,
+    Nothing,
+    Number,
+    ProducerEpoch,
+    Text,
+    Token,
+    TopicName,
+)
+from aegis_cluster.wire.messages.subscriptions import (
+    KeyDigest,
+    KeyHash,
+    Rules,
+    Start,
+    SubscriptionRequest,
+)
+from aegis_cluster.wire.protocol import Api
+from aegis_cluster.wire.task_header import DELIVERIES_MAX
+
+RUNNING_LISTED_MAX: Final = 10_000
+
+
+class PartitionProgress(Message):
+    """The progress in one partition.
+
+    position: all messages below it are settled.
+    ahead: number of settled messages above it.
+    lost_unread, lost_open, lost_parked: messages below the start in the request that were never
+        delivered, were to be delivered again, or are parked. Nodes before release 0.3 send none.
+    lowest: the lowest offset that is unfinished or parked; since release 0.6.
+    """
+
+    partition: Number
+    position: Number
+    ahead: Number
+    unsettled: Number
+    parked: Number
+    replayed: Number
+    lost_unread: Number | None = None
+    lost_open: Number = 0
+    lost_parked: Number = 0
+    lowest: Number | None = None
+
+    def lag(self, end: int, start: int = 0) -> int:
+        """The number of unsettled messages in [start, end), without parked ones."""
+        return max(0, end - max(self.position, start) - self.ahead) + self.replayed
+
+
+class ConsumerState(Message):
+    """A consumer of a subscription.
+
+    silent_ms: time since its last request.
+    """
+
+    name: Text
+    client: Text
+    holds: Number
+    reading: tuple[Number, ...]
+    silent_ms: Number
+
+
+class Counts(Message):
+    """Numbers of messages by state."""
+
+    ready: Number
+    held: Number
+    delayed: Number
+    dead_letters: Number
+
+
+class RunningMessage(Message):
+    """A message that an application is handling.
+
+    for_ms: since this coordinator knows of that.
+    """
+
+    partition: Number
+    offset: Number
+    consumer: Text
+    deliveries: Number
+    for_ms: Number
+
+
+class SubscriptionState(Message):
+    """The state of a subscription.
+
+    coordinator: number of its node.
+    skipped: lost messages that consumers have settled.
+    limits: see `Polled`.
+    running: the oldest first.
+    taken_back: grows with each replay of dead letters. Nodes before release 0.4 send neither.
+    has_tasks: see `Polled`.
+    """
+
+    token: Text
+    rules: Rules
+    coordinator: Number
+    progress: tuple[PartitionProgress, ...]
+    consumers: tuple[ConsumerState, ...]
+    counts: Counts
+    skipped: Number = 0
+    limits: tuple[Token, ...] = ()
+    running: tuple[RunningMessage, ...] | None = None
+    taken_back: Number | None = None
+    has_tasks: bool = False
+
+
+class DescribeSubscription(SubscriptionRequest[SubscriptionState]):
+    """Describe a subscription.
+
+    log_starts: partitions with their first offsets, below which messages count as lost.
+    running: how many running messages to list.
+    of_group: only a queue that a share group has created, for which the group's ACLs count.
+    """
+
+    api = Api.SUBSCRIPTION_DESCRIBE
+    is_read = True
+    log_starts: tuple[tuple[Number, Number], ...] = ()
+    running: Annotated[int, Meta(ge=0, le=RUNNING_LISTED_MAX)] | UnsetType = UNSET
+    of_group: bool | UnsetType = UNSET
+
+
+class Parked(Message):
+    """A parked message.
+
+    partition: -1 if its topic was deleted.
+    """
+
+    partition: Annotated[int, Meta(ge=-1)]
+    log: Log
+    offset: Number
+    count: Number
+    reason: Text
+    time_ms: Number
+
+
+class ParkedMessages(Message):
+    messages: tuple[Parked, ...]
+    are_unwritten: bool = False
+
+
+class ListParked(SubscriptionRequest[ParkedMessages]):
+    """List the next parked messages after this log and offset.
+
+    unwritten: list those instead whose dead letters wait for a consumer. Nodes before release 0.4
+        ignore it, which the reply shows.
+    """
+
+    api = Api.SUBSCRIPTION_PARKED
+    is_read = True
+    log: Log
+    offset: Annotated[int, Meta(ge=-1)]
+    count: Annotated[int, Meta(ge=1, le=1_000)]
+    unwritten: bool | UnsetType = UNSET
+
+
+class Replayed(Message):
+    count: Number
+
+
+class ReplayParked(SubscriptionRequest[Replayed]):
+    """Deliver parked messages again.
+
+    messages: None for all.
+    """
+
+    api = Api.SUBSCRIPTION_REPLAY
+    messages: tuple[Start, ...] | None
+
+
+class DismissParked(SubscriptionRequest[Replayed]):
+    """Drop parked messages.
+
+    messages: None for all.
+    """
+
+    api = Api.SUBSCRIPTION_DISMISS
+    messages: tuple[Start, ...] | None
+
+
+class PurgeSubscription(SubscriptionRequest[Replayed]):
+    """Drop the messages below these offsets that wait for a consumer or for a retry.
+
+    starts: those of the logs, below which no message is counted.
+    """
+
+    api = Api.SUBSCRIPTION_PURGE
+    ends: tuple[Start, ...]
+    starts: tuple[Start, ...]
+
+
+TaskOptions = Annotated[int, Meta(ge=0, le=DELIVERIES_MAX << 2 | 3)]
+
+
+class WrittenLetter(Message):
+    """A dead letter in its topic.
+
+    first: the offsets from here up to its own have no other letter of this subscription.
+    original: its message; None if the topic no longer has that.
+    key, digest: the hash and the digest of its key; see `task_header`.
+    options: those of its label, if it is a task.
+    """
+
+    first: Number
+    offset: Number
+    original: Start | None
+    deliveries: Annotated[int, Meta(ge=1, le=2**31)]
+    key: KeyHash | None
+    options: TaskOptions = 0
+    digest: KeyDigest = b""
+
+
+class FreshLetters(Message):
+    """The offsets of the letters that were not replayed before the request."""
+
+    offsets: tuple[Number, ...]
+
+
+class ReplayLetters(SubscriptionRequest[FreshLetters]):
+    """Deliver the messages of dead letters again, each once.
+
+    session, number: as in `SettleMessages`; number 0 changes nothing.
+    log, start: the log of the letters, and its first offset.
+    producer, epoch: the transaction that publishes the letters without an original again; they
+        count as replayed if it is committed.
+    """
+
+    api = Api.SUBSCRIPTION_REPLAY_LETTERS
+    session: Token
+    number: Number
+    log: Log
+    start: Number
+    letters: Annotated[tuple[WrittenLetter, ...], Meta(max_length=SUBSCRIPTION_DEAD_LETTERS_MAX)]
+    producer: Number = 0
+    epoch: ProducerEpoch = 0
+
+    @property
+    def republishes(self) -> bool:
+        """Whether it is part of a transaction."""
+        return self.number > 0 and any(letter.original is None for letter in self.letters)
+
+
+class DismissLetters(SubscriptionRequest[FreshLetters]):
+    """Note that dead letters need no replay; see `ReplayLetters`.
+
+    letters: only those of tasks have an original, which need not exist any more.
+    """
+
+    api = Api.SUBSCRIPTION_DISMISS_LETTERS
+    session: Token
+    number: Number
+    log: Log
+    start: Number
+    letters: Annotated[tuple[WrittenLetter, ...], Meta(max_length=SUBSCRIPTION_DEAD_LETTERS_MAX)]
+
+
+class ResetSubscription(SubscriptionRequest[Nothing]):
+    """Resets a queue.
+
+    keeps_others: logs without a start stay as they are; see `versions.SHARE_GROUPS`.
+    """
+
+    api = Api.SUBSCRIPTION_RESET
+    token: Token
+    starts: tuple[Start, ...]
+    keeps_others: bool | UnsetType = UNSET
+
+
+class DeleteSubscription(SubscriptionRequest[Nothing]):
+    api = Api.SUBSCRIPTION_DELETE
+    knows_repeats = False
+
+
+class ListedSubscription(Message):
+    topic: Text
+    name: Text
+    consumers: Number
+    unsettled: Number
+    parked: Number
+
+
+class ListedSubscriptions(Message):
+    subscriptions: tuple[ListedSubscription, ...]
+
+
+class ListSubscriptions(ListRequest[ListedSubscriptions]):
+    """List the subscriptions in one partition of `__subscriptions`."""
+
+    api = Api.SUBSCRIPTION_LIST
+    home = SUBSCRIPTIONS_TOPIC
+
+
+class AgedLog(Message):
+    """A log with records that are older than its retention.
+
+    start: its first offset.
+    """
+
+    topic: TopicName
+    log: Log
+    start: Number
+
+
+class Holds(Message):
+    """The lowest offset that a queue still needs, for each log that has one."""
+
+    lowest: tuple[Start, ...]
+
+
+class AskHolds(ListRequest[Holds]):
+    """Ask which records the queues in one partition of `__subscriptions` keep from retention."""
+
+    api = Api.SUBSCRIPTION_HOLDS
+    home = SUBSCRIPTIONS_TOPIC
+    logs: tuple[AgedLog, ...]
