@@ -184,7 +184,7 @@ async def verify(
         )
         if not as_json:
             say(
-                f"{found.name}: {found.verdict}, {found.rows:,} rows.",
+                f"{found.name}: {found.verdict}, {found.rows:,} row{'s' * (found.rows != 1)}.",
                 *(f"  {line}" for line in found.lines(rows_max)),
             )
     if as_json:

@@ -240,7 +240,8 @@ class ViewVerification:
         rows = await in_thread_to_end(partial(comparison.normalized, texts))
         verdict = ViewVerdict(view.name, "equal", len(rows), names)
         if is_computed and not report.is_quiet:
-            verdict = replace(verdict, note="The source computes it, and was written to meanwhile.")
+            note = "The source computes it and was written to, so only its table is compared."
+            verdict = replace(verdict, note=note)
         else:
             verdict = await _against_source(verdict, view, answer, source, comparison, rows)
         if target is not None:

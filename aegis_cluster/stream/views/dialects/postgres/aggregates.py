@@ -103,7 +103,8 @@ def _mean(use: AggregateCall) -> Term:
         return Term(
             f"aegis_finite({use.over('avg', f'CAST({use.value.sql} AS DOUBLE)')})", "float8"
         )
-    return quotient(_sum(use), Term(use.over("count", use.value.sql), "int8"))
+    count = f"nullif({use.over('count', use.value.sql)}, 0)"  # the mean of nulls is null
+    return quotient(_sum(use), Term(count, "int8"))
 
 
 def _extreme(function: str, use: AggregateCall) -> Term:
