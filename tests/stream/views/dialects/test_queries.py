@@ -89,6 +89,13 @@ def test_each_aggregate_of_postgres(new_database):
 
 
 @needs_postgres()
+def test_the_mean_of_nulls_stays_incremental(new_database):
+    query = "SELECT id % 3 AS k, avg(nullif(id, id)) AS mean FROM a GROUP BY 1"
+    address = with_tables(new_database("postgres"), "postgres")
+    assert follow(address, "postgres", [query], Random(1))[query]
+
+
+@needs_postgres()
 def test_a_user_who_may_create_nothing_gets_the_same_translation(new_database):
     address = with_tables(new_database("postgres"), "postgres")
     name = re.search(r"shop\d+", address)[0]
