@@ -43,7 +43,7 @@ SAMPLE = Path(__file__).parent.parent / "tests" / "data" / "flights-sample.csv.g
 WORKERS = 3
 PARTITIONS = 6
 PER_TRANSACTION = 1_000
-PATIENCE_S = 300.0
+TIMEOUT_S = 300.0
 
 
 # ---- stages
@@ -194,7 +194,7 @@ async def publish_and_kill(
 
 
 async def wait_until_done(engine: StreamingEngine, workers: Workers, run: str) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not await is_done(engine, run):
             await workers.start_missing()
             await asyncio.sleep(0.2)

@@ -87,7 +87,7 @@ class PartitionPoint(NamedTuple):
     """Whether a connector of a release up to 0.3 may have run since it last moved."""
 
 
-class Room(NamedTuple):
+class BatchBoundary(NamedTuple):
     """A point between two batches, at which a source has returned all changes up to a `log_end`.
 
     position: the first of the positions that it has set aside for rows that are sent again.

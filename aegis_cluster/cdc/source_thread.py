@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.consistency import Consistency
     from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.progress import SnapshotProgress
-    from aegis_cluster.cdc.source import Room
+    from aegis_cluster.cdc.source import BatchBoundary
 
 IDLE_S: Final = 0.5
 """A `read` without changes returns after this time, in seconds."""
@@ -43,7 +43,7 @@ class Database(Protocol):
     def log_end(self) -> Any:
         """Return a place in the log after all transactions that are committed now."""
 
-    def room_after(self, end: Any, count: int) -> Room | None:
+    def room_after(self, end: Any, count: int) -> BatchBoundary | None:
         """Set `count` positions aside, if all changes up to a `log_end` were returned, no
         transaction is partly returned, and no table waits to be read. Otherwise return None."""
 
@@ -102,7 +102,7 @@ class SourceThread(Generic[D]):
         """See `Database.log_end`."""
         return await self._run(self._opened().log_end)
 
-    async def room_after(self, end: Any, count: int) -> Room | None:
+    async def room_after(self, end: Any, count: int) -> BatchBoundary | None:
         """See `Database.room_after`. Call it between two `read`s."""
         return await self._run(lambda: self._opened().room_after(end, count))
 

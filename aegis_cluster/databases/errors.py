@@ -11,7 +11,7 @@ from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
 Own = TypeVar("Own", bound=AegisError)
 
 
-class Trouble(Enum):
+class ErrorCategory(Enum):
     """The kind of an error, which decides what a writer does."""
 
     OUTAGE = auto()
@@ -62,12 +62,12 @@ def is_drivers(error: BaseException) -> bool:
     return bool(_classes_of(error) & {"DatabaseError", "InterfaceError"})
 
 
-def classify(error: BaseException) -> Trouble:
+def classify(error: BaseException) -> ErrorCategory:
     """Return what an error means. One that is no driver's comes from converting a row's values."""
     if isinstance(error, SourceError):
-        return classify(error.__cause__) if error.__cause__ else Trouble.CONFIGURATION
+        return classify(error.__cause__) if error.__cause__ else ErrorCategory.CONFIGURATION
     if is_unavailable(error):
-        return Trouble.OUTAGE
+        return ErrorCategory.OUTAGE
     if number := _mysql_number(error):
         is_row = number in _MYSQL_ROWS or _is_about_data(error)
     elif code := sqlstate_of(error):
@@ -75,7 +75,7 @@ def classify(error: BaseException) -> Trouble:
     else:
         is_value = any(words in str(error) for words in _VALUES)
         is_row = is_value or _is_about_data(error) or not is_drivers(error)
-    return Trouble.ROW if is_row else Trouble.CONFIGURATION
+    return ErrorCategory.ROW if is_row else ErrorCategory.CONFIGURATION
 
 
 def is_unavailable(error: BaseException) -> bool:
@@ -110,9 +110,9 @@ def explained(error: BaseException, database: str) -> SourceError | SourceUnavai
     database: its name, without a password.
     """
     match classify(error):
-        case Trouble.OUTAGE:
+        case ErrorCategory.OUTAGE:
             return SourceUnavailable(f"{database} is not available: {described(error)}.")
-        case Trouble.ROW:
+        case ErrorCategory.ROW:
             return SourceError(f"{database} rejected a change: {described(error)}.")
     return SourceError(f"{database} cannot be used: {described(error)}.")
 

@@ -127,7 +127,8 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         """The connections and defaults, for the other parts of this package."""
         self._node: EmbeddedNode | SharedDirectory | None = None
         self._is_dropped: Callable[[], bool] | None = None
-        """Returns whether the program has dropped the blocking form of this engine."""
+        """A function that returns whether the program has dropped the blocking form of this
+        engine."""
 
     def _unopened(self) -> Self:
         """A new engine with the same arguments, for a forked process."""

@@ -48,7 +48,7 @@ from aegis_cluster.databases import positions
 from aegis_cluster.databases.address import ALLOWED, Address, Place
 from aegis_cluster.databases.catalog import Lost
 from aegis_cluster.databases.errors import (
-    Trouble,
+    ErrorCategory,
     also_as,
     classify,
     described,
@@ -123,7 +123,7 @@ class _Again(Exception):
 
 
 def _is_configuration(error: Exception) -> bool:
-    return is_drivers(error) and classify(error) is Trouble.CONFIGURATION
+    return is_drivers(error) and classify(error) is ErrorCategory.CONFIGURATION
 
 
 def _target_of(given: Any) -> Target:
@@ -714,7 +714,7 @@ class ProjectionRunner(BackgroundPart, Work):
         try:
             is_next = self._commit(events, begin, end)
         except Exception as error:
-            is_row = is_drivers(error) and classify(error) is Trouble.ROW
+            is_row = is_drivers(error) and classify(error) is ErrorCategory.ROW
             if not is_row or hasattr(error, "__notes__"):  # `_fail` has named its event
                 raise
             if (blamed := self._blamed(events, begin)) is not None:

@@ -31,7 +31,9 @@ def view_rows(connection: Any, source: Topics, topic: str, name: str) -> Any:
             raise Misuse(f"View {name} was removed from its application.")
         schema = pa.schema((f"c{number}", pa.string()) for number in range(len(columns)))
         pages = (values[at : at + _PAGE_ROWS] for at in range(0, len(values), _PAGE_ROWS))
-        batches = [pa.record_batch([*zip(*map(_TEXTS, it), strict=True)], schema) for it in pages]
+        batches = [
+            pa.record_batch([*zip(*map(_TEXTS, page), strict=True)], schema) for page in pages
+        ]
     except (msgspec.DecodeError, ValueError) as error:
         raise CorruptRecord(f"Another program has written to {topic}: {error}.") from error
     texts = connection.from_arrow(pa.Table.from_batches(batches, schema))

@@ -38,7 +38,10 @@ async def drop_removed_views(address: Address, application_id: str, views: Colle
             if removal.obstacles:
                 reason = removal.obstacles[0].partition(" Drop that")[0]
                 LOG.warning("View %s is removed, but its table stays. %s", table, reason)
-            elif any(it.kind == "table" and it.name != OFFSETS for it in removal.artifacts):
+            elif any(
+                artifact.kind == "table" and artifact.name != OFFSETS
+                for artifact in removal.artifacts
+            ):
                 await removal.run()
                 LOG.info("View %s is removed, and so is its table.", table)
     except (SourceError, SourceUnavailable) as error:

@@ -1,12 +1,15 @@
 """Writes records to a database: each batch is one statement for many rows, and one commit.
 
-    upsert = "INSERT INTO totals VALUES (?, ?) ON CONFLICT (customer) DO UPDATE SET total =
-    excluded.total" stream.sink(DatabaseSink("totals.db", upsert, lambda key, v: (key, v)))
+    upsert = (
+        "INSERT INTO totals VALUES (?, ?)"
+        " ON CONFLICT (customer) DO UPDATE SET total = excluded.total"
+    )
+    stream.sink(DatabaseSink("totals.db", upsert, lambda key, v: (key, v)))
 
 The rules it protects: rows are written before the position is committed. So a crash loses none, and
 some are written again. A row that the database refuses fails alone. An unavailable database causes
 no row to fail. A worker also fences its writes: see `sinks.fencing`.
-"""  # noqa: E501 - the example is easier to read in one line
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from typing import Any, Final
 from aegis_cluster.client.user_functions import is_async
 from aegis_cluster.databases.address import ALLOWED, Address, Place
 from aegis_cluster.databases.drivers import Connector
-from aegis_cluster.databases.errors import Trouble, classify, sqlstate_of
+from aegis_cluster.databases.errors import ErrorCategory, classify, sqlstate_of
 from aegis_cluster.errors import ConfigError, UnsupportedPayload
 from aegis_cluster.wire.types import Unchanged
 
@@ -78,7 +81,7 @@ class DatabaseSink:
                 batch.connector.connection.cursor().executemany(self.statement, some)
             batch.commit(end)
         except Exception as error:
-            if not some or not (classify(error) is Trouble.ROW or _is_unclear(error)):
+            if not some or not (classify(error) is ErrorCategory.ROW or _is_unclear(error)):
                 raise
             batch.connector.rollback()
             if len(some) == 1:
@@ -126,7 +129,7 @@ _NO_FUNCTION: Final = "42883"
 
 def _is_unclear(error: Exception) -> bool:
     """Whether an error may be the statement's or a row's, such as a wrong number of values."""
-    if classify(error) is not Trouble.CONFIGURATION:
+    if classify(error) is not ErrorCategory.CONFIGURATION:
         return False
     code = sqlstate_of(error)
     return code == _NO_FUNCTION if code else "Operational" not in type(error).__name__

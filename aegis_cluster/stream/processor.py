@@ -179,10 +179,10 @@ class StreamProcessor(BackgroundPart):
         (table, *others) = source.parts
         if others or {*table} & {*"*?"} or not (table and feed and isinstance(feed, str)):
             raise refusal("table", [feed, *source.parts], 'one table: changes("shop", "orders")')
-        made = specs.CapturedTable(detail=table, feed=feed, table=table, missing_ok=missing_ok)
+        step_spec = specs.CapturedTable(detail=table, feed=feed, table=table, missing_ok=missing_ok)
         reader = feed_source(feed, (table,), is_table=True)
         return _LiveTable(
-            self, self.builder.table(made, reader, name or escaped(f"{feed}.{table}"))
+            self, self.builder.table(step_spec, reader, name or escaped(f"{feed}.{table}"))
         )
 
     def _view_source(self, source: specs.ViewSource) -> _LiveTable:
@@ -212,7 +212,7 @@ class StreamProcessor(BackgroundPart):
             and over the views that this processor has got before, by their names.
         name: that of the view, by which `engine.sql` reads it too.
         feed: that of the tables which the query names without one. It then reads no topics.
-        key: the columns that tell its rows apart. By default those of `GROUP BY` or `DISTINCT ON`,
+        key: the columns that identify its rows. By default those of `GROUP BY` or `DISTINCT ON`,
             if it selects them all. Otherwise, or with `()`, rows get a key of their own, `_row`.
         refresh: how often `now()` and `current_date` move on. In DuckDB's dialect, a query that
             uses them needs it; in the source's, the default is a minute.
@@ -238,7 +238,9 @@ class StreamProcessor(BackgroundPart):
         require("duckdb", *["sqlglot"] * (dialect == "source"))
         from aegis_cluster.stream.views.dialects.choice import view_in_dialect
 
-        earlier = {it.name: it.spec for it in self.builder.nodes if isinstance(it.spec, specs.View)}
+        earlier = {
+            node.name: node.spec for node in self.builder.nodes if isinstance(node.spec, specs.View)
+        }
         view = view_in_dialect(
             dialect, source, name, query, earlier,
             feed=feed, key=names, refresh_ms=refresh_ms, types=types or {},
@@ -357,8 +359,8 @@ class Stream:
         name: str | None = None,
     ) -> Stream:
         """Replace each value by any number of values, which the function returns."""
-        made = spec.FlatMap(_callable("flat_map", function), with_record)
-        return _step(self, "flat_map", made, name)
+        step_spec = spec.FlatMap(_callable("flat_map", function), with_record)
+        return _step(self, "flat_map", step_spec, name)
 
     def peek(
         self,
@@ -389,8 +391,8 @@ class Stream:
         Raises `ConfigError`.
         """
         check_form(columns)
-        made = spec.MapBatches(_callable("map_batches", function), columns)
-        return _step(self, "map_batches", made, name)
+        step_spec = spec.MapBatches(_callable("map_batches", function), columns)
+        return _step(self, "map_batches", step_spec, name)
 
     def key_by(
         self,
@@ -413,8 +415,8 @@ class Stream:
         function = field_getter(key) if isinstance(key, str) else _callable("key_by", key)
         field, with_record = (key, False) if isinstance(key, str) else ("", with_record)
         apply = Columns.with_whole_keys if equal_numbers else Columns.with_keys
-        made = spec.Call(function, apply, key_field=field, with_record=with_record)
-        return replace(_step(self, "key_by", made, name), is_rekeyed=True)
+        step_spec = spec.Call(function, apply, key_field=field, with_record=with_record)
+        return replace(_step(self, "key_by", step_spec, name), is_rekeyed=True)
 
     def branch(
         self, *conditions: Callable[[Any], Any], with_record: bool = False, name: str | None = None
@@ -456,8 +458,8 @@ class Stream:
         the record or timer.
         """
         on_timer = None if on_timer is None else _callable("on_timer", on_timer)
-        made = spec.Process(_callable("process", function), on_timer)
-        return _step(_together(self), "process", made, name)
+        step_spec = spec.Process(_callable("process", function), on_timer)
+        return _step(_together(self), "process", step_spec, name)
 
     def window(
         self,
@@ -500,8 +502,8 @@ class Stream:
             raise refusal(
                 "aggregate", aggregate, "an aggregate such as Count(), without a window()"
             )
-        made = spec.RunningAggregate(aggregator, _ttl_ms(ttl))
-        return _step(_together(self), "aggregate", made, name)
+        step_spec = spec.RunningAggregate(aggregator, _ttl_ms(ttl))
+        return _step(_together(self), "aggregate", step_spec, name)
 
     def to_table(self, *, ttl: Seconds | None = None, name: str | None = None) -> Table:
         """Return a table with the latest value of each key; None deletes a key.
@@ -555,8 +557,8 @@ class Stream:
         within_ms = span_ms(within, "within", least=0)
         has_grace = grace is not NO_GRACE
         grace_ms = span_ms(grace, "grace", least=0)
-        made = spec.StreamJoin(within_ms, grace_ms, function, how, limit, has_grace)
-        return _joined("join", made, self, other, name)
+        step_spec = spec.StreamJoin(within_ms, grace_ms, function, how, limit, has_grace)
+        return _joined("join", step_spec, self, other, name)
 
     # ---- ends
 
@@ -576,7 +578,7 @@ class Stream:
         with_record: the function, or the `row` of the `DatabaseSink`, gets a `Record`.
         headers: the topic's messages get the headers of their records.
         """
-        made: Any
+        step_spec: Any
         if headers is not False and (headers is not True or not isinstance(target, str)):
             raise refusal("headers", headers, "False, or True for a topic")
         if with_record and isinstance(target, str | TableSink):
@@ -584,16 +586,18 @@ class Stream:
         if isinstance(target, TableSink):
             return self._sink_table(target, name)
         if isinstance(target, str) and target:
-            made = spec.Sink(target, headers)
+            step_spec = spec.Sink(target, headers)
         elif isinstance(target, DatabaseSink):
-            made = spec.WriteRows(target, with_record)
+            step_spec = spec.WriteRows(target, with_record)
         elif callable(target):
             _check_arguments(with_key, with_record)
-            made = spec.Call(target, _unchanged, with_key, is_sink=True, with_record=with_record)
+            step_spec = spec.Call(
+                target, _unchanged, with_key, is_sink=True, with_record=with_record
+            )
         else:
             allowed = "the name of a topic, a function, a TableSink or a DatabaseSink"
             raise refusal("sink", target, allowed)
-        self.processor.builder.add("sink", made, (self.port,), name)
+        self.processor.builder.add("sink", step_spec, (self.port,), name)
         return self.processor
 
     # ---- inside
@@ -641,8 +645,8 @@ class Stream:
         with_record: bool = False,
     ) -> Stream:
         _check_arguments(with_key, with_record)
-        made = spec.Call(_callable(kind, function), apply, with_key, with_record=with_record)
-        return _step(self, kind, made, name)
+        step_spec = spec.Call(_callable(kind, function), apply, with_key, with_record=with_record)
+        return _step(self, kind, step_spec, name)
 
 
 @dataclass(frozen=True)
@@ -682,10 +686,10 @@ class WindowedStream:
             raise ConfigError("early= and every= only work together.", key="early")
         early_ms = None if every is None else span_ms(every, "every")
         aggregator = aggregator_of(aggregate)
-        made = spec.WindowAggregate(
+        step_spec = spec.WindowAggregate(
             self.kind, self.grace_ms, aggregator, self.limit, early_ms, self.has_grace
         )
-        results = _step(_together(self.stream), "window", made, name)
+        results = _step(_together(self.stream), "window", step_spec, name)
         if late is not None:
             call_plain(as_nothing, late, _at(results, Port(results.port.node, 1)))
         if early is not None:
@@ -768,8 +772,8 @@ class Table:
         if on is not None or _LiveTable in (type(self), type(other)):
             return _live(self).joined(_live(other), function, on, how, name)
         _same_processor(self.changes, (other.changes,))
-        made = spec.TableJoin(function, how)
-        return Table(_joined("join", made, self.changes, other.changes, name))
+        step_spec = spec.TableJoin(function, how)
+        return Table(_joined("join", step_spec, self.changes, other.changes, name))
 
     def sink(
         self,
@@ -831,10 +835,10 @@ class _LiveTable(Table):
         """Add the step that sends changes. It has the name of its sink, if that has one, so that
         it still knows what it has sent when a deployment replaces the table."""
         nodes = self.processor.builder.nodes
-        made = specs.TableOutput((self.input,))
+        step_spec = specs.TableOutput((self.input,))
         name = f"{sink}/output" if isinstance(sink, str) else f"{self.input.lineage}/changes"
         name += "+" * sum(node.name.startswith(name) for node in nodes)
-        nodes.append(Node(len(nodes), name, made, (self.port,), is_named=True))
+        nodes.append(Node(len(nodes), name, step_spec, (self.port,), is_named=True))
         return Stream(self.processor, Port(len(nodes) - 1), frozenset([name]), is_rekeyed=False)
 
     def _with(self, port: Port, given: specs.Input | None, *, is_text: bool) -> _LiveTable:
@@ -864,8 +868,8 @@ class _LiveTable(Table):
             left = self.input._replace(route=keys.route_reader(fields, self._key_names, match))
             detail = f"{how} on {keys.described(fields)}"
         inputs = left, other.input._replace(match=match)
-        made = specs.LiveJoin(inputs, detail, function=function, how=how, by=fields)
-        port = self.processor.builder.add("join", made, (self.port, other.port), name)
+        step_spec = specs.LiveJoin(inputs, detail, function=function, how=how, by=fields)
+        port = self.processor.builder.add("join", step_spec, (self.port, other.port), name)
         return self._with(port, None, is_text=is_text)
 
 
@@ -896,14 +900,14 @@ class GroupedTable:
         route = keys.route_reader(by, table.key_names, with_key=self._with_key)
         detail = f"by {keys.described(by)} with {aggregator.form}"
         inputs = (table.input._replace(route=route),)
-        made = specs.GroupBy(inputs, detail, aggregate=aggregator, by=by)
-        port = table.processor.builder.add("aggregate", made, (table.port,), name)
+        step_spec = specs.GroupBy(inputs, detail, aggregate=aggregator, by=by)
+        port = table.processor.builder.add("aggregate", step_spec, (table.port,), name)
         names = tuple(field for field in by if isinstance(field, str))
         return _LiveTable(table.processor, port, names if names == by else ())
 
 
-def _step(stream: Stream, kind: str, made: Any, name: str | None) -> Stream:
-    return _at(stream, stream.processor.builder.add(kind, made, (stream.port,), name))
+def _step(stream: Stream, kind: str, step_spec: Any, name: str | None) -> Stream:
+    return _at(stream, stream.processor.builder.add(kind, step_spec, (stream.port,), name))
 
 
 def _at(stream: Stream, port: Port) -> Stream:
@@ -954,12 +958,12 @@ def _repartitioned(*streams: Stream) -> list[Stream]:
     ]
 
 
-def _joined(kind: str, made: Any, left: Stream, right: Stream, name: str | None) -> Stream:
+def _joined(kind: str, step_spec: Any, left: Stream, right: Stream, name: str | None) -> Stream:
     """Add a step that joins two streams. The same tasks have to read both, and a task reads one
     partition, so two topics have to become one."""
     if len(left.sources | right.sources) != 1 or left.is_rekeyed or right.is_rekeyed:
         left, right = _repartitioned(left, right)
-    return _at(left, left.processor.builder.add(kind, made, (left.port, right.port), name))
+    return _at(left, left.processor.builder.add(kind, step_spec, (left.port, right.port), name))
 
 
 def _has_windows(nodes: Sequence[Node], port: Port) -> bool:

@@ -400,8 +400,8 @@ def test_pieces_keep_to_the_rate(monkeypatch):
 
     async def work():
         worker = probe.ProbeThread("test", lambda _: None)
-        pieces = ([0] * 100 for _ in range(3))
-        assert len([piece async for piece in worker.paced(pieces, 1)]) == 3
+        chunks = ([0] * 100 for _ in range(3))
+        assert len([chunk async for chunk in worker.paced(chunks, 1)]) == 3
         await worker.aclose()
 
     monkeypatch.setattr(probe.asyncio, "sleep", pause)

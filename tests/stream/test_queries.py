@@ -10,7 +10,7 @@ import pytest
 from aegis_cluster.client.connection.delays import Delays
 from aegis_cluster.errors import Misuse, RequestTimeout
 from aegis_cluster.stream.stores import state_queries
-from aegis_cluster.stream.stores.state_queries import Answer, Desk, StateQuery
+from aegis_cluster.stream.stores.state_queries import Answer, QueryRouter, StateQuery
 from aegis_cluster.wire.values import pack, unpack
 from tests.places import run_simulated
 
@@ -29,7 +29,7 @@ class Asked:
         engine: Any = SimpleNamespace(
             publish=self._publish, cluster=SimpleNamespace(delays=Delays())
         )
-        self.desk = Desk(engine, "questions", "me", self._answer)
+        self.router = QueryRouter(engine, "questions", "me", self._answer)
 
     def _answer(self, _: StateQuery) -> Answer:
         found = self._answers.pop(0) if len(self._answers) > 1 else self._answers[0]
@@ -41,14 +41,14 @@ class Asked:
     async def _publish(self, _: str, message: Any) -> None:
         _, number, _, _ = unpack(message.payload)
         if self._other.tasks:
-            piece = state_queries._AnswerChunk("other", 0, 1, pack(list(self._other)))
-            self.desk._open[number].put_nowait(piece)
+            chunk = state_queries._AnswerChunk("other", 0, 1, pack(list(self._other)))
+            self.router._open[number].put_nowait(chunk)
 
     def ask(self, *tasks: str, timeout_s: float = 20.0, listens: bool = True) -> list[Any]:
         async def work() -> list[Any]:
             if listens:
-                self.desk.listens.set()
-            return await self.desk.ask(QUERY, tasks, timeout_s)
+                self.router.listens.set()
+            return await self.router.ask(QUERY, tasks, timeout_s)
 
         return run_simulated(work())
 

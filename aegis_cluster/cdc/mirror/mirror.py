@@ -42,7 +42,7 @@ from aegis_cluster.client.read.continuity import Continuity, check, has_lost_rec
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.databases import positions
 from aegis_cluster.databases.address import ALLOWED, SEARCH_PATH, Address
-from aegis_cluster.databases.errors import Trouble, classify
+from aegis_cluster.databases.errors import ErrorCategory, classify
 from aegis_cluster.databases.names import name_of, short
 from aegis_cluster.errors import (
     AegisError,
@@ -406,13 +406,13 @@ class Mirror(FeedFollower):
             raise refusal
         why = str(refusal)
         row = getattr(change, "new_row", {})
-        if isinstance(self._target, PostgresTarget) and classify(refusal) is Trouble.ROW:
+        if isinstance(self._target, PostgresTarget) and classify(refusal) is ErrorCategory.ROW:
             known = {name: value for name, value in row.items() if value is not UNCHANGED}
             column = await self._do(partial(self._target.unfit_column, change.source.table, known))
             if column:
                 why += f" See the column {column}."
         bad = bad_record(record, change, why)
-        is_passed = self._on_error != "stop" and classify(refusal) is Trouble.ROW
+        is_passed = self._on_error != "stop" and classify(refusal) is ErrorCategory.ROW
         if not (is_passed or self._skips.has(bad)):
             raise SourceError(f"{bad} {how_to_skip(bad)}", skip=bad.id) from refusal
         if self._on_error == "dead_letter":

@@ -181,7 +181,9 @@ class SQLiteTarget(Addressed, Target):
         old = self.key_of(table) or []
         self.prepare(table, [*dict.fromkeys((*columns, *key))], old)
         create, *others = self._statements_of(table)
-        before, after = (f"PRIMARY KEY ({', '.join(map(quoted, it))})" for it in (old, key))
+        before, after = (
+            f"PRIMARY KEY ({', '.join(map(quoted, key_columns))})" for key_columns in (old, key)
+        )
         self._known.pop(table, None)
         for sql in (f"DROP TABLE {quoted(table)}", create.replace(before, after), *others):
             self._connection.execute(sql)

@@ -84,7 +84,7 @@ class MySQLProbe(Probe):
                 return False
         described = self._schema.captured.get(table.source.full_name)
         if described is None:
-            return True  # `pieces` reports it
+            return True  # `chunks` reports it
         try:
             with self._reader.snapshot(described) as position:
                 return position >= LogPosition(*at)
@@ -93,7 +93,7 @@ class MySQLProbe(Probe):
                 raise
             return False
 
-    def pieces(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:
+    def chunks(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:
         """See `Probe`."""
         described = self._schema.captured.get(table.source.full_name)
         after = None
@@ -102,9 +102,9 @@ class MySQLProbe(Probe):
         while described is not None:
             try:
                 if not table.key:
-                    for piece in _cut(table, self._reader.rows(described), rows_max):
+                    for chunk in _cut(table, self._reader.rows(described), rows_max):
                         is_begun = True
-                        yield piece
+                        yield chunk
                     return
                 rows = list(self._reader.rows(described, after=after, limit=limit))
             except OtherType:
@@ -118,29 +118,29 @@ class MySQLProbe(Probe):
                 continue
             if not rows:
                 return
-            pieces = list(_cut(table, iter(rows), rows_max))
-            yield from pieces
+            chunks = list(_cut(table, iter(rows), rows_max))
+            yield from chunks
             after = rows[-1][1]
             limit = min(4 * limit, rows_max)
-            if len(pieces) > 1:  # the rows are large
-                limit = len(pieces[0])
+            if len(chunks) > 1:  # the rows are large
+                limit = len(chunks[0])
         raise Unreadable(ALTERED)
 
 
 def _cut(
     table: LiveTable, rows: Iterator[tuple[dict[str, Any], Any]], rows_max: int
 ) -> Iterator[list[RowChange]]:
-    """Yield rows as changes, in pieces of a limited size."""
-    piece: list[RowChange] = []
+    """Yield rows as changes, in chunks of a limited size."""
+    chunk: list[RowChange] = []
     size = 0
     now_ms = time.time_ns() // 1_000_000
     for row, _ in rows:
         key = {name: row[name] for name in table.key}
-        piece.append(RowChange(table.source, SNAPSHOT_OP, (0, 0), now_ms, key, None, row))
+        chunk.append(RowChange(table.source, SNAPSHOT_OP, (0, 0), now_ms, key, None, row))
         size += sum(len(value) for value in row.values() if isinstance(value, (str, bytes)))
-        if len(piece) >= rows_max or size > CHUNK_BYTES:
-            yield piece
-            piece = []
+        if len(chunk) >= rows_max or size > CHUNK_BYTES:
+            yield chunk
+            chunk = []
             size = 0
-    if piece:
-        yield piece
+    if chunk:
+        yield chunk

@@ -60,7 +60,7 @@ from aegis_cluster.cdc.source import (
     CHUNK_BYTES,
     NEW_FEED,
     READ_AGAIN,
-    Room,
+    BatchBoundary,
     not_captured,
     replace_warnings,
 )
@@ -598,7 +598,7 @@ class MySQLReader:
         """Return that of a position at a place in the log. Any thread may call it."""
         return self._output.progress.first(place)
 
-    def room_after(self, end: LogEnd, count: int) -> Room | None:
+    def room_after(self, end: LogEnd, count: int) -> BatchBoundary | None:
         """See `Database.room_after`."""
         stream = self._stream
         output = self._output
@@ -611,7 +611,7 @@ class MySQLReader:
         if count:
             self._snapshots.forget_rows()
             position = output.reserve(count)
-        return Room(
+        return BatchBoundary(
             position, json.dumps([stream.at, str(stream.gtids)]), {**self._snapshots.passes}
         )
 

@@ -299,14 +299,14 @@ class Schema:
             self._read_again(name, new, changed)
         else:
             return
-        log.warning("The table %s is read again: it differs from what the log has told.", name)
+        log.warning("The table %s is read again: it differs from what the log has shown.", name)
 
     def _compare_with_notes(self) -> None:
         self.needs.rebuilt += self.scope.wanted({*self._notes.skipped} ^ {*self._skipped()})
         self.needs.rebuilt += sorted(self._fed - self.captured.keys())  # dropped without the log
         if self._notes.catalogue:
             log.warning(
-                "All tables are read again: the catalogue differs from what the log has told."
+                "All tables are read again: the catalogue differs from what the log has shown."
             )
             self.needs.read += self.captured
 

@@ -89,7 +89,7 @@ def unstreamed(data: bytes) -> tuple[int, bytes]:
     """Split a message of a streamed block into its transaction or subtransaction, and the message
     as it is outside of a block. Raises `PeerViolation`."""
     if len(data) < 5:
-        raise PeerViolation("PostgreSQL sent a piece of a transaction that does not say of which.")
+        raise PeerViolation("PostgreSQL sent a block of a transaction that does not say of which.")
     return int(_INT(data, 1)[0]), data[:1] + data[5:]
 
 

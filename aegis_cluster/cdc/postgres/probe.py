@@ -62,7 +62,7 @@ class PostgresProbe(Probe):
         """See `Probe`."""
         return not unseen(self._ask, map(int, given.split()))
 
-    def pieces(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:
+    def chunks(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:
         """See `Probe`."""
         reader = TableReader(self._reading, self._ask, self._catalogue, rows_max)
         target = reader.target(self._oids.get(table.name, 0), table.name, None)

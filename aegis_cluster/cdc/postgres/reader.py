@@ -46,7 +46,7 @@ from aegis_cluster.cdc.source import (
     CHUNK_ROWS_MAX,
     NEW_FEED,
     READ_AGAIN,
-    Room,
+    BatchBoundary,
     SourceBatch,
 )
 from aegis_cluster.errors import SourceError, SourceUnavailable
@@ -472,7 +472,7 @@ class PostgresReader:
         self._watch.look_at = 0.0  # the stream does not show all that was altered
         return lsn_of(lsn)
 
-    def room_after(self, end: int, count: int) -> Room | None:
+    def room_after(self, end: int, count: int) -> BatchBoundary | None:
         """See `Database.room_after`."""
         stream = self._stream
         output = self._output
@@ -480,7 +480,9 @@ class PostgresReader:
         if not is_past or output.batches or self.is_busy or not self._watch.look_at:
             return None
         positions = [output.next() for _ in range(count)]
-        return Room(positions[0] if positions else output.position, unseen(self._ask, stream.given))
+        return BatchBoundary(
+            positions[0] if positions else output.position, unseen(self._ask, stream.given)
+        )
 
     def is_left(self) -> bool:
         """See `LogReader.is_left`. A server that is shutting down closes its connections."""

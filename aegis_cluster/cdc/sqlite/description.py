@@ -75,7 +75,11 @@ def _references(
     rows = connection.execute(select, [table.name]).fetchall()
     for (_, name), parts in groupby(rows, lambda row: row[:2]):
         if other := by_name.get(without_case(name)):
-            _, _, own, targets = zip(*parts, strict=True)
+            _, _, key_columns, targets = zip(*parts, strict=True)
             spelled = {without_case(column): column for column in other.columns}
-            named = tuple(spelled.get(without_case(it), it) for it in targets if it is not None)
-            yield Reference(own, other.name, named or other.key)
+            named = tuple(
+                spelled.get(without_case(target), target)
+                for target in targets
+                if target is not None
+            )
+            yield Reference(key_columns, other.name, named or other.key)

@@ -60,7 +60,7 @@ class SQLiteProbe(Probe):
         """See `Probe`. A change and its entry in the log become visible together."""
         return True
 
-    def pieces(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:
+    def chunks(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:
         """See `Probe`."""
         try:
             described = describe(self._connection, table.source.table)

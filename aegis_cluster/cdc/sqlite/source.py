@@ -31,8 +31,8 @@ from aegis_cluster.cdc.envelope import RowChange, changes_of_row
 from aegis_cluster.cdc.names import Tables, hint, without_case
 from aegis_cluster.cdc.source import (
     CHUNK_BYTES,
+    BatchBoundary,
     Installation,
-    Room,
     SourceBatch,
     not_captured,
 )
@@ -408,12 +408,12 @@ class _Database:
         self._data_version = -1
         return int(self._file.one(f"SELECT max(id) FROM {LOG} WHERE op <> '{CANDIDATE}'") or 0)
 
-    def room_after(self, end: int, count: int) -> Room | None:
+    def room_after(self, end: int, count: int) -> BatchBoundary | None:
         """See `Database.room_after`."""
         if self._file.seen < end or self._snapshots.pending or self.consistency() is None:
             return None
         positions = [self._file.next_position() for _ in range(count)]
-        return Room(positions[0] if positions else self._file.floor)
+        return BatchBoundary(positions[0] if positions else self._file.floor)
 
     def consistency(self) -> Consistency | None:
         """See `Database.consistency`."""

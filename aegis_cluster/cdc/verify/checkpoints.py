@@ -20,7 +20,7 @@ import msgspec
 
 from aegis_cluster.cdc.consistency import Consistency
 from aegis_cluster.cdc.envelope import EncodedChange
-from aegis_cluster.cdc.source import Room, SourceBatch
+from aegis_cluster.cdc.source import BatchBoundary, SourceBatch
 from aegis_cluster.errors import SourceUnavailable
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class VerifyCheckpoint(NamedTuple):
     """A point in a feed.
 
     offsets: the end of each partition.
-    given, passes: see `Room`.
+    given, passes: see `BatchBoundary`.
     copies: the full names of the tables that the connector leaves out as copies of masked ones.
     warnings: those of the source, such as about tables that it cannot capture.
     """
@@ -67,7 +67,7 @@ class _Request:
     watch: Watch | None
     end: Any = None
     """Where the log ended after the request was made; None: that is not known yet."""
-    room: Room | None = None
+    boundary: BatchBoundary | None = None
     catalog: Catalog | None = None
     """The one that the source had read before `end`."""
 
@@ -134,25 +134,31 @@ class Checkpoints:
 
     async def _read(self) -> SourceBatch:
         self.is_sending = True
-        for request in [it for it in (self._own, *self._requests) if it and it.room is None]:
-            request.room = await self._room_for(request)
-            if request.room is not None:
+        for request in [
+            candidate
+            for candidate in (self._own, *self._requests)
+            if candidate and candidate.boundary is None
+        ]:
+            request.boundary = await self._boundary_for(request)
+            if request.boundary is not None:
                 return SourceBatch(more=self._more, checkpoint=request)
         batch: SourceBatch = await self._source.read()
         self._more = batch.more
         return batch
 
-    async def _room_for(self, request: _Request) -> Room | None:
+    async def _boundary_for(self, request: _Request) -> BatchBoundary | None:
         if not hasattr(self._source, "log_end"):  # a source of the application's own
             has_read = request.end
             request.end = True
             is_idle = has_read and not self._more and not self._source.progress()
-            return Room((0, 0)) if is_idle else None
+            return BatchBoundary((0, 0)) if is_idle else None
         if request.end is None or request.catalog is not self.catalog:
             request.catalog = self.catalog
             request.end = await self._source.log_end()
-        room: Room | None = await self._source.room_after(request.end, len(request.rows))
-        return room
+        boundary: BatchBoundary | None = await self._source.room_after(
+            request.end, len(request.rows)
+        )
+        return boundary
 
     def passing(self, batch: SourceBatch) -> SourceBatch:
         """Note a batch that is about to be sent, with its masks applied. Returns the batch to
@@ -168,7 +174,7 @@ class Checkpoints:
         request = batch.checkpoint
         if request is None or request.watch is None:
             return batch
-        first, second = request.room.position
+        first, second = request.boundary.position
         rows = [row for row in request.rows if row.record_key in request.watch.unchanged]
         changes = [self._at(row, (first, second + number)) for number, row in enumerate(rows)]
         if changes:
@@ -189,12 +195,12 @@ class Checkpoints:
             self._own = None
         elif request is not None:
             offsets = await feed_ends(self._engine, self._feed)
-            room: Room = request.room
+            boundary: BatchBoundary = request.boundary
             copies = [source.full_name for source in self.tracker.settings.copies.originals]
             warnings = [*getattr(self._source, "warnings", {}).copy().values()][:WARNINGS_MAX]
             if not request.answer.done():
                 request.answer.set_result(
-                    VerifyCheckpoint(offsets, room.given, room.passes, copies, warnings)
+                    VerifyCheckpoint(offsets, boundary.given, boundary.passes, copies, warnings)
                 )
 
     def interrupt(self) -> None:

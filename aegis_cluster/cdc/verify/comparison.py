@@ -17,7 +17,7 @@ from aegis_cluster.cdc.verify import spill
 from aegis_cluster.cdc.verify.checkpoints import VerifyCheckpoint, feed_ends
 from aegis_cluster.cdc.verify.feed_rows import FeedRows
 from aegis_cluster.cdc.verify.mirror_rows import MirrorRows
-from aegis_cluster.cdc.verify.probe import ALTERED, LiveTables, ProbeThread, Unreadable, piece_rows
+from aegis_cluster.cdc.verify.probe import ALTERED, LiveTables, ProbeThread, Unreadable, chunk_rows
 from aegis_cluster.cdc.verify.report import (
     TableComparison,
     VerifyProgress,
@@ -203,9 +203,9 @@ class Comparison:
         try:
             for copy in copies:
                 await run(copy.begin, table)
-            async for piece in self.live.pieces(table.live):
-                await run(self._add, table, piece, copies)
-                done += len(piece)
+            async for chunk in self.live.chunks(table.live):
+                await run(self._add, table, chunk, copies)
+                done += len(chunk)
                 await self.report(VerifyProgress(f"reading {name}", done, table.live.estimate))
         except Unreadable as error:
             return [replace(result, reason=str(error)) for result in results]
@@ -216,10 +216,10 @@ class Comparison:
         return [replace(result, rows=done) for result in results]
 
     def _add(
-        self, table: Compared, piece: Sequence[Change], copies: Sequence[FeedRows | MirrorRows]
+        self, table: Compared, chunk: Sequence[Change], copies: Sequence[FeedRows | MirrorRows]
     ) -> None:
         records: list[Record] = []
-        for change in self._tracker.tracked(SourceBatch(piece)).changes:
+        for change in self._tracker.tracked(SourceBatch(chunk)).changes:
             if change.failure is not None:
                 raise Unreadable(f"A row cannot be read: {change.failure}")
             key = change.record_key
@@ -232,8 +232,8 @@ class Comparison:
         rate = self.config.rows_per_second
         done = 0
         step = f"reading {table.live.source.full_name} in {mirror.name}"
-        async for piece in self.worker.paced(mirror.read(table, piece_rows(rate)), rate):
-            done += len(piece)
+        async for chunk in self.worker.paced(mirror.read(table, chunk_rows(rate)), rate):
+            done += len(chunk)
             await self.report(VerifyProgress(step, done, total))
 
     async def _await_mirror(

@@ -65,12 +65,12 @@ class _FeedHold:
     reached: asyncio.Event = field(default_factory=asyncio.Event)
 
 
-class _Transaction(msgspec.Struct):
+class _TransactionTag(msgspec.Struct):
     id: str | None = msgspec.field(name="txId", default=None)
 
 
 class _OfTransaction(msgspec.Struct):
-    source: _Transaction
+    source: _TransactionTag
 
 
 class Holds:

@@ -102,16 +102,16 @@ class MirrorRows:
         self._count(table, rows, 1, [key for _, key, _ in records])
 
     def read(self, table: Compared, rows_max: int) -> Generator[Sequence[Any] | None]:
-        """Add the mirror's rows, and yield them piece by piece."""
+        """Add the mirror's rows, and yield them in chunks."""
         present = self._present[table.number]
         with self.target.reading():
             if other_owner(self.target, self._feed, table.live.source) is not None:
                 return  # the mirror has no row of this table
             if present:
-                for piece in self.target.pieces(table.live.name[1], present, rows_max):
-                    rows = [dict(zip(present, values, strict=True)) for values in piece or ()]
+                for chunk in self.target.pieces(table.live.name[1], present, rows_max):
+                    rows = [dict(zip(present, values, strict=True)) for values in chunk or ()]
                     self._count(table, rows, -1, [None] * len(rows))
-                    yield piece
+                    yield chunk
 
     def end(self, table: Compared) -> None:
         """Find the rows that differ, once all were added."""

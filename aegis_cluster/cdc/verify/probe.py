@@ -63,7 +63,7 @@ class Probe(Protocol):
         insist: take a short lock if nothing else shows that.
         """
 
-    def pieces(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:
+    def chunks(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:
         """Yield all rows as a snapshot has them, without positions; None while the table is locked.
         A table without a key is read as of one moment. Raises `Unreadable`."""
 
@@ -91,23 +91,23 @@ class ProbeThread:
             raise explained from error
 
     async def paced(
-        self, pieces: Generator[Sequence[T] | None], rows_per_second: int
+        self, chunks: Generator[Sequence[T] | None], rows_per_second: int
     ) -> AsyncIterator[Sequence[T]]:
-        """Yield the pieces that the thread reads, with pauses that keep to a rate. Raises
+        """Yield the chunks that the thread reads, with pauses that keep to a rate. Raises
         `Unreadable` if it gets only None for too long."""
-        await self.run(self.opened.callback, pieces.close)
+        await self.run(self.opened.callback, chunks.close)
         pauses = Pauses(_AGAIN)
         read_at = system.monotonic()
-        while (piece := await self.run(next, pieces, _END)) is not _END:
-            if piece is None:
+        while (chunk := await self.run(next, chunks, _END)) is not _END:
+            if chunk is None:
                 if system.monotonic() > read_at + BLOCKED_S:
-                    await self.run(pieces.close)
+                    await self.run(chunks.close)
                     raise Unreadable(f"It was locked for {BLOCKED_S:g} s.")
                 await pauses.wait()
                 continue
-            yield piece
+            yield chunk
             await asyncio.sleep(
-                max(0.0, read_at + len(piece) / rows_per_second - system.monotonic())
+                max(0.0, read_at + len(chunk) / rows_per_second - system.monotonic())
             )
             pauses.reset()
             read_at = system.monotonic()
@@ -123,8 +123,8 @@ class ProbeThread:
 _END: Final[Any] = object()
 
 
-def piece_rows(rows_per_second: int) -> int:
-    """Return the size of a piece, so that a low rate is kept within each second, too."""
+def chunk_rows(rows_per_second: int) -> int:
+    """Return the size of a chunk, so that a low rate is kept within each second, too."""
     return max(1, min(CHUNK_ROWS_MAX, rows_per_second // 5))
 
 
@@ -176,6 +176,6 @@ class LiveTables:
             await pauses.wait()
         return True
 
-    def pieces(self, table: LiveTable) -> AsyncIterator[Sequence[Change]]:
-        """See `Probe.pieces`."""
-        return self._worker.paced(self._probe.pieces(table, piece_rows(self._rate)), self._rate)
+    def chunks(self, table: LiveTable) -> AsyncIterator[Sequence[Change]]:
+        """See `Probe.chunks`."""
+        return self._worker.paced(self._probe.chunks(table, chunk_rows(self._rate)), self._rate)

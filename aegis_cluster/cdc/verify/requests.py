@@ -231,7 +231,7 @@ class Responder:
             await self._tasks.close()
 
     async def _listen(self) -> None:
-        """Returns when the feed has another topic."""
+        """Answer requests, until the feed has another topic."""
         engine = self._engine
         feed = self._source.name
         topic = self._topic = await make_topic(engine, feed)

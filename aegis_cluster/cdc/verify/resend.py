@@ -1,6 +1,6 @@
 """Sends some rows of a table again, in the process of the connector that runs.
 
-It is told only keys. It reads the rows itself and applies the connector's masks, so whoever asks
+It gets only keys. It reads the rows itself and applies the connector's masks, so whoever asks
 cannot put anything into the feed that the table does not have. It looks for the keys in the whole
 table, since a masked key cannot be looked up.
 """
@@ -64,8 +64,8 @@ async def resend(
             rows: list[Change] = []
             size = 0
             try:
-                async for piece in live.pieces(table):
-                    for row in checkpoints.tracker.tracked(SourceBatch(piece)).changes:
+                async for chunk in live.chunks(table):
+                    for row in checkpoints.tracker.tracked(SourceBatch(chunk)).changes:
                         if row.failure is not None:  # its key may be unknown, and look absent
                             raise Unreadable(row.failure)
                         if absent.pop(row.record_key, False) is not False:

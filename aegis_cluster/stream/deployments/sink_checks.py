@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class SinkReport:
-    """What the databases of the table sinks have shown.
+    """The results of checking the databases of the table sinks.
 
     blank: for each sink whose database lacks its rows, a sentence that says so.
     lost: those of them whose table was dropped.

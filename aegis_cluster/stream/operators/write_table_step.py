@@ -38,7 +38,7 @@ class NeedsAllTasks(Exception):
 
 
 class StoredResult(Protocol):
-    """What a sink uses of the view whose rows it writes.
+    """The part of a view that a sink uses to write the view's rows.
 
     rejections: by the name of a sink, why its table shows an earlier result.
     untried: those of these sinks that have got changes since.
@@ -71,7 +71,7 @@ class WriteTableStep(Step):
         self._size = 0
         self.is_windowed: bool = node.spec.with_record
         self.shape = Shapes(context.topology, {}, {}).of_input(node)
-        """What is known of its rows."""
+        """The known columns and keys of the step's rows."""
         self.may_empty = True
         """Whether the next transaction may replace all rows of its table."""
         self.view: StoredResult | None = None
@@ -181,7 +181,7 @@ class WriteTableStep(Step):
         for number in reversed(numbers):
             changes = unpack(state.get(self._prefix + number) or b"")
             keys = [key_bytes(unpack(change)[0]) for change in changes]
-            kept = [it for key, it in zip(keys, changes, strict=True) if key not in later]
+            kept = [change for key, change in zip(keys, changes, strict=True) if key not in later]
             later.update(keys)
             if len(kept) < len(changes) and number >= time_bytes(self.written):
                 has_dropped = True

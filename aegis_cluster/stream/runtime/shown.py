@@ -90,9 +90,12 @@ class ShownOffsets:
     def __init__(self, tasks: ActiveTasks) -> None:
         self._tasks = tasks
         self._topology = topology = tasks.layout.topology
-        self._routes = {key_of_view(it.name): _topics_of(topology, it) for it in topology.views}
+        self._routes = {
+            key_of_view(node.name): _topics_of(topology, node) for node in topology.views
+        }
         self._queries = {
-            key_of_query(it.name): it.spec.text or it.spec.queries[-1][1] for it in topology.views
+            key_of_query(node.name): node.spec.text or node.spec.queries[-1][1]
+            for node in topology.views
         }
         self._known: dict[str, Any] = {}
         self._unsent: dict[str, Any] = {}
@@ -137,8 +140,11 @@ class ShownOffsets:
         """Let each view that has failed, or waits for its source, stay where it has come to."""
         if views := [view for view in task.views if view.error or view.is_computed]:
             last = self._last.get(task) or await self._published(task, shown.log)
-            held = {it.node.name: self._held(it, last.of_view(it.node.name), shown) for it in views}
-            first = min(held.values(), key=lambda it: (it.generation, it.offset))
+            held = {
+                step.node.name: self._held(step, last.of_view(step.node.name), shown)
+                for step in views
+            }
+            first = min(held.values(), key=lambda place: (place.generation, place.offset))
             shown = Shown(shown.log, first.offset, first.commit, first.generation, held, shown)
         self._last[task] = shown
         return shown
@@ -183,11 +189,11 @@ class ShownOffsets:
         messages = [Message(key, msgspec.json.encode(value)) for key, value in sent.items()]
         if messages:
             await self._tasks.engine.publish_many(self._topology.shown_topic, messages)
-        self._unsent = {key: it for key, it in self._unsent.items() if sent.get(key) != it}
+        self._unsent = {key: value for key, value in self._unsent.items() if sent.get(key) != value}
         if not self._unsent:
             self._has_news.clear()
 
 
 def _topics_of(topology: Topology, view: Node) -> list[str]:
-    (own,) = (topic for topic in topology.task_topics if view in topology.steps(topic))
-    return [*topology.upstream(own), own]
+    (task_topic,) = (topic for topic in topology.task_topics if view in topology.steps(topic))
+    return [*topology.upstream(task_topic), task_topic]

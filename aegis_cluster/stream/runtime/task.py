@@ -146,7 +146,7 @@ class Task:
         self.shown: tuple[int, list[Any] | None] | None = None
         """The offset up to which its steps have sent all results, and the source's commit there."""
         self.task_views: TaskViews | None = None
-        """Its views and their inputs, if it has any."""
+        """The task's views and their inputs, if it has any."""
         self.is_behind_repartition = topic in topology.repartitions
         self._reads_changes = topology.is_read_as_changes(topic)
         self.state = state = TaskState(store)
@@ -158,7 +158,7 @@ class Task:
         self._wanted = 0
         self._generation = deployment.generation if deployment else 0
         self._readers: dict[int, SpecialTopic | None] = {}
-        """Those of the sources, once they follow a catalog."""
+        """The readers of the sources, once they follow a catalog."""
         if deployment is not None:
             migrate(state, topology, topic, deployment)
         self.context = Context(topology, self.source, state, self.time, on_error)
@@ -180,7 +180,7 @@ class Task:
 
     @property
     def steps(self) -> Iterable[Step]:
-        """Its steps, in the order of the topology."""
+        """The task's steps, in the order of the topology."""
         return self._steps.values()
 
     @property
@@ -279,13 +279,15 @@ class Task:
         for root in self.roots:
             assert isinstance(root, SourceStep)
             if root.reader is not None and root.reader.is_feed:
-                own = parts.get(root.node.number, ())
-                root.reader = by_catalog(root.node.spec.reader, catalog, own, has_types=has_types)
+                root_parts = parts.get(root.node.number, ())
+                root.reader = by_catalog(
+                    root.node.spec.reader, catalog, root_parts, has_types=has_types
+                )
         self._readers = {root.node.number: getattr(root, "reader", None) for root in self.roots}
         is_early = any(step.is_early for step in self.captured)
         is_early |= bool(self.views)
         is_early |= any(output.keys.is_moving for output in self.outputs)
-        read = [name for it in self._readers.values() if it for name in it.parts]
+        read = [name for reader in self._readers.values() if reader for name in reader.parts]
         self.context.consistency.expect(since if is_early else 0, self.position, read)
 
     async def settle(self) -> None:
@@ -398,8 +400,14 @@ class Task:
 
         step: None: all.
         """
-        queried = (it for it in self._steps.values() if isinstance(it, QueriedStep))
-        return all(it.has_old_result for it in queried if step in (None, it.node.name))
+        queried = (
+            candidate for candidate in self._steps.values() if isinstance(candidate, QueriedStep)
+        )
+        return all(
+            queried_step.has_old_result
+            for queried_step in queried
+            if step in (None, queried_step.node.name)
+        )
 
     # ---- event time
 

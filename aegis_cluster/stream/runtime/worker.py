@@ -41,7 +41,7 @@ from aegis_cluster.stream.runtime.source_ends import JoinOrder
 from aegis_cluster.stream.sinks.table_sinks import Databases, TableSinks
 from aegis_cluster.stream.stores.state import NO_TIME
 from aegis_cluster.stream.stores.state_files import StateFiles
-from aegis_cluster.stream.stores.state_queries import Answer, Desk
+from aegis_cluster.stream.stores.state_queries import Answer, QueryRouter
 from aegis_cluster.wire.values import ZONES
 
 if TYPE_CHECKING:
@@ -105,7 +105,9 @@ class StreamWorker(Work):
         self._feeds = FeedEnds(tasks, board.finished)
         self._rebuilds = Rebuilds(tasks)
         self._key_moves = KeyMoves(tasks)
-        self._desk = Desk(engine, layout.topology.questions_topic, folder.identity, self._answer)
+        self._query_router = QueryRouter(
+            engine, layout.topology.questions_topic, folder.identity, self._answer
+        )
         self._table_sinks = TableSinks(tasks, self._committer.notices)
         self._shown = ShownOffsets(tasks)
         self._end: EndOfInput | None = None
@@ -215,7 +217,7 @@ class StreamWorker(Work):
             self._tasks.engine.request_timeout if timeout is None else arguments.seconds(timeout)
         )
         try:
-            return await self._desk.ask(query, tasks, limit)
+            return await self._query_router.ask(query, tasks, limit)
         except Exception as error:
             self._member.failure.raised(error)
             raise
@@ -325,7 +327,7 @@ class StreamWorker(Work):
         """Yield the coroutines that run in parallel to the processing."""
         yield self._time.share()
         if self._tasks.layout.stateful_tasks:
-            yield self._desk.serve()
+            yield self._query_router.serve()
         if self._tasks.layout.topology.views:
             yield self._shown.publish()
             if any(view.spec.origin for view in self._tasks.layout.topology.views):

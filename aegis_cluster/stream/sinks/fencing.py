@@ -44,7 +44,7 @@ _SAMPLES: Final = 8
 
 
 class Member(Protocol):
-    """What sinks use of their worker's `Membership`."""
+    """The part of a worker's `Membership` that its sinks use."""
 
     is_stopping: bool
 
@@ -236,7 +236,7 @@ class DatabaseSinks:
                 text = f"{self.application_id} cannot use the database of a sink"
                 raise ProcessingFailed(f"{text}: {described(error)}.") from error
         if losses:
-            rows, sql = ([it.details[name] for it in losses] for name in ("rows", "sql"))
+            rows, sql = ([loss.details[name] for loss in losses] for name in ("rows", "sql"))
             raise self.lost(sum(rows), "; ".join(sql)) from losses[0].__cause__
 
     def lost(self, rows: int, sql: str) -> ProcessingFailed:
@@ -275,7 +275,11 @@ class DatabaseSinks:
         self.outage = None
         for writer in writers:
             writer.unchecked.discard(name)
-        return [it for key, it in by_key.items() if rows.get(key, ("", 0))[1] < it.count(name)]
+        return [
+            writer
+            for key, writer in by_key.items()
+            if rows.get(key, ("", 0))[1] < writer.count(name)
+        ]
 
 
 class FencedWriter:

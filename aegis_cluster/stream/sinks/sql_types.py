@@ -17,7 +17,7 @@ from aegis_cluster.cdc.mirror.target import PLACEHOLDER
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.values import JsonText
 from aegis_cluster.databases.catalog import RELATIONS, Catalog, Lost
-from aegis_cluster.databases.errors import Trouble, classify, described, is_drivers
+from aegis_cluster.databases.errors import ErrorCategory, classify, described, is_drivers
 from aegis_cluster.errors import SourceError
 from aegis_cluster.stream.sinks.table_sink import as_json
 from aegis_cluster.stream.tables.column_types import AS_TEXT, Field, widest
@@ -95,7 +95,7 @@ def converter(
     """
     names = [*dict.fromkeys(name for row in (*rows, more, sink.columns) for name in row)]
     types = {}
-    documents = {name for name, it in expected.items() if widest(it) == "jsonb"}
+    documents = {name for name, field in expected.items() if widest(field) == "jsonb"}
     if isinstance(target, PostgresTarget):
         _Table(target, sink, rows).fit(names, key, expected)
         types = target.types_of(sink.table)
@@ -216,7 +216,7 @@ class _Table:
         try:
             return bool(self._target.ask(query, *values)[0][0])
         except Exception as error:
-            if classify(error) is not Trouble.ROW:
+            if classify(error) is not ErrorCategory.ROW:
                 raise
             self._run("ROLLBACK TO aegis_type")
             return False
@@ -235,7 +235,7 @@ class _Table:
             self._alter(f"ALTER {name} TYPE {new} USING {name}::text::{new}")
             catalog.restore(parts)
         except Exception as error:
-            is_refused = is_drivers(error) and classify(error) is not Trouble.OUTAGE
+            is_refused = is_drivers(error) and classify(error) is not ErrorCategory.OUTAGE
             if not (is_refused or isinstance(error, Lost)):
                 raise
             raise SourceError(
@@ -258,7 +258,9 @@ class _Table:
 
 
 def _guessable() -> set[str]:
-    zones = (f"{it} {how} time zone" for it in ("time", "timestamp") for how in ("with", "without"))
+    zones = (
+        f"{base} {how} time zone" for base in ("time", "timestamp") for how in ("with", "without")
+    )
     return {*_TYPES.values(), *zones}
 
 
@@ -270,7 +272,10 @@ def _kinds(values: list[Any], field: Field | None) -> set[str]:
     present = [value for value in values if value is not None]
     if field is None or declared in ("", "jsonb[]"):
         return set(map(_type_of, present))
-    kinds = {declared if _fits(it, declared, field.is_certain) else _type_of(it) for it in present}
+    kinds = {
+        declared if _fits(value, declared, field.is_certain) else _type_of(value)
+        for value in present
+    }
     is_time = kinds == {"text"} and declared.startswith(("date", "time")) and field.is_certain
     return kinds | {declared} if is_time or not kinds else kinds
 

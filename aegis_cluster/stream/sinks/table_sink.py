@@ -87,7 +87,7 @@ class TableSink:
 
 
 def address_digest(sink: TableSink) -> str:
-    """Tells addresses apart. It is too short to tell anything about a password."""
+    """Distinguishes addresses. It is too short to reveal anything about a password."""
     return blake2b(repr(tuple(sink.address)).encode(), digest_size=2).hexdigest()
 
 
@@ -173,10 +173,10 @@ def key_columns(names: Sequence[str], key: Any, row: Mapping[str, Any] | None) -
         raise Misuse(f"The key {key!r:.80} does not fit the columns {list(names)}; correct key=.")
     columns = dict(zip(names, map(as_list, parts), strict=True))
     for name, part in columns.items():
-        own = as_list(plain_key(row.get(name, part))) if row else part
-        if own != part and str(own) != str(part):
+        row_part = as_list(plain_key(row.get(name, part))) if row else part
+        if row_part != part and str(row_part) != str(part):
             raise Misuse(
-                f"The row with the key {key!r:.80} has {name} = {own!r:.80}; correct key=, or"
+                f"The row with the key {key!r:.80} has {name} = {row_part!r:.80}; correct key=, or"
                 " rename the field."
             )
     return columns

@@ -162,7 +162,9 @@ class TableSinks:
                 self._count_at[step] = self._now() + max(1, rows / COUNTED_ROWS_PER_S)
         rejected = [step for step in steps if step.is_rejected]
         try:
-            has_lost = await self._write_accepted([it for it in steps if it not in rejected])
+            has_lost = await self._write_accepted(
+                [other for other in steps if other not in rejected]
+            )
             for step in rejected:
                 step.drop_replaced_changes()
                 has_lost |= await self._write_accepted([step])
@@ -180,7 +182,9 @@ class TableSinks:
                 has_lost = await self._write(steps)
                 break
             except ProcessingFailed as error:
-                failed = next((it for it in steps if it.node.name == error.details["step"]), None)
+                failed = next(
+                    (other for other in steps if other.node.name == error.details["step"]), None
+                )
                 if failed is None or failed.view is None or "skip" not in error.details:
                     raise
                 if not failed.drop_replaced_changes():
@@ -210,9 +214,9 @@ class TableSinks:
             return await self._databases.write(steps, self._tasks.member.confirm)
         except NeedsAllTasks as signal:
             (first,) = signal.args
-        own = [it for it in steps if it.node is first.node]
+        node_steps = [other for other in steps if other.node is first.node]
         absent = self._absent(first, steps)
-        if not (await self._tasks.have_rebuilt(absent) and await self._gather(own, absent)):
+        if not (await self._tasks.have_rebuilt(absent) and await self._gather(node_steps, absent)):
             self._gather_at[first.node.name] = self._now() + GATHER_EVERY_S
         return await self._write([step for step in steps if step.node is not first.node])
 
@@ -233,11 +237,11 @@ class TableSinks:
     def _absent(self, step: WriteTableStep, steps: list[WriteTableStep]) -> list[TopicPartition]:
         """Return the tasks of a sink that none of these steps belongs to."""
         topic = step.context.source.topic
-        here = [it for it in steps if it.node is step.node]
+        here = [other for other in steps if other.node is step.node]
         every = (TopicPartition(topic, n) for n in range(self._tasks.layout.partitions[topic]))
-        return sorted({*every} - {it.context.source for it in here})
+        return sorted({*every} - {other.context.source for other in here})
 
-    async def _gather(self, own: list[WriteTableStep], absent: list[TopicPartition]) -> bool:
+    async def _gather(self, node_steps: list[WriteTableStep], absent: list[TopicPartition]) -> bool:
         """Write the rows of all tasks of one sink; only its own if another worker has begun
         meanwhile. Returns whether these are written."""
 
@@ -250,11 +254,11 @@ class TableSinks:
             others = []
             for source in absent:
                 task = await copies.enter_async_context(self._tasks.copy_of(source))
-                others += [step for step in task.table_sinks if step.node is own[0].node]
-            for steps in ([*own, *others], own):
+                others += [step for step in task.table_sinks if step.node is node_steps[0].node]
+            for steps in ([*node_steps, *others], node_steps):
                 for step in steps:
-                    step.shape = own[0].shape
-                    step.may_empty = steps is not own
+                    step.shape = node_steps[0].shape
+                    step.may_empty = steps is not node_steps
                 with suppress(NeedsAllTasks):
                     await self._databases.write(steps, confirm)
                     return True

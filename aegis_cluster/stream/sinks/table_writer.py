@@ -21,7 +21,7 @@ from aegis_cluster.cdc.mirror.rows import RowWriter, is_conflict
 from aegis_cluster.cdc.mirror.sqlite import SQLiteTarget
 from aegis_cluster.cdc.mirror.target import OFFSETS, PLACEHOLDER
 from aegis_cluster.databases.address import SEARCH_PATH, Address
-from aegis_cluster.databases.errors import Trouble, classify, explained, sqlstate_of
+from aegis_cluster.databases.errors import ErrorCategory, classify, explained, sqlstate_of
 from aegis_cluster.errors import Misuse, ProcessingFailed, SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.sinks.table_sink import TableSink
 
 Confirm = Callable[[TopicPartition], Awaitable[None]]
-"""Raises `MemberFenced` unless this worker still has a partition."""
+"""A function that raises `MemberFenced` unless this worker still has a partition."""
 
 LOG = logging.getLogger(__name__)
 HISTORY: Final = -1
@@ -88,7 +88,7 @@ class TableWriter:
         self._is_open = False
         self._next = 0
         self._confirmed: dict[WriteTableStep, object] = {}
-        """What the database had for a step, before the group confirmed its task."""
+        """The state that the database had for a step, before the group confirmed its task."""
         self._again: dict[WriteTableStep, list[tuple[range, bytes]]] = {}
         """The pages that the database has lost."""
         self._changed: set[WriteTableStep] = set()
@@ -184,7 +184,7 @@ class TableWriter:
             except SourceError as error:
                 if not in_any_order and is_conflict(error):
                     in_any_order = True
-                elif classify(error) is Trouble.ROW and not self._one_by_one:
+                elif classify(error) is ErrorCategory.ROW and not self._one_by_one:
                     self._one_by_one = True
                     in_any_order = True  # or a passing conflict would count as a rejection
                 elif self._is_deferred(error) and not self._checks_at_once:
@@ -195,7 +195,7 @@ class TableWriter:
     def _is_deferred(self, error: SourceError) -> bool:
         """Whether a constraint has rejected the commit, instead of a row."""
         is_postgres = isinstance(self._target, PostgresTarget)
-        return is_postgres and self._at is None and classify(error) is Trouble.ROW
+        return is_postgres and self._at is None and classify(error) is ErrorCategory.ROW
 
     def _find_lost(self, step: WriteTableStep, history: int | None, number: int) -> None:
         is_same = history == self._histories.get(step.node.name, 0)
@@ -378,7 +378,7 @@ class TableWriter:
         if (
             is_described
             and names
-            and all(expected.get(it) and expected[it].connector for it in names)
+            and all(expected.get(column) and expected[column].connector for column in names)
         ):
             sql_types.fitted(self._target, sink, [], unique, expected, more=[*expected])
         elif sink.key and {*sink.key} <= sink.columns.keys():
@@ -390,8 +390,8 @@ class TableWriter:
         there = self._target.key_of(sink.table)
         if step.is_windowed:
             require_windows(self._target, sink.table, self._application)
-        own = _default_names(len(key)) if isinstance(key, tuple) else ["key"]
-        return sink.key or there or [*own, *more]
+        key_names = _default_names(len(key)) if isinstance(key, tuple) else ["key"]
+        return sink.key or there or [*key_names, *more]
 
     def _apply(self, step: WriteTableStep, number: int, data: bytes) -> None:
         if number < self._next:
@@ -400,19 +400,19 @@ class TableWriter:
         table = step.sink.table
         page = step.changes_in(data)
         names = self._key_names(step, page[0][0])
-        own = [name for name in names if not (step.is_windowed and name in WINDOW_COLUMNS)]
+        key_names = [name for name in names if not (step.is_windowed and name in WINDOW_COLUMNS)]
         rows = []
         for key, row in page:
-            known = {name: row[name] for name in own if row and row.get(name) is not None}
+            known = {name: row[name] for name in key_names if row and row.get(name) is not None}
             try:
-                columns = key_columns(own, key, known)
+                columns = key_columns(key_names, key, known)
             except Misuse:
                 if step.may_migrate and step not in self._rewrites:  # it is an earlier query's key
                     raise _Rewrite(step, True) from None
                 raise
             rows.append(columns | (row or {}) | columns)
         unique = self._unique_key(step, names)
-        convert = sql_types.converter(target, step.sink, rows, unique, step.expected(own))
+        convert = sql_types.converter(target, step.sink, rows, unique, step.expected(key_names))
         self._allow_long_keys(step, (key for key, row in page if row is not None))
 
         def write(row: dict[str, Any], *, is_delete: bool) -> None:
@@ -455,8 +455,8 @@ class TableWriter:
         self._write_alone(change, dict(row), partial(self._rows.upsert, table, row, key))
 
     def _write_alone(self, change: Change, row: dict[str, Any], write: Callable[[], None]) -> bool:
-        """Returns False if the change is rejected and skipped. Raises the error of one that may not
-        be skipped."""
+        """Write one change. Return False if the change is rejected and skipped. Raises the error of
+        one that may not be skipped."""
         self._at = change, row
         error = self._failure_of(write)
         if error is not None and change.step.view and change.row is None and _is_bad_value(error):
@@ -476,7 +476,7 @@ class TableWriter:
             write()
             self._target.execute("RELEASE aegis_change", ())  # which sends the row
         except Exception as error:
-            if classify(error) is not Trouble.ROW:
+            if classify(error) is not ErrorCategory.ROW:
                 self._at = None
                 raise
             self._target.execute("ROLLBACK TO aegis_change", ())

@@ -63,7 +63,7 @@ class _AnswerChunk(NamedTuple):
     data: bytes
 
 
-class Desk:
+class QueryRouter:
     """Asks other workers for state, and answers their queries.
 
     name: this worker's name.

@@ -73,7 +73,7 @@ class Field(NamedTuple):
 
 def widest(field: Field) -> str:
     """Return a type of PostgreSQL for a field's values, which stays when its column is widened.
-    Empty: only the values tell."""
+    Empty: only the values show the type."""
     base = field.column.base
     if field.connector == SQLITE:
         return next((kind for part, kind in _AFFINITIES if part in base), "")
@@ -89,16 +89,16 @@ def of_total(field: Field, *, is_mean: bool) -> str:
     return kind if kind in (_BIG, _FLOAT, _NUMERIC, "interval") else ""
 
 
-def mismatch(one: Field, other: Field) -> str:
+def mismatch(first: Field, other: Field) -> str:
     """Return why two fields' values differ where their database would find them equal, or "" if
     they need not."""
-    kinds = [_KINDS.get(kind, kind) for kind in map(widest, (one, other))]
+    kinds = [_KINDS.get(kind, kind) for kind in map(widest, (first, other))]
     if "" in kinds or "jsonb" in kinds:
         return ""
     if kinds[0] != kinds[1]:
-        return f"no {one.column.type} equals a {other.column.type}"
-    padded = [it.column.type for it in (one, other) if _is_padded(it)]
-    if padded and one.column.type != other.column.type:
+        return f"no {first.column.type} equals a {other.column.type}"
+    padded = [field.column.type for field in (first, other) if _is_padded(field)]
+    if padded and first.column.type != other.column.type:
         return f"the values of a {padded[0]} end in spaces"
     return ""
 

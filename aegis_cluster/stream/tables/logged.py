@@ -22,7 +22,9 @@ PAGES_GUARD: Final = {"32767": "inputs of views: pages of release 0.6"}
 
 def views_of(topology: Topology, node: Node) -> list[Node]:
     """Return the views that read a step, in its own task."""
-    return [it for it in topology.fed_by(Port(node.number)) if isinstance(it.spec, View)]
+    return [
+        reader for reader in topology.fed_by(Port(node.number)) if isinstance(reader.spec, View)
+    ]
 
 
 def view_before(topology: Topology, sink: Node) -> Node | None:

@@ -29,7 +29,7 @@ A_FUNCTION: Final = "a function"
 
 
 class Shape(NamedTuple):
-    """What is known of a table.
+    """The known columns and keys of a table.
 
     is_whole: its rows have no other fields.
     key: None: unknown.
@@ -46,7 +46,7 @@ class Shape(NamedTuple):
     is_typed: bool = False
 
     def after_function(self) -> Shape:
-        fields = {name: it._replace(is_certain=False) for name, it in self.fields.items()}
+        fields = {name: field._replace(is_certain=False) for name, field in self.fields.items()}
         return Shape(fields, False, self.key, None, self.source)
 
 
@@ -95,7 +95,9 @@ class Shapes:
         """Return the shape of the rows that a step gets, after its filters and maps."""
         shape = self._shapes.get(node.inputs[side], Shape())
         is_live = isinstance(node.spec, specs.TableSpec)
-        if is_live and not all(it.is_filter for it in node.spec.inputs[side].transforms):
+        if is_live and not all(
+            transform.is_filter for transform in node.spec.inputs[side].transforms
+        ):
             return shape.after_function()
         return shape
 
@@ -147,7 +149,10 @@ class Shapes:
         if len(found := catalog.named(name)) < 2:
             self.tables[node.number] = found[0] if found else None
         if not found:
-            there = (it.full_name if "." in name else it.name for it in catalog.tables)
+            there = (
+                candidate.full_name if "." in name else candidate.name
+                for candidate in catalog.tables
+            )
             text = f"Feed {feed} has no table {name!r}; {listed(name, there)}"
             if not views:
                 text += " If a later migration creates it, read it with table(…, missing_ok=True)."
@@ -158,7 +163,10 @@ class Shapes:
             self.refusals.append(Refusal(f"Table {name} of feed {feed} {problem}.", feed, views))
             return Shape()
         table = found[0]
-        fields = {it.name: Field(it, catalog.connector, table.full_name) for it in table.columns}
+        fields = {
+            column.name: Field(column, catalog.connector, table.full_name)
+            for column in table.columns
+        }
         key = tuple(fields.get(name, Field(Column(name))) for name in catalog.key_of(table))
         return Shape(fields, not may_lack, key, source=table)
 
@@ -185,7 +193,7 @@ class Shapes:
         if not key:
             yield "has no primary key, and its parts have no common one. Add one"
         sent = {column.name for column in table.columns}
-        if any(it.record_key != key for it in catalog.parts(table)) and not {*key} <= sent:
+        if any(part.record_key != key for part in catalog.parts(table)) and not {*key} <= sent:
             yield f"is captured without its key ({', '.join(key)}). List it in `columns`"
 
     def _field(self, node: Node, shape: Shape, by: Any, *, in_key: bool = True) -> Field:
@@ -194,7 +202,10 @@ class Shapes:
             return Field(Column(A_FUNCTION))
         is_known = shape.is_whole or shape.value is not None
         key = (shape.key or ()) if in_key and not shape.source else ()
-        fields = {it.column.name: it._replace(is_certain=it.is_certain and is_known) for it in key}
+        fields = {
+            field.column.name: field._replace(is_certain=field.is_certain and is_known)
+            for field in key
+        }
         fields |= shape.fields
         if by not in fields and shape.is_whole:
             text = f"{node.name} reads {by!r}, which its rows do not have; {listed(by, fields)}"
@@ -209,7 +220,9 @@ class Shapes:
             self._check_join(node, on, right, right.key)
         shared = left.fields.keys() & right.fields.keys()
         unclear = {n for n in shared if left.fields[n].column.type != right.fields[n].column.type}
-        fields = {n: it for n, it in {**right.fields, **left.fields}.items() if n not in unclear}
+        fields = {
+            n: field for n, field in {**right.fields, **left.fields}.items() if n not in unclear
+        }
         return left._replace(fields=fields).after_function()
 
     def _check_join(
@@ -217,25 +230,25 @@ class Shapes:
     ) -> None:
         owner = f" of {right.source.full_name}" if right.source else ""
         text = f"{node.name} joins ({_in_words(on)}) with the key ({_in_words(key)}){owner}"
-        names, key_names = ([it.column.name for it in some] for some in (on, key))
+        names, key_names = ([field.column.name for field in some] for some in (on, key))
         is_reordered = names != key_names and sorted(names) == sorted(key_names)
         order = f" Write on={key_names}, in the key's order." if is_reordered else ""
         if len(on) != len(key):
             single = [some[0] for some in (on, key) if len(some) == 1]
-            if not any(it.may_be_tuple for it in single):
+            if not any(field.may_be_tuple for field in single):
                 text += ", which has another number of columns."
-                self._report(text, is_certain=all(it.is_certain for it in single))
+                self._report(text, is_certain=all(field.is_certain for field in single))
             return
-        for own, other in zip(on, key, strict=True):
-            if reason := column_types.mismatch(own, other):
+        for foreign, other in zip(on, key, strict=True):
+            if reason := column_types.mismatch(foreign, other):
                 advice = order or " Join by the key, and convert values in a function for on=."
-                is_certain = own.is_certain and other.is_certain
+                is_certain = foreign.is_certain and other.is_certain
                 self._report(f"{text}: {reason}.{advice}", is_certain=is_certain)
                 return
         if targets := self._targets(node, on, right.source, key_names):
             advice = order or " A join finds rows only by their key; group_by() gives them another."
             text += f", but its foreign key refers to ({', '.join(targets)}).{advice}"
-            self._report(text, is_certain=all(it.is_certain for it in on))
+            self._report(text, is_certain=all(field.is_certain for field in on))
         elif right.source and on[0].table not in ("", right.source.full_name) and node.spec.by:
             if order:
                 self.warnings.append(f"{text}, so its rows may not match.{order}")
@@ -248,7 +261,7 @@ class Shapes:
         """Return the columns to which these fields refer in another table, unless it is its key."""
         catalog = self._catalogs.get(self._feeds[node.number])
         tables = catalog.named(on[0].table) if catalog else []
-        names = [it.column.name for it in on]
+        names = [field.column.name for field in on]
         found = [
             [reference.targets[reference.columns.index(name)] for name in names]
             for table in tables
@@ -273,7 +286,9 @@ class Shapes:
         view = node.spec
         if view.origin is not None:
             return self._viewed_by_source(node)
-        found = (inputs.TableInput.of(it, self._catalogs) for it in view.sources if it.table)
+        found = (
+            inputs.TableInput.of(source, self._catalogs) for source in view.sources if source.table
+        )
         tables = [table for table in found if table is not None]
         needed = (column for table in tables for column in table.needed_by(view).columns)
         if rounded := [column.name for column in needed if column.is_rounded]:
@@ -294,7 +309,9 @@ class Shapes:
         self.ways[node.name] = way
         if not view.has_dialect:
             self.warnings += differences.differences_of(view, self._catalogs)
-        return _of_view(view, [Field(Column(it.name, it.declared), POSTGRES) for it in results])
+        return _of_view(
+            view, [Field(Column(result.name, result.declared), POSTGRES) for result in results]
+        )
 
     def _viewed_by_source(self, node: Node) -> Shape:
         from aegis_cluster.stream.views.failures import ViewError
@@ -331,7 +348,9 @@ class Shapes:
         aggregate = node.spec.aggregate
         if not isinstance(aggregate, Together):
             return Shape(key=key, value=self._result(node, rows, "value", aggregate))
-        fields = {name: self._result(node, rows, name, it) for name, it in aggregate.parts.items()}
+        fields = {
+            name: self._result(node, rows, name, part) for name, part in aggregate.parts.items()
+        }
         return Shape(fields, True, key)
 
     def _result(self, node: Node, rows: Shape, name: str, aggregate: Any) -> Field:
@@ -370,7 +389,9 @@ def steps_with_types(topology: Topology, readings: Mapping[int, Reading]) -> lis
         number: {name for name, (kind, _) in reading.types.items() if kind != MOMENT}
         for number, reading in readings.items()
     }
-    plain = {name for it in readings.values() for name in it.columns}.difference(*typed.values())
+    plain = {name for reading in readings.values() for name in reading.columns}.difference(
+        *typed.values()
+    )
     reached = {number for number, names in typed.items() if names}
     steps = []
     for node in topology.nodes:
@@ -378,7 +399,7 @@ def steps_with_types(topology: Topology, readings: Mapping[int, Reading]) -> lis
             reached.add(node.number)
             aggregate = getattr(node.spec, "aggregate", None)
             parts = aggregate.parts.values() if isinstance(aggregate, Together) else [aggregate]
-            read = (it._by for it in parts if isinstance(it, Sum | Avg | Min | Max))
+            read = (part._by for part in parts if isinstance(part, Sum | Avg | Min | Max))
             if not all(isinstance(by, str) and by in plain for by in read):
                 steps.append(node.name)
     return steps

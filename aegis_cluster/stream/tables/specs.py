@@ -100,14 +100,14 @@ class GroupBy(TableSpec):
 
 
 class ViewSource(NamedTuple):
-    """What a view reads: a table of a feed, or without one the messages of a topic."""
+    """An input of a view: a table of a feed, or without one the messages of a topic."""
 
     topic: str
     table: str = ""
 
     @property
     def path(self) -> list[str]:
-        """Its name in the stored queries, which no view can have."""
+        """The input's name in the stored queries, which no view can have."""
         return [self.topic, self.table or "#messages"]
 
 
@@ -143,12 +143,12 @@ class View(TableSpec):
 
     @property
     def feeds(self) -> list[str]:
-        """Those whose tables it reads."""
+        """The feeds whose tables the view reads."""
         return sorted({source.topic for source in self.sources if source.table})
 
     @property
     def topics(self) -> list[str]:
-        """Those whose messages it reads."""
+        """The topics whose messages the view reads."""
         return [source.topic for source in self.sources if not source.table]
 
 

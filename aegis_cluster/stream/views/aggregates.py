@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.query.trees import tables_in
 from aegis_cluster.stream.views import syntax
 from aegis_cluster.stream.views.groups import Groups, Total, Totals, input_columns, input_name
-from aegis_cluster.stream.views.scopes import Source, Sources
+from aegis_cluster.stream.views.scopes import NamedRelation, Sources
 
 if TYPE_CHECKING:
     from aegis_cluster.query.trees import Tree
@@ -27,7 +27,9 @@ def aggregates(compiler: Sources, source: Relation, keys: int, calls: Sequence[T
     exact = [total for total in totals if total is not None and total.is_exact]
     if len(exact) < len(calls):
         pairs = zip(calls, totals, strict=True)
-        reasons = [_in_words(call, it) for call, it in pairs if it is None or not it.is_exact]
+        reasons = [
+            _in_words(call, total) for call, total in pairs if total is None or not total.is_exact
+        ]
         key = input_columns(keys)
         grouping = {"group_expressions": key, "group_sets": [[*range(keys)]] if keys else []}
         return compiler.checked(Groups(source, keys, [*key, *calls], grouping, reasons))
@@ -37,31 +39,40 @@ def aggregates(compiler: Sources, source: Relation, keys: int, calls: Sequence[T
         parts.setdefault(distinct, {})[place] = total
     if parts.keys() <= {None}:
         return compiler.checked(Totals(compiler.tables, source, range(keys), exact))
-    made = [_part(compiler, source, keys, column, part) for column, part in parts.items()]
-    return _joined(compiler, made, keys, len(calls))
+    computed = [_part(compiler, source, keys, column, part) for column, part in parts.items()]
+    return _joined(compiler, computed, keys, len(calls))
 
 
 def _part(
     compiler: Sources, source: Relation, keys: int, distinct: int | None, totals: dict[int, Total]
-) -> Source:
+) -> NamedRelation:
     """Return some totals, named by their places."""
-    own = [*totals.values()]
+    selected = [*totals.values()]
     if distinct is not None:
         source = compiler.checked(Totals(compiler.tables, source, [*range(keys), distinct]))
-        own = [total._replace(value=f"c{keys}") for total in own]
-    relation = compiler.checked(Totals(compiler.tables, source, range(keys), own))
-    return Source(relation, [*(f"k{it}" for it in range(keys)), *(f"a{it}" for it in totals)])
+        selected = [total._replace(value=f"c{keys}") for total in selected]
+    relation = compiler.checked(Totals(compiler.tables, source, range(keys), selected))
+    return NamedRelation(
+        relation,
+        [*(f"k{position}" for position in range(keys)), *(f"a{position}" for position in totals)],
+    )
 
 
-def _joined(compiler: Sources, parts: Sequence[Source], keys: int, calls: int) -> Relation:
+def _joined(compiler: Sources, parts: Sequence[NamedRelation], keys: int, calls: int) -> Relation:
     """All parts have the same groups."""
     first, *others = (syntax.quoted(compiler.define("totals", part)) for part in parts)
     if not others:
         return parts[0].relation
-    columns = [*(f"{first}.k{it}" for it in range(keys)), *(f"a{it}" for it in range(calls))]
+    columns = [
+        *(f"{first}.k{position}" for position in range(keys)),
+        *(f"a{position}" for position in range(calls)),
+    ]
     text = f"SELECT {', '.join(columns)} FROM {first}"
     for other in others:
-        same = [f"{first}.k{it} IS NOT DISTINCT FROM {other}.k{it}" for it in range(keys)]
+        same = [
+            f"{first}.k{position} IS NOT DISTINCT FROM {other}.k{position}"
+            for position in range(keys)
+        ]
         text += f" JOIN {other} ON {' AND '.join(same or ['true'])}"
     query = syntax.query_of(text)
     for table in tables_in(query):

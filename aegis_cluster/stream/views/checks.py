@@ -34,9 +34,10 @@ async def way_of(
         for topic in topics.values():
             await _learn(engine, topic, most)
         inputs = [
-            TableInput.of(it, catalogs) if it.table else topics[it.topic] for it in view.sources
+            TableInput.of(source, catalogs) if source.table else topics[source.topic]
+            for source in view.sources
         ]
-        columns = tuple(it.columns for it in inputs if it is not None)
+        columns = tuple(found.columns for found in inputs if found is not None)
         if len(columns) < len(inputs):
             return ""
         try:

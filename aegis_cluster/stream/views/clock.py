@@ -38,7 +38,7 @@ def uses_in(query: Tree) -> list[Tree]:
 def point_to_table(query: Tree) -> None:
     """Change a query in place, so that it reads `TABLE` instead of the clock."""
     for node in uses_in(query):
-        values = (syntax.text_of(it["expression"]) for it in node.get("arguments", ()))
+        values = (syntax.text_of(argument["expression"]) for argument in node.get("arguments", ()))
         (other,) = syntax.query_of(f"SELECT {_form(node).format(*values)}")["select_list"]
         syntax.become(node, syntax.named(other, node["alias"]))
 

@@ -17,7 +17,7 @@ from aegis_cluster.query.trees import rename_table, tables_in
 from aegis_cluster.stream.views import syntax
 from aegis_cluster.stream.views.groups import Totals
 from aegis_cluster.stream.views.relations import Union, Whole, renamed
-from aegis_cluster.stream.views.scopes import Source
+from aegis_cluster.stream.views.scopes import NamedRelation
 from aegis_cluster.stream.views.selects import Select
 from aegis_cluster.stream.views.syntax import Unsupported, quoted
 
@@ -37,10 +37,10 @@ class Compiler:
     def __init__(self, tables: Tables, *, only_whole: str = "") -> None:
         self.tables = tables
         self._only_whole = only_whole
-        self._sources: dict[str, Source] = {}
-        self._compiled: dict[str, Source] = {}
+        self._sources: dict[str, NamedRelation] = {}
+        self._compiled: dict[str, NamedRelation] = {}
 
-    def define(self, label: str, source: Source) -> str:
+    def define(self, label: str, source: NamedRelation) -> str:
         name = f"{label}#{self.tables.new_name()}"
         self._sources[name] = source
         rows = renamed(source.relation.name, source.columns)
@@ -51,19 +51,19 @@ class Compiler:
         relation.create()
         return relation
 
-    def source(self, query: Tree) -> Source:
+    def source(self, query: Tree) -> NamedRelation:
         text = syntax.sql_of(query)
         if text not in self._compiled:
             self._compiled[text] = self._compile(query, text)
         return self._compiled[text]
 
-    def _compile(self, query: Tree, text: str) -> Source:
+    def _compile(self, query: Tree, text: str) -> NamedRelation:
         names = self.tables.names(f"FROM ({text})")
         try:
             relation = self._following(deepcopy(query))
             types = self.tables.types(f"SELECT {', '.join(relation.columns)} FROM {relation.name}")
             if types == self.tables.types(f"FROM ({text})"):
-                return Source(relation, names)
+                return NamedRelation(relation, names)
             reason = "the types of its columns"
         except Unsupported as error:
             reason = str(error)
@@ -72,7 +72,7 @@ class Compiler:
         except duckdb.Error:
             reason = "names or functions that cannot be moved to another part of the query"
         inputs = (self._sources[table["table_name"]].relation for table in tables_in(query))
-        return Source(self.checked(Whole(self.tables, text, inputs, reason)), names)
+        return NamedRelation(self.checked(Whole(self.tables, text, inputs, reason)), names)
 
     def _following(self, query: Tree) -> Relation:
         if self._only_whole:
@@ -102,7 +102,7 @@ class Compiler:
             source = _with_names(self.source(value["query_node"]), value["aliases"])
             point_to(query, [name], self.define(name, source))
 
-    def of_table(self, table: Tree) -> Source:
+    def of_table(self, table: Tree) -> NamedRelation:
         if table["type"] == "BASE_TABLE":
             return _with_names(self._sources[table["table_name"]], table["column_name_alias"])
         if table["type"] == "SUBQUERY":
@@ -116,17 +116,17 @@ class Compiler:
             raise Unsupported("a lateral join")
         return source
 
-    def of_subquery(self, query: Tree) -> Source | None:
+    def of_subquery(self, query: Tree) -> NamedRelation | None:
         return self.source(query) if self._binds(query) else None
 
-    def _constant(self, query: Tree) -> Source | None:
+    def _constant(self, query: Tree) -> NamedRelation | None:
         """Compile a query for the rows of a function, or of `VALUES`."""
         if not self._binds(query):
             return None
         if any(tables_in(query)):
             raise Unsupported("a subquery in the arguments of a table function")
         text = syntax.sql_of(query)
-        return Source(self.checked(Whole(self.tables, text, ())), self.tables.names(text))
+        return NamedRelation(self.checked(Whole(self.tables, text, ())), self.tables.names(text))
 
     def _binds(self, query: Tree) -> bool:
         try:
@@ -144,6 +144,6 @@ def point_to(query: Tree, path: Sequence[str], name: str) -> None:
             rename_table(table, [name])
 
 
-def _with_names(source: Source, first: Sequence[str]) -> Source:
+def _with_names(source: NamedRelation, first: Sequence[str]) -> NamedRelation:
     names = [*first, *source.columns[len(first) :]]
     return source._replace(columns=names[: len(source.columns)])

@@ -27,7 +27,9 @@ def culprits(plan: QueryPlan) -> dict[int, int]:
     if (error := query.error({})) is None:
         return {}
     found: dict[int, range] = {}
-    for side in sorted(range(len(plan.sources)), key=lambda it: -plan.sources[it].table.size):
+    for side in sorted(
+        range(len(plan.sources)), key=lambda position: -plan.sources[position].table.size
+    ):
         if query.error({**found, side: range(0)}) == error:
             continue
         numbers = range(plan.sources[side].table.end)

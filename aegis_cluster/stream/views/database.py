@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 LISTED_KEYS: Final = 500
 """Up to so many keys of a join skip row groups one by one, and more only by their range."""
 _SLOW_OPTIMIZERS: Final = "statistics_propagation,compressed_materialization,common_subplan"
-"""They take a quarter of the time of a small change."""
+"""Optimizers that take a quarter of the time of a small change."""
 _FREED_BYTES_KEPT: Final = "32MiB"
 """DuckDB gives larger amounts back to the system, so that a sort leaves no peak behind."""
 _WRITER: Final = f"aegis-cluster {versions.PROGRAM}, DuckDB {duckdb.__version__}"
@@ -49,7 +49,7 @@ _BY_PATH: Final[WeakValueDictionary[Path, ViewDatabase]] = WeakValueDictionary()
 same path belongs to one that was abandoned."""
 
 Examples = dict[str, list[tuple[int, int]]]
-"""Those of each `TopicInput`, by a name."""
+"""The examples of each `TopicInput`, by a name."""
 
 
 class Bound(NamedTuple):
@@ -69,13 +69,16 @@ def bound(view: View, columns: tuple[tuple[Incoming, ...], ...]) -> Bound:
     columns: those of each input.
     """
     with closing(ViewDatabase()) as database:
-        inputs = [(database.table(str(at), TableInput(it)), it) for at, it in enumerate(columns)]
+        inputs = [
+            (database.table(str(at), TableInput(declared)), declared)
+            for at, declared in enumerate(columns)
+        ]
         plan = database.plan(view, inputs)
         return Bound(plan.results, "; ".join(plan.notes) or "incremental")
 
 
 class _Saved(msgspec.Struct):
-    """What a file says of its tables, by the prefixes of their names.
+    """The saved states of a file's tables, by the prefixes of their names.
 
     writer: another one may compile or hash in another way.
     next_id: for the rows of relations.
@@ -172,7 +175,7 @@ class ViewDatabase:
 
     @property
     def examples(self) -> Examples:
-        """Those that were saved, until `keep_only`."""
+        """The examples that were saved, until `keep_only`."""
         return self._saved.examples
 
     def table(self, name: str, given: Input) -> SharedTable:
@@ -202,8 +205,8 @@ class ViewDatabase:
 
     def keep_only(self, tables: Collection[SharedTable], plans: Collection[QueryPlan]) -> None:
         """Drop all other tables, also those of earlier runs."""
-        self._tables = {name: it for name, it in self._tables.items() if it in tables}
-        self._plans = {name: it for name, it in self._plans.items() if it in plans}
+        self._tables = {name: table for name, table in self._tables.items() if table in tables}
+        self._plans = {name: plan for name, plan in self._plans.items() if plan in plans}
         self._saved = _Saved()
         with explained():
             self._own.drop_all(but=["saved", ArrowSlot.NAME, *self._tables, *self._plans])
@@ -212,7 +215,10 @@ class ViewDatabase:
 
     def _relations(self) -> list[Relation]:
         plans = (plan for plan in self._plans.values() if plan.checksum is not None)
-        return [*self._tables.values(), *(it for plan in plans for it in plan.relations)]
+        return [
+            *self._tables.values(),
+            *(relation for plan in plans for relation in plan.relations),
+        ]
 
     @property
     def needs_sorting(self) -> bool:
@@ -237,8 +243,10 @@ class ViewDatabase:
 
     def _note_state(self, positions: Mapping[SharedTable, LogPosition], examples: Examples) -> None:
         saved = _Saved(next_id=self._own.run("SELECT nextval('ids')"), examples=examples)
-        saved.tables = {name: it.state_at(positions[it]) for name, it in self._tables.items()}
-        saved.plans = {name: state for name, it in self._plans.items() if (state := it.state())}
+        saved.tables = {
+            name: table.state_at(positions[table]) for name, table in self._tables.items()
+        }
+        saved.plans = {name: state for name, plan in self._plans.items() if (state := plan.state())}
         self._forget_state()
         self._connection.execute("INSERT INTO saved VALUES (?)", [msgspec.msgpack.encode(saved)])
 

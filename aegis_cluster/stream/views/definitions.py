@@ -22,7 +22,7 @@ class ViewName(NamedTuple):
 
     @property
     def key(self) -> ViewName:
-        """The same for all spellings."""
+        """The name in a form that is equal for all spellings."""
         schema = self.schema.lower()
         return ViewName("" if schema in _USUAL_SCHEMAS else schema, self.name.lower())
 

@@ -43,7 +43,8 @@ class QueryFailed(ViewError):
 
 @contextmanager
 def explained(kind: type[ViewError] = ViewError) -> Iterator[None]:
-    """Raises a `ViewError`, and `StorageFailed` for what no other row or query would mend."""
+    """Turn DuckDB's errors into a `ViewError`, or into `StorageFailed` for what no other row or
+    query would mend."""
     try:
         yield
     except duckdb.OutOfMemoryException as error:

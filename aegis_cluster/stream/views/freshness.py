@@ -1,4 +1,4 @@
-"""Tells any process how fresh a view is, and lets it wait for one; see `runtime.shown`."""
+"""Shows any process how fresh a view is, and lets it wait for one; see `runtime.shown`."""
 
 from __future__ import annotations
 
@@ -112,15 +112,15 @@ class MaterializedView:
             logs = await self._logs(topic)
             shown = await self._shown(place, logs)
             is_loaded &= shown.keys() == logs.keys()
-            is_loaded &= all(it.generation >= place.rebuilt for it in shown.values())
-            error = max([error, *(it.error for it in shown.values())])
+            is_loaded &= all(entry.generation >= place.rebuilt for entry in shown.values())
+            error = max([error, *(entry.error for entry in shown.values())])
             is_computed |= any(each.is_computed for each in shown.values())
             for partition in logs:
                 offset = shown[partition].offset if partition in shown else 0
                 count, age_s = await self._backlog(partition, offset)
                 lag_records += count
                 lags.append(age_s)
-            if found := [it.commit for it in shown.values() if it.commit]:
+            if found := [entry.commit for entry in shown.values() if entry.commit]:
                 commits[topic] = _commit_of(max(found, key=lambda commit: commit[:2]))
             if self._is_feed(topic):
                 lags.append(await _connector_lag(self._engine, topic))
@@ -196,7 +196,10 @@ class MaterializedView:
     async def _logs(self, topic: str) -> dict[TopicPartition, int]:
         await self._engine.describe_topic(topic)
         info = await self._engine.cluster.topic(topic, self._engine.deadline(None))
-        return {TopicPartition(topic, it.partition): it.log_id for it in info.partitions}
+        return {
+            TopicPartition(topic, partition.partition): partition.log_id
+            for partition in info.partitions
+        }
 
     def _is_feed(self, topic: str) -> bool:
         return self._engine.cluster.metadata.topic(topic).settings.kind == FEED_KIND
@@ -207,8 +210,10 @@ class MaterializedView:
         partitions = {key_of_task(partition).encode(): partition for partition in logs}
         found = await last_values(self._engine, place.partition, partitions)
         shown = {partitions[key]: decoded(value) for key, value in found.items()}
-        current = {at: it for at, it in shown.items() if it is not None and it.log == logs[at]}
-        return {at: it.of_view(place.name) for at, it in current.items()}
+        current = {
+            at: entry for at, entry in shown.items() if entry is not None and entry.log == logs[at]
+        }
+        return {at: entry.of_view(place.name) for at, entry in current.items()}
 
     async def _backlog(self, partition: TopicPartition, offset: int) -> tuple[int, float]:
         """Return the offsets from one on, and the age of the first record there."""
@@ -227,7 +232,11 @@ async def view_names(engine: StreamingEngine) -> list[str]:
     """Return all views that the user may see, as `APPLICATION.NAME`."""
     topics = await engine.list_topics()
     # Any topic may have a name like `web.page.view`.
-    found = [it for it in map(view_in, topics) if it and Topology(it[0], ()).shown_topic in topics]
+    found = [
+        named
+        for named in map(view_in, topics)
+        if named and Topology(named[0], ()).shown_topic in topics
+    ]
     return sorted(map(".".join, found))
 
 
@@ -264,7 +273,9 @@ async def _until_shown(
         return is_old or now.offset < ends[partition] or now.generation < place.rebuilt
 
     while any(map(is_behind, logs)):
-        for failed in (it for at, it in shown.items() if it.error and it.failed_at >= ends[at]):
+        for failed in (
+            entry for at, entry in shown.items() if entry.error and entry.failed_at >= ends[at]
+        ):
             if failed.failed_in >= place.rebuilt:
                 raise ProcessingFailed(failed.error, step=place.name)
         message = await anext(news)

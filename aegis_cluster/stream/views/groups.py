@@ -155,8 +155,8 @@ class Totals(Relation):
         self._terms["size"] = "w"
         for number, total in enumerate(totals):
             self._terms |= total.terms(number)
-        self._results = [*self._keys, *(it.result(at) for at, it in enumerate(totals))]
-        self._extremes = [it.result(at) for at, it in enumerate(totals) if it.is_extreme]
+        self._results = [*self._keys, *(total.result(at) for at, total in enumerate(totals))]
+        self._extremes = [total.result(at) for at, total in enumerate(totals) if total.is_extreme]
         self.sorted_by = "k0" if keys else ""
         if keys and self._extremes:
             source.look_up_by(f"c{keys[0]}")
@@ -208,5 +208,7 @@ class Totals(Relation):
         groups = f"SELECT {', '.join(state)} FROM {terms}"
         if self._keys:
             groups += f" GROUP BY {', '.join(self._keys)} HAVING sum(size) > 0"
-        results = (f"{it} AS {name}" for name, it in zip(self.columns, self._results, strict=True))
+        results = (
+            f"{result} AS {name}" for name, result in zip(self.columns, self._results, strict=True)
+        )
         return f"SELECT {', '.join(results)}, * FROM ({groups})"

@@ -104,7 +104,7 @@ class Page(NamedTuple):
 
 
 class LogHeader(msgspec.Struct):
-    """What a log knows of itself.
+    """The saved state of an input's log.
 
     applied: its end at the last consistent point, to which the views' results belong.
     compacted: pages before this sequence number may have been rewritten.

@@ -45,7 +45,7 @@ _PLAIN_KEYS: Final = ("SMALLINT", "INTEGER", "BIGINT", "VARCHAR")
 
 
 class LogReaders(Protocol):
-    """What these steps use of their `TaskViews`."""
+    """The part of `TaskViews` that these steps use."""
 
     @property
     def scratch(self) -> ScratchStore: ...
@@ -344,7 +344,7 @@ class LoggedTableStep(LoggedStep, CapturedStep):
                     parts.setdefault(change["part"], {})[values] = change
         names = self._key_columns() if self._is_indirect else ()
         rows = {}
-        for change in (it for part in parts.values() for it in part.values() if it["row"]):
+        for change in (entry for part in parts.values() for entry in part.values() if entry["row"]):
             row = changes.row_of(change)
             in_key = json.loads(change["key"])
             key = [row.get(name, in_key.get(name)) for name in names or in_key]

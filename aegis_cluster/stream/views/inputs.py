@@ -62,8 +62,10 @@ def _conversion(columns: tuple[Incoming, ...]) -> str:
     texts = f"json_extract_string(row, [{paths}])" if paths else "NULL"
     rows = identified(f"{texts} AS texts", "types", "sequence")
     picked = "".join(f", texts[{at + 1}] AS text{at}" for at in range(len(columns)))
-    values = "".join(f", {it.value(f'text{at}')} AS c{at}" for at, it in enumerate(columns))
-    misfits = ", ".join(it.misfit(f"text{at}", f"c{at}", "types") for at, it in enumerate(columns))
+    values = "".join(f", {column.value(f'text{at}')} AS c{at}" for at, column in enumerate(columns))
+    misfits = ", ".join(
+        column.misfit(f"text{at}", f"c{at}", "types") for at, column in enumerate(columns)
+    )
     report = "CASE WHEN list_count(misfits) > 0 THEN to_json(misfits) END"
     selected = "".join(f"c{at}, " for at in range(len(columns)))
     typed = f"SELECT *{values} FROM (SELECT *{picked} FROM ({rows}))"

@@ -78,7 +78,7 @@ class Joined(Relation):
         before it. So a result with several affected rows belongs to the first of them."""
         items = [item for item in self._preserved if item in affected]
         for place, item in enumerate(items):
-            earlier = {it: _without(it.relation, affected[it]) for it in items[:place]}
+            earlier = {other: _without(other.relation, affected[other]) for other in items[:place]}
             yield item, affected[item], earlier
 
     # ---- without a table
@@ -107,10 +107,14 @@ class Joined(Relation):
         affected = self._affected(changed)
         assert affected is not None  # it would have a note
         columns = ", ".join(self.columns)
-        altered = [it for it in (*self._preserved, *self._others) if it.relation in changed]
+        altered = [
+            other for other in (*self._preserved, *self._others) if other.relation in changed
+        ]
         parts = []
         for item, rows, earlier in self._turns(affected):
-            old = {it: _before(it.relation) for it in altered if it not in (item, *earlier)}
+            old = {
+                other: _before(other.relation) for other in altered if other not in (item, *earlier)
+            }
             if old:
                 stale = self._over({**earlier, **old, item: f"{rows} WHERE w <= 0"})
                 fresh = self._over({**earlier, item: f"{rows} WHERE w >= 0"})
@@ -150,8 +154,8 @@ class Joined(Relation):
 
     def _linked(self, item: Item, link: Link, rows: str) -> str:
         """Return a query for the rows that these rows of an item are linked to."""
-        own, condition = self._conditions[item]
-        keys = f"SELECT {own} FROM ({renamed(rows, item.columns)}) AS {quoted(item.alias)}"
+        item_columns, condition = self._conditions[item]
+        keys = f"SELECT {item_columns} FROM ({renamed(rows, item.columns)}) AS {quoted(item.alias)}"
         target = link.target
         named = renamed(f'{target.relation.rows()} AS "#row"', target.columns, '"#row"')
         found = f'SELECT unnest("#row") FROM ({named}) AS {quoted(target.alias)}'
@@ -176,8 +180,10 @@ def _before(relation: Relation) -> str:
 
 def _condition(link: Link) -> tuple[str, str]:
     """Return what to select from the rows of a link's item, and how its target matches that."""
-    own = ", ".join(f'{text_of(it)} AS "#key{at}"' for at, (it, _) in enumerate(link.equal))
-    theirs = [f"({text_of(it)})" for _, it in link.equal]
+    item_keys = ", ".join(
+        f'{text_of(expression)} AS "#key{at}"' for at, (expression, _) in enumerate(link.equal)
+    )
+    theirs = [f"({text_of(expression)})" for _, expression in link.equal]
     if link.is_membership:
-        return own, theirs[0]
-    return own, " AND ".join(f'"#key{at}" = {text}' for at, text in enumerate(theirs))
+        return item_keys, theirs[0]
+    return item_keys, " AND ".join(f'"#key{at}" = {text}' for at, text in enumerate(theirs))

@@ -74,8 +74,10 @@ def of_rows(rows: Sequence[Any]) -> Any:
             tables += [Page.decoded(page).changes().drop_columns("sequence") for page in run]
             continue
         messages = [*map(StoredMessage._make, run)]
-        headers = [[*map(tuple, it.headers)] for it in messages]
-        events = [msgspec.msgpack.encode(it.event) if it.event else None for it in messages]
+        headers = [[*map(tuple, message.headers)] for message in messages]
+        events = [
+            msgspec.msgpack.encode(message.event) if message.event else None for message in messages
+        ]
         plain = [*map(list, zip(*messages, strict=True))][:-2]
         tables.append(pa.table([*plain, headers, events], SCHEMA))
     return pa.concat_tables(tables)
@@ -107,7 +109,7 @@ class TopicInput:
 
     @classmethod
     async def of(cls, session: Session, view: View, topic: str) -> TopicInput:
-        """Raises `TopicNotFound`, `RequestTimeout`."""
+        """Find the columns of a topic. Raises `TopicNotFound`, `RequestTimeout`."""
         registry = Payloads(session, partial(session.deadline, None))
         await registry.load_if_visible()
         return cls(view, await session.cluster.topic(topic, session.deadline(None)), registry)
@@ -216,7 +218,9 @@ class _Described:
 def _part_of(messages: Any, *, with_headers: bool) -> PartitionRecords:
     names, values = pc.list_flatten(messages["headers"]).flatten()
     types = values.filter(pc.equal(names, TYPES_HEADER)).unique().to_pylist()
-    keys, payloads = (Binaries(pa.concat_arrays(messages[it].chunks)) for it in ("key", "value"))
+    keys, payloads = (
+        Binaries(pa.concat_arrays(messages[column].chunks)) for column in ("key", "value")
+    )
     numbers = messages["offset"].to_numpy(), messages["time"].to_numpy()
     more: list[dict[str, Any]] = []
     if with_headers or messages["event"].null_count < len(messages):

@@ -19,7 +19,7 @@ from aegis_cluster.stream.views.compiler import Compiler, point_to
 from aegis_cluster.stream.views.dialects import macros
 from aegis_cluster.stream.views.failures import OF_THE_MACHINE, QueryFailed, ViewError, explained
 from aegis_cluster.stream.views.relations import Relation, Tables, in_order
-from aegis_cluster.stream.views.scopes import Source
+from aegis_cluster.stream.views.scopes import NamedRelation
 from aegis_cluster.stream.views.sources import ClockRow, SourceRows
 from aegis_cluster.stream.views.values import Outgoing
 from aegis_cluster.wire.view_topics import ANY_DECIMAL, header_of
@@ -52,7 +52,7 @@ Page = list[Result]
 
 
 class PlanState(msgspec.Struct):
-    """What is saved of a `QueryPlan`.
+    """The saved state of a `QueryPlan`.
 
     relations: a digest of their queries.
     """
@@ -106,7 +106,7 @@ class QueryPlan:
 
     @property
     def notes(self) -> list[str]:
-        return [*dict.fromkeys(it.note for it in self.relations if it.note)]
+        return [*dict.fromkeys(relation.note for relation in self.relations if relation.note)]
 
     def _compile_again(self, reason: str) -> None:
         self.tables.drop_all()
@@ -120,18 +120,20 @@ class QueryPlan:
         """
         self._has_failed = bool(reason)
         queries = {name: syntax.query_of(text) for name, text in self.view.queries}
-        if not reason and any(it.get("class") == "COLLATE" for it in nodes_in([*queries.values()])):
+        if not reason and any(
+            node.get("class") == "COLLATE" for node in nodes_in([*queries.values()])
+        ):
             reason = "COLLATE"  # it holds across the parts of a query, but not across tables
         compiler = Compiler(self.tables, only_whole=reason)
         self.sources = [SourceRows(self.tables, *each) for each in self._inputs]
-        self.named: list[tuple[Sequence[str], Source]] = [
-            (source.path, Source(rows, [column.name or "#none" for column in rows.wanted]))
+        self.named: list[tuple[Sequence[str], NamedRelation]] = [
+            (source.path, NamedRelation(rows, [column.name or "#none" for column in rows.wanted]))
             for source, rows in zip(self.view.sources, self.sources, strict=True)
         ]
         self._clock = ClockRow(self.tables) if self.view.refresh_ms else None
         if self._clock is not None:
             self._clock.move(self._now_ms)
-            self.named.append(([clock.TABLE], Source(self._clock, [clock.COLUMN])))
+            self.named.append(([clock.TABLE], NamedRelation(self._clock, [clock.COLUMN])))
         for path, source in self.named:
             name = compiler.define(".".join(path), source)
             for query in queries.values():
@@ -142,14 +144,21 @@ class QueryPlan:
             for query in queries.values():
                 point_to(query, [view], name)
         self._result = source.relation
-        self.relations = [it for it in in_order(self._result) if it not in self.sources]
-        needed = {each for it in self.relations for each in it.inputs if it.needs_table(each)}
+        self.relations = [
+            relation for relation in in_order(self._result) if relation not in self.sources
+        ]
+        needed = {
+            each
+            for relation in self.relations
+            for each in relation.inputs
+            if relation.needs_table(each)
+        }
         for relation in self.relations:
             if relation not in needed:
                 relation.give_up_table()
         self._describe(source)
 
-    def _describe(self, source: Source) -> None:
+    def _describe(self, source: NamedRelation) -> None:
         columns = self._result.columns
         types = self.tables.types(f"SELECT {', '.join(columns)} FROM {self._result.name}")
         spelled = {name.lower(): name for name in self.view.key}
@@ -160,7 +169,7 @@ class QueryPlan:
             self.results[number] = Outgoing(names[number], "numeric", parse)
             kinds[number] = ANY_DECIMAL if kinds[number] == "VARCHAR" else kinds[number]
         self.header = header_of([*zip(names, kinds, strict=True)])
-        self._texts = f"to_json([{', '.join(f'{it}::VARCHAR' for it in columns)}])::VARCHAR"
+        self._texts = f"to_json([{', '.join(f'{column}::VARCHAR' for column in columns)}])::VARCHAR"
 
     # ---- its saved state
 
@@ -183,7 +192,11 @@ class QueryPlan:
         return True
 
     def _outline(self) -> int:
-        queries = [(it.name, it.everything()) for it in self.relations if it is not self._clock]
+        queries = [
+            (relation.name, relation.everything())
+            for relation in self.relations
+            if relation is not self._clock
+        ]
         return _digest(repr(queries).encode())
 
     # ---- changes

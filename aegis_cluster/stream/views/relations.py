@@ -2,8 +2,8 @@
 
 All parts follow one rule: find the rows that a change may concern, compute these rows again, and
 pass on the difference. A part's table has its columns `c0`, `c1`, …, then what it needs to find its
-rows, and an `id` that tells them apart. Its *delta* is a second table with the rows that the last
-change has removed or added, and their weight `w` of -1 or 1.
+rows, and an `id` that identifies each of them. Its *delta* is a second table with the rows that the
+last change has removed or added, and their weight `w` of -1 or 1.
 
 A table is sorted by the column by which its rows are looked up. That is its index, since DuckDB
 skips the row groups whose least and greatest values rule a key out.
@@ -238,7 +238,7 @@ class Union(Relation):
         super().__init__(tables, inputs[0].width, inputs)
 
     def everything(self) -> str:
-        return self._rows(it.rows() for it in self.inputs)
+        return self._rows(source.rows() for source in self.inputs)
 
     def _rows(self, sources: Iterable[str]) -> str:
         return " UNION ALL ".join(
@@ -247,9 +247,9 @@ class Union(Relation):
 
     def change(self, changed: Collection[Relation]) -> Change:
         # An unchanged input still has a say in the types.
-        added = (f"{it.delta} WHERE w > 0 AND {it in changed}" for it in self.inputs)
+        added = (f"{source.delta} WHERE w > 0 AND {source in changed}" for source in self.inputs)
         ids = " UNION ALL ".join(
-            f"SELECT id FROM {it.delta}" for it in self.inputs if it in changed
+            f"SELECT id FROM {source.delta}" for source in self.inputs if source in changed
         )
         stale = f"FROM {self.name} WHERE origin IN ({ids})"
         return Change(stale, self._rows(added), may_repeat=False)

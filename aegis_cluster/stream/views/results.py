@@ -41,7 +41,7 @@ class ResultStep(QueriedStep):
         super().__init__(node, context)
         self._key: tuple[str, ...] = node.spec.key
         self._records: list[tuple[bytes, bytes | None]] = []
-        """Those for the view's topic."""
+        """The records for the view's topic."""
         self.rejections: dict[str, str] = {}
         self.untried: set[str] = set()
         self.has_result = self._state.get(self._prefix(_PUBLISHED_HEADER)) is not None

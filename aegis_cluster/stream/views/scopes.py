@@ -22,7 +22,7 @@ _UNMATCHED: Final = "only rows without a partner"
 _HALVES_MAX: Final = 8
 
 
-class Source(NamedTuple):
+class NamedRelation(NamedTuple):
     """A relation, with the names of its columns."""
 
     relation: Relation
@@ -34,19 +34,19 @@ class Sources(Protocol):
 
     tables: Tables
 
-    def define(self, label: str, source: Source) -> str:
+    def define(self, label: str, source: NamedRelation) -> str:
         """Return a name under which queries can read a relation."""
 
-    def source(self, query: Tree) -> Source:
+    def source(self, query: Tree) -> NamedRelation:
         """Compile a query. Raises `duckdb.Error` if it is wrong."""
 
     def checked(self, relation: Relation) -> Relation:
         """Create the tables of a relation, and bind its statements. Raises `duckdb.Error`."""
 
-    def of_table(self, table: Tree) -> Source:
+    def of_table(self, table: Tree) -> NamedRelation:
         """Return what an entry of FROM reads. Raises `Unsupported`."""
 
-    def of_subquery(self, query: Tree) -> Source | None:
+    def of_subquery(self, query: Tree) -> NamedRelation | None:
         """Return None for a query that uses columns of an outer one."""
 
 
@@ -107,9 +107,9 @@ class Scope:
     def owners(self, reference: Tree) -> list[Item]:
         """Return the items that have a column; several for one of `USING`."""
         first, *rest = reference["column_names"]
-        found = [it for it in self.items if it.alias.lower() == first.lower()]
-        found = [it for it in found if rest and it.has(rest[0])]
-        found = found or [it for it in self.items if it.has(first)]
+        found = [item for item in self.items if item.alias.lower() == first.lower()]
+        found = [item for item in found if rest and item.has(rest[0])]
+        found = found or [item for item in self.items if item.has(first)]
         if found or self.outer is None or first.lower() in self.aliases:
             return found
         return self.outer.owners(reference)
@@ -180,7 +180,9 @@ class Reader:
         query = self._query
         self._clauses(query, self.scope)
         if self._missing:
-            absent = " AND ".join(f"{syntax.quoted(it.id_name)} IS NULL" for it in self._missing)
+            absent = " AND ".join(
+                f"{syntax.quoted(item.id_name)} IS NULL" for item in self._missing
+            )
             both = syntax.query_of(f"SELECT 1 WHERE true AND {absent}")["where_clause"]
             both["children"][0] = query["where_clause"] or both["children"][0]
             query["where_clause"] = both
@@ -203,12 +205,16 @@ class Reader:
     def plain_columns(self) -> dict[str, str]:
         """Return the results that are just columns, with their names in their relations."""
         selected = enumerate(self._query["select_list"])
-        return {f"c{at}": name for at, it in selected if (name := self.scope.stored_name(it))}
+        return {
+            f"c{at}": name
+            for at, expression in selected
+            if (name := self.scope.stored_name(expression))
+        }
 
     # ---- FROM
 
     def _from(self, query: Tree, outer: Scope | None) -> tuple[Scope, list[Tree]]:
-        scope = Scope(outer, {it["alias"].lower() for it in query["select_list"]})
+        scope = Scope(outer, {selected["alias"].lower() for selected in query["select_list"]})
         conditions: list[tuple[Tree | None, list[Item], list[Item], set[Item]]] = []
 
         def read(table: Tree) -> tuple[list[Item], list[Tree]]:
@@ -240,7 +246,7 @@ class Reader:
             self._link(condition, scope, sources, targets, nullable)
         return scope, shown
 
-    def _item(self, source: Source, table: Tree) -> Item:
+    def _item(self, source: NamedRelation, table: Tree) -> Item:
         number = len(self._items)
         item = Item(source.relation, source.columns, table["alias"] or f"#{number}", number)
         self._items.append(item)
@@ -262,17 +268,17 @@ class Reader:
         for part in syntax.conjuncts(condition):
             if part["type"] != "COMPARE_EQUAL":
                 continue
-            for own, other in ((part["left"], part["right"]), (part["right"], part["left"])):
-                source = scope.only_item(own)
+            for side, other in ((part["left"], part["right"]), (part["right"], part["left"])):
+                source = scope.only_item(side)
                 target = scope.only_item(other)
                 if source is None or target is None or source is target:
                     continue
-                is_strict = _is_strict(own, source in nullable)
+                is_strict = _is_strict(side, source in nullable)
                 is_strict &= _is_strict(other, target in nullable)
                 if is_strict and source in sources and target in targets:
                     link = self._links[source].setdefault(target, Link(target, []))
-                    link.equal.append((own, other))
-                    source.relation.look_up_by(scope.stored_name(own))
+                    link.equal.append((side, other))
+                    source.relation.look_up_by(scope.stored_name(side))
                     target.relation.look_up_by(scope.stored_name(other))
 
     def _clauses(self, query: Tree, scope: Scope) -> None:
@@ -281,7 +287,9 @@ class Reader:
         clauses = [*(query[name] for name in _CLAUSES), query["modifiers"]]
         # One subquery may have been copied to several places.
         found = {
-            id(it["subquery"]): it for it in syntax.expressions_in(clauses) if "subquery" in it
+            id(node["subquery"]): node
+            for node in syntax.expressions_in(clauses)
+            if "subquery" in node
         }
         for expression in found.values():
             self._subquery(expression, scope)
@@ -314,7 +322,10 @@ def halves(table: Tree) -> list[Tree]:
     rights = halves(table["right"]) if kind != "LEFT" else [table["right"]]
     if kind == "FULL":
         found = [{**table, "join_type": "LEFT", "left": left} for left in lefts]
-        found += [{**table, "join_type": "RIGHT", "right": it, _UNMATCHED: True} for it in rights]
+        found += [
+            {**table, "join_type": "RIGHT", "right": right_table, _UNMATCHED: True}
+            for right_table in rights
+        ]
     else:
         found = [{**table, "left": left, "right": right} for left in lefts for right in rights]
     if len(found) > _HALVES_MAX:
@@ -330,7 +341,7 @@ def has_sets(query: Tree) -> bool:
 def _is_plain(query: Tree) -> bool:
     """Whether the order of its rows cannot change the results of a query."""
     clauses = [query[name] for name in _CLAUSES]
-    has_windows = any(it["class"] == "WINDOW" for it in syntax.expressions_in(clauses))
+    has_windows = any(node["class"] == "WINDOW" for node in syntax.expressions_in(clauses))
     return not (query["modifiers"] or has_windows or syntax.has_aggregate(clauses))
 
 
@@ -344,7 +355,7 @@ def _check_join(join: Tree) -> None:
         raise Unsupported(f"its {join['ref_type']} JOIN")
     if join["join_type"] not in ("INNER", "LEFT", "RIGHT", "FULL"):
         raise Unsupported(f"its {join['join_type']} JOIN")
-    if any("subquery" in it for it in syntax.expressions_in(join["condition"])):
+    if any("subquery" in node for node in syntax.expressions_in(join["condition"])):
         raise Unsupported("a subquery in ON")
     if join["alias"]:
         raise Unsupported("a join with a name")
@@ -354,7 +365,9 @@ def _using(join: Tree, left: list[Item], right: list[Item]) -> list[Tree]:
     """Return the equalities that `USING` stands for, where one table of each side has the name."""
     equalities = []
     for name in join["using_columns"]:
-        sides = [[syntax.column(it.alias, name) for it in s if it.has(name)] for s in (left, right)]
+        sides = [
+            [syntax.column(item.alias, name) for item in s if item.has(name)] for s in (left, right)
+        ]
         if all(len(columns) == 1 for columns in sides):
             equalities.append({"type": "COMPARE_EQUAL", "left": sides[0][0], "right": sides[1][0]})
     return equalities
@@ -368,6 +381,9 @@ def _shown(using: Sequence[str], left: list[Tree], right: list[Tree]) -> list[Tr
         return column["column_names"][-1]
 
     return [
-        *(syntax.column(name_of(it)) if name_of(it).lower() in shared else it for it in left),
-        *(it for it in right if name_of(it).lower() not in shared),
+        *(
+            syntax.column(name_of(column)) if name_of(column).lower() in shared else column
+            for column in left
+        ),
+        *(column for column in right if name_of(column).lower() not in shared),
     ]

@@ -11,7 +11,7 @@ from aegis_cluster.stream.views.aggregates import aggregates
 from aegis_cluster.stream.views.groups import Groups, Totals, input_columns, input_name
 from aegis_cluster.stream.views.joins import Joined
 from aegis_cluster.stream.views.relations import Union, Whole
-from aegis_cluster.stream.views.scopes import Reader, Source, Sources, halves, has_sets
+from aegis_cluster.stream.views.scopes import NamedRelation, Reader, Sources, halves, has_sets
 from aegis_cluster.stream.views.syntax import Unsupported
 from aegis_cluster.stream.views.top import Top, wanted_rows
 
@@ -54,9 +54,11 @@ class Select:
         names = Reader(deepcopy(query), compiler)
         self._scope = names.scope
         self._shown = names.shown
-        self._selected = [each for it in query["select_list"] for each in self._expanded(it)]
+        self._selected = [
+            each for selected in query["select_list"] for each in self._expanded(selected)
+        ]
         self._below = _Columns(self._scope.identity)
-        """What the joins have to deliver."""
+        """The columns that the joins have to deliver."""
 
     def relation(self) -> Relation:
         query = self._query
@@ -66,8 +68,8 @@ class Select:
         is_grouped = query["group_sets"] or query["aggregate_handling"] == "FORCE_AGGREGATES"
         if is_grouped or query["having"] or syntax.has_aggregate(later):
             return self._aggregated(modifiers)
-        windows = [it for it in syntax.expressions_in(later) if it["class"] == "WINDOW"]
-        is_only_distinct = all(it.get("distinct_on_targets") == [] for it in modifiers)
+        windows = [node for node in syntax.expressions_in(later) if node["class"] == "WINDOW"]
+        is_only_distinct = all(modifier.get("distinct_on_targets") == [] for modifier in modifiers)
         if windows or not is_only_distinct:
             return self._by_group(modifiers, windows)
         joined = self._joined(self._selected)
@@ -87,7 +89,7 @@ class Select:
             items = [item for item in self._scope.items if item.alias.lower() == alias.lower()]
             columns = [syntax.column(item.alias, name) for item in items for name in item.columns]
         excluded = {name.lower() for name in expression["exclude_list"]}
-        return [it for it in columns if it["column_names"][-1].lower() not in excluded]
+        return [column for column in columns if column["column_names"][-1].lower() not in excluded]
 
     def _check_expressions(self) -> None:
         """Refuse what would see the columns that the relations add."""
@@ -114,7 +116,8 @@ class Select:
             distinct = {**distinct, "distinct_on_targets": targets}
         if order and (limit or (distinct and distinct["distinct_on_targets"])):
             terms = [
-                {**it, "expression": self._sorted_by(it["expression"])} for it in order["orders"]
+                {**entry, "expression": self._sorted_by(entry["expression"])}
+                for entry in order["orders"]
             ]
             order = {**order, "orders": terms}
         else:
@@ -124,7 +127,11 @@ class Select:
     def _sorted_by(self, expression: Tree) -> Tree:
         """In ORDER BY and DISTINCT ON, the name of a result goes before that of a column."""
         name = syntax.bare_name(expression)
-        found = [it for it in self._selected if name and syntax.result_name(it).lower() == name]
+        found = [
+            selected
+            for selected in self._selected
+            if name and syntax.result_name(selected).lower() == name
+        ]
         if len({*map(self._scope.identity, found)}) > 1:
             raise Unsupported("two results of the same name")
         return syntax.named(found[0], "") if found else self._numbered(expression)
@@ -143,13 +150,15 @@ class Select:
 
     def _joined(self, expressions: Sequence[Tree]) -> Relation:
         """Return the relation for these expressions over the query's FROM and WHERE."""
-        if any(it["class"] == "WINDOW" for it in syntax.expressions_in([*expressions])):
+        if any(node["class"] == "WINDOW" for node in syntax.expressions_in([*expressions])):
             raise Unsupported("a window function beside a subquery")
         expressions = expressions or syntax.query_of("SELECT 1")["select_list"]
         where = self._query["where_clause"]
         first, *others = parts = [
-            self._one_join(deepcopy(syntax.select(expressions, from_table=it, where_clause=where)))
-            for it in halves(self._query["from_table"])
+            self._one_join(
+                deepcopy(syntax.select(expressions, from_table=half, where_clause=where))
+            )
+            for half in halves(self._query["from_table"])
         ]
         return self._compiler.checked(Union(self._tables, parts)) if others else first
 
@@ -187,8 +196,8 @@ class Select:
         """Compute the keys and aggregates first, and the rest as a query over these."""
         keys = [*map(self._grouped_by, self._query["group_expressions"])]
         if self._query["aggregate_handling"] == "FORCE_AGGREGATES":
-            keys = [it for it in self._selected if not syntax.has_aggregate(it)]
-            keys = [it for it in keys if self._scope.owners_in(it)]
+            keys = [selected for selected in self._selected if not syntax.has_aggregate(selected)]
+            keys = [key for key in keys if self._scope.owners_in(key)]
         above = _Columns(self._scope.identity)
         for key in keys:
             self._below.add(key)
@@ -210,10 +219,10 @@ class Select:
         if not above:
             raise Unsupported("a group without aggregates")
         groups = self._aggregates(key_count, above.expressions[key_count:])
-        unnamed = [syntax.named(it, "") for it in rest["select_list"]]
+        unnamed = [syntax.named(selected, "") for selected in rest["select_list"]]
         if {**rest, "select_list": unnamed} == syntax.select(input_columns(groups.width)):
             return groups
-        source = Source(groups, [*map(input_name, range(groups.width))])
+        source = NamedRelation(groups, [*map(input_name, range(groups.width))])
         rest["from_table"] = syntax.table(self._compiler.define("groups", source), "#groups")
         return self._compiler.source(rest).relation
 
@@ -240,7 +249,9 @@ class Select:
             elif each["type"] == "DISTINCT_MODIFIER":
                 divisions.append(each["distinct_on_targets"] or self._selected)
                 names.append("DISTINCT ON" if each["distinct_on_targets"] else "DISTINCT")
-        shared = set.intersection(*({*map(self._scope.identity, it)} for it in divisions))
+        shared = set.intersection(
+            *({*map(self._scope.identity, division)} for division in divisions)
+        )
         for key in divisions[0]:
             if self._scope.identity(key) in shared and self._scope.is_over_columns(key):
                 self._below.add(key)
@@ -267,4 +278,4 @@ class Select:
 def _has_unnest(expressions: Sequence[Tree]) -> bool:
     """Whether they may turn a row into none or several."""
     parts = syntax.expressions_in([*expressions])
-    return any(it.get("function_name") in _UNNESTING for it in parts)
+    return any(part.get("function_name") in _UNNESTING for part in parts)

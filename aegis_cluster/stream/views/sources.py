@@ -60,7 +60,7 @@ class ArrowSlot:
 
 
 class TableState(msgspec.Struct):
-    """What is saved of a `SharedTable`."""
+    """The saved state of a `SharedTable`."""
 
     position: LogPosition
     version: int
@@ -130,7 +130,7 @@ class SharedTable(Relation):
         truncated = {}
         if "part" in changes.column_names and changes["key"].null_count:
             truncates = changes.filter(changes["key"].is_null()).to_pylist()
-            truncated = {literal(it["part"]): it["sequence"] for it in truncates}
+            truncated = {literal(truncate["part"]): truncate["sequence"] for truncate in truncates}
             changes = changes.filter(changes["key"].is_valid())
         converted, query = self.input.converted(changes)
         self._slot.run_over(converted, f"INSERT INTO {self._staged} {query}")

@@ -43,8 +43,8 @@ def view_of(
     feed, key, refresh_ms, types: see `StreamProcessor.sql`.
     """
     read, query = _read(name, text)
-    own, views = _sources(query, earlier, feed)
-    sources = sorted(own.union(*(view.sources for view in views)))
+    direct, views = _sources(query, earlier, feed)
+    sources = sorted(direct.union(*(view.sources for view in views)))
     if not sources:
         raise ConfigError(f"View {name} reads no table, so it would never change.", key="sql")
     queries = dict.fromkeys(each for view in views for each in view.queries)
@@ -60,7 +60,7 @@ def view_of(
         intervals.append(refresh_ms)
         clock.point_to_table(query)
     declared = {path: kind for view in views for path, kind in view.types}
-    declared |= _with_topics(name, types, [it.topic for it in sources if not it.table])
+    declared |= _with_topics(name, types, [source.topic for source in sources if not source.table])
     edition = json.dumps([text, key, sources, declared, [view.detail for view in views]])
     return View(
         detail=blake2b(edition.encode(), digest_size=8).hexdigest(),
@@ -157,7 +157,7 @@ def _key(query: Tree) -> tuple[str, ...]:
     distinct = syntax.modifier(query, "DISTINCT") or {}
     keys = distinct.get("distinct_on_targets") or query["group_expressions"]
     if not keys and query["aggregate_handling"] == "FORCE_AGGREGATES":
-        keys = [it for it in selected if not syntax.has_aggregate(it)]
+        keys = [candidate for candidate in selected if not syntax.has_aggregate(candidate)]
     names = [_selected_as(key, selected) for key in keys]
     return tuple(dict.fromkeys(names)) if all(names) else ()
 
@@ -167,8 +167,14 @@ def _selected_as(key: Tree, selected: list[Tree]) -> str:
     word = syntax.bare_name(key)
     for number, expression in enumerate(selected):
         name = syntax.result_name(expression)
-        own, other = ([*map(str.lower, it.get("column_names", ()))] for it in (key, expression))
-        is_column = bool(own and other) and 1 in (len(own), len(other)) and own[-1] == other[-1]
+        key_path, other = (
+            [*map(str.lower, node.get("column_names", ()))] for node in (key, expression)
+        )
+        is_column = (
+            bool(key_path and other)
+            and 1 in (len(key_path), len(other))
+            and key_path[-1] == other[-1]
+        )
         # A column of that name would go before the alias.
         is_alias = word == name.lower() and not _may_be_column(word, expression)
         is_same = syntax.named(key, "") == syntax.named(expression, "")
@@ -179,5 +185,7 @@ def _selected_as(key: Tree, selected: list[Tree]) -> str:
 
 def _may_be_column(name: str | None, expression: Tree) -> bool:
     """Whether it shows in a result that its alias is also a column's name."""
-    used = (it["column_names"][-1].lower() for it in nodes_in(expression) if syntax.is_column(it))
+    used = (
+        node["column_names"][-1].lower() for node in nodes_in(expression) if syntax.is_column(node)
+    )
     return name in used or syntax.has_aggregate(expression)

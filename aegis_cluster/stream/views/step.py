@@ -38,7 +38,7 @@ attempt took. So the other views keep most of the time."""
 
 
 class SharedViews(Protocol):
-    """What a view uses of its `TaskViews`."""
+    """The part of `TaskViews` that a view uses."""
 
     @property
     def workspace(self) -> Workspace: ...
@@ -52,7 +52,7 @@ class SharedViews(Protocol):
 
 
 class ViewReading(NamedTuple):
-    """What DuckDB computes for a view.
+    """The result that DuckDB computes for a view.
 
     view: None: nothing.
     inputs: what it reads of each source; or of none.
@@ -107,7 +107,7 @@ class ViewStep(ResultStep):
         self._failure: _Failure | None = None
         self._retry_at_ms = 0
         self._refresh_at_ms = 0
-        self._later = {it.number for it in context.topology.behind([node])}
+        self._later = {later.number for later in context.topology.behind([node])}
         if self._view.feeds and context.catalogs is None:
             context.consistency.is_refused = True  # until the task knows its catalogs
 
@@ -143,7 +143,9 @@ class ViewStep(ResultStep):
     @property
     def is_worth_replaying(self) -> bool:
         """Whether a delta from the stored result would follow."""
-        has_news = any(it.log.header.applied.sequence < it.log.end for it in self.inputs)
+        has_news = any(
+            log_step.log.header.applied.sequence < log_step.log.end for log_step in self.inputs
+        )
         return has_news and self.checksum is not None and not self._view.refresh_ms
 
     async def _settle(self) -> None:
@@ -309,7 +311,7 @@ class ViewStep(ResultStep):
             spans = examples.get(self._name_of(side), spans)
         topic = self._topics[side]
         if topic.is_outdated:
-            for messages in (it for first, last in spans for it in log.read(first, last + 1)):
+            for messages in (page for first, last in spans for page in log.read(first, last + 1)):
                 await topic.prepare(messages)
                 await self._views.in_thread(topic.learn, messages)
             topic.settle()

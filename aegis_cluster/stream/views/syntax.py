@@ -38,7 +38,7 @@ def _without_places(tree: Any) -> Any:
     if isinstance(tree, list):
         return [*map(_without_places, tree)]
     if isinstance(tree, dict):
-        return {name: _without_places(it) for name, it in tree.items() if name not in _PLACES}
+        return {name: _without_places(child) for name, child in tree.items() if name not in _PLACES}
     return tree
 
 
@@ -139,7 +139,10 @@ def whole_number(expression: Tree) -> int | None:
 
 def modifier(query: Tree, kind: str) -> Tree | None:
     """Return a query's `DISTINCT`, `ORDER` or `LIMIT`."""
-    return next((it for it in query["modifiers"] if it["type"] == f"{kind}_MODIFIER"), None)
+    return next(
+        (modifier for modifier in query["modifiers"] if modifier["type"] == f"{kind}_MODIFIER"),
+        None,
+    )
 
 
 def conjuncts(condition: Tree | None) -> Iterator[Tree]:
@@ -158,7 +161,7 @@ def expressions_in(tree: Any) -> Iterator[Tree]:
     elif isinstance(tree, dict):
         if "class" in tree:
             yield tree
-        yield from expressions_in([it for name, it in tree.items() if name != "subquery"])
+        yield from expressions_in([child for name, child in tree.items() if name != "subquery"])
 
 
 def replaced(tree: Any, replace: Callable[[Tree], Tree | None]) -> Any:
@@ -170,7 +173,10 @@ def replaced(tree: Any, replace: Callable[[Tree], Tree | None]) -> Any:
         return tree
     if "class" in tree and (other := replace(tree)) is not None:
         return named(other, tree["alias"])
-    return {name: it if name == "subquery" else replaced(it, replace) for name, it in tree.items()}
+    return {
+        name: child if name == "subquery" else replaced(child, replace)
+        for name, child in tree.items()
+    }
 
 
 def is_aggregate(expression: Tree) -> bool:

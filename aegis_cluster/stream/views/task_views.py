@@ -83,7 +83,9 @@ class TaskViews:
     def step_for(self, node: Node, earlier: Mapping[int, Step]) -> Step:
         """Return the step of a view, or of what keeps an input of views."""
         context = self._context
-        inputs: list[Any] = [self._stand_ins.get(it.node) or earlier[it.node] for it in node.inputs]
+        inputs: list[Any] = [
+            self._stand_ins.get(port.node) or earlier[port.node] for port in node.inputs
+        ]
         if isinstance(node.spec, View):
             kind = SourceViewStep if node.spec.origin else ViewStep
             self.steps.append(kind(node, context, self, inputs))
@@ -284,7 +286,7 @@ class TaskViews:
             self._tables[given] = table
         for step, reading in readings.items():
             pairs = zip(step.inputs, reading.inputs, strict=False)
-            read = [(self._tables[given], it.columns) for given, it in pairs]
+            read = [(self._tables[given], source.columns) for given, source in pairs]
             await step.arrange(reading, partial(database.plan, inputs=read))
         plans = [step.plan for step in self.steps if step.plan is not None]
         await self.in_thread(database.keep_only, [*self._tables.values()], plans)

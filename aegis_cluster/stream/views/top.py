@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from aegis_cluster.query.trees import Tree
 
 SPARE_ROWS: Final = 100
-"""It stores twice as many rows as are wanted, and this many."""
+"""A `Top` stores twice as many rows as are wanted, and this many."""
 
 
 class Top(Relation):

@@ -136,7 +136,7 @@ class Incoming(NamedTuple):
         return f"Column {self.name} is {self.kind}, and has the value {text!r}"
 
     def differs(self, new: str, old: str) -> str:
-        """Return the SQL for whether a view may tell two values apart."""
+        """Return the SQL for whether a view may distinguish two values."""
         # One month equals 30 days, and -0.0 equals 0.0.
         is_exact = not re.search("INTERVAL|DOUBLE|FLOAT", self.kind)
         differs = f"{new} IS DISTINCT FROM {old}"

@@ -1,4 +1,4 @@
-"""What a worker gives to the databases of its views."""
+"""The resources that a worker gives to the databases of its views."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from aegis_cluster.testing.postgres_server import postgres
 from chaos.cdc.databases import connect, run
 from tests.needs import needs_postgres
 from tests.stream.views.test_servers import ask, rows_of
-from tests.waiting import PATIENCE_S, wait_until
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = pytest.mark.slow
 PAGES = "SELECT url, count(*) AS n FROM visits GROUP BY 1"
@@ -40,7 +40,7 @@ class Site:
         return app.start()
 
     def rows(self, name="v", columns="*"):
-        sync.MaterializedView(self.engine, name).wait(timeout=PATIENCE_S)
+        sync.MaterializedView(self.engine, name).wait(timeout=WAIT_MAX_S)
         return sorted(ask(self.target, f"SELECT {columns} FROM {name}"))
 
     def columns(self):

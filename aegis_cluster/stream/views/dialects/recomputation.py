@@ -34,7 +34,7 @@ RETRY_S: Final = 30.0
 
 
 class SourceLoad:
-    """What the recomputations of a process share for one source.
+    """The state that the recomputations of a process share for one source.
 
     busy: those that run a query, wait for their turn, or pause.
     """
@@ -105,7 +105,7 @@ class Recomputation:
         self._again_at_ms: float = float("inf")
         self._version: Hashable = None
         self._writers: frozenset[Hashable] = frozenset()
-        """Those whose commits the last result may lack, although the feed has had them."""
+        """The writers whose commits the last result may lack, although the feed has had them."""
         self._session: SourceSession | None = None
         self._is_unreachable = False
         self._news = threading.Event()
@@ -180,7 +180,7 @@ class Recomputation:
         )
 
     def _run(self, begun_ms: int) -> None:
-        """Raises `SourceUnavailable`."""
+        """Compute the result once. Raises `SourceUnavailable`."""
         with self._load.turns:
             request = self.requested
             try:

@@ -35,7 +35,7 @@ class ResultColumn(NamedTuple):
 
 
 class ViewOutline(NamedTuple):
-    """What a query reads and returns.
+    """The inputs and the result of a query.
 
     tables: those that a feed can have, by the names that it knows them by.
     key: the columns that its rows are grouped by, if it returns them all.
@@ -104,7 +104,8 @@ class SourceSession(ABC):
 
     @abstractmethod
     def translate(self, query: str, inputs: Sequence[CapturedInput]) -> Translation:
-        """Raises `Unsupported`, which names what is not on the allow-list."""
+        """Translate a query for DuckDB. Raises `Unsupported`, which names what is not on the
+        allow-list."""
 
     @abstractmethod
     def definitions(self, names: Sequence[str]) -> list[ViewDefinition]:

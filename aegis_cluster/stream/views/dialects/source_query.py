@@ -30,7 +30,8 @@ _OF_MYSQL: Final = re.compile(r"(mysql|mariadb)://")
 
 
 def session_class(address: str) -> type[SourceSession]:
-    """Raises `ConfigError`. Each database needs another library."""
+    """Return the class of sessions for an address. Raises `ConfigError`. Each database needs
+    another library."""
     if _OF_MYSQL.match(address):
         from aegis_cluster.stream.views.dialects.mysql.session import MySQLSession
 
@@ -138,7 +139,7 @@ def _translated(
     tables: Sequence[CatalogTable],
     columns: Sequence[ResultColumn],
 ) -> ViewPlan:
-    """Raises `Unsupported` unless DuckDB takes a translation."""
+    """Plan a translated query. Raises `Unsupported` unless DuckDB takes the translation."""
     inputs = [
         _input(connector, table, translation.kinds.get(table.full_name, {})) for table in tables
     ]

@@ -69,7 +69,7 @@ class CheckedView(NamedTuple):
 
 @dataclass(frozen=True)
 class ViewVerdict:
-    """What a verification has found for one view.
+    """The result of a verification for one view.
 
     rows: the number that the view has.
     of_view: how it differs from the source's answer.
@@ -175,7 +175,8 @@ class ViewVerification:
         self._wait_s = wait_s
 
     async def verify(self, view: CheckedView) -> ViewVerdict:
-        """Raises `SourceError`, `SourceUnavailable`, `TopicNotFound`."""
+        """Compare a view with its source's answer. Raises `SourceError`, `SourceUnavailable`,
+        `TopicNotFound`."""
         stored = PublishedRows(self._engine, view_topic(self._application_id, view.name))
         shown = MaterializedView(self._engine, f"{self._application_id}.{view.name}")
         suspected: ViewVerdict | None = None
@@ -207,7 +208,7 @@ class ViewVerification:
         stored: PublishedRows,
         opened: AsyncExitStack,
     ) -> ViewVerdict | None:
-        """Returns None if it has not met one commit."""
+        """Compare once. Return None if the view and its source were not at one commit."""
         source = _Database(self._source, opened)
         target = _Database(self._target, opened) if self._target else None
         connector = running_connector(self._engine, self._feed)

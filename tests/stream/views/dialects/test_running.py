@@ -27,7 +27,7 @@ from aegis_cluster.stream.views.verify.verification import CheckedView, ViewVeri
 from chaos.cdc.databases import connect, run
 from tests.needs import needs_postgres
 from tests.stream.views.dialects.judging import DATABASES, MARIADB, POSTGRES, answer_of
-from tests.waiting import PATIENCE_S
+from tests.waiting import WAIT_MAX_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -44,7 +44,7 @@ class RunningViews:
 
     async def rows(self, name):
         """Return those of a view's table, once it includes all commits."""
-        await MaterializedView(self.engine, name).wait(timeout=PATIENCE_S)
+        await MaterializedView(self.engine, name).wait(timeout=WAIT_MAX_S)
         rows, columns = answer_of(self.into, f'SELECT * FROM "{name}"')
         kept = [at for at, column in enumerate(columns) if column.name != "_row"]
         return sorted(([row[at] for at in kept] for row in rows), key=repr)
@@ -54,7 +54,7 @@ class RunningViews:
             assert await self.rows(name) == sorted(answer_of(self.source, query)[0], key=repr), name
 
     async def is_computed(self, name):
-        await MaterializedView(self.engine, name).wait(timeout=PATIENCE_S)
+        await MaterializedView(self.engine, name).wait(timeout=WAIT_MAX_S)
         return (await MaterializedView(self.engine, name).freshness()).is_computed
 
     async def verify(self, name, query=None):
@@ -62,7 +62,7 @@ class RunningViews:
         with session_at(self.source) as session:
             view = CheckedView.of(name, query, session.outline(query), None)
         return await ViewVerification(
-            self.engine, "app", "shop", self.source, self.into, PATIENCE_S
+            self.engine, "app", "shop", self.source, self.into, WAIT_MAX_S
         ).verify(view)
 
 
@@ -82,7 +82,7 @@ async def running(directory, source, queries, into=None, tables=None):
 
 
 async def until(is_true):
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_MAX_S):
         while not is_true():  # noqa: ASYNC110 - another task logs it
             await asyncio.sleep(0.05)
 

@@ -15,7 +15,7 @@ _KNOWN: Final = re.compile(
     r"(utf8mb[34]|utf8|ascii|latin1)_(general(_nopad)?_ci|unicode(_520)?_ci|(0900|uca1400)_ai_ci"
     r"|(0900_|nopad_)?bin)|latin1_swedish_ci"
 )
-"""Those that weigh each letter alone, on one level."""
+"""The collations that weigh each letter alone, on one level."""
 _ASCII: Final = [*map(chr, range(0x20, 0x7F))]
 _FURTHER: Final = [
     *map(

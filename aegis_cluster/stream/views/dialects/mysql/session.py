@@ -53,14 +53,14 @@ _COLUMNS: Final[dict[int, tuple[str, str, Any]]] = {
     10: ("date", "DATE", or_text(date.fromisoformat)),
     245: ("jsonb", "JSON", exact_document),
 }
-"""By the protocol's codes. Only the values of other columns tell texts from bytes."""
+"""By the protocol's codes. Only the values of other columns distinguish texts from bytes."""
 _DECLARED: Final = {
     **dict.fromkeys(("int", "unsigned"), ("bigint", "numeric")),
     **dict.fromkeys(("decimal", "quotient"), ("numeric",)),
     **dict.fromkeys(("text", "blob", "null"), ("",)),
     "float": ("double precision",), "date": ("date",), "datetime": ("timestamp without time zone",),
 }  # fmt: skip
-"""What the server may call a result of each type of `meanings`."""
+"""The names that the server may give to a result of each type of `meanings`."""
 _HARMLESS_MODES: Final = frozenset({
     "", "ONLY_FULL_GROUP_BY", "STRICT_TRANS_TABLES", "STRICT_ALL_TABLES", "NO_ZERO_IN_DATE",
     "NO_ZERO_DATE", "ERROR_FOR_DIVISION_BY_ZERO", "NO_AUTO_CREATE_USER", "NO_ENGINE_SUBSTITUTION",

@@ -67,7 +67,7 @@ class _FromItem(NamedTuple):
 
 
 class ParsedTranslation:
-    """What the levels of one query share. Its methods raise `Unsupported`.
+    """The state that the levels of one query share. Its methods raise `Unsupported`.
 
     database: the name with which tables may be qualified.
     kinds: see `Translation`.

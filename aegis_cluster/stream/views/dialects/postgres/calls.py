@@ -27,7 +27,7 @@ COPIED: Final = ("xml", "inet", "cidr", "macaddr", "tsvector")
 COLUMN_SCALE: Final = 8
 """The decimal places that a `numeric` without a size may have."""
 QUOTIENT_SCALE: Final = 24
-"""Those of a quotient that is compared or added."""
+"""The decimal places of a quotient that is compared or added."""
 
 
 class RuleCall(NamedTuple):

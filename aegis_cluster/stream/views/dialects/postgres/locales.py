@@ -32,7 +32,7 @@ _ORDERED: Final = [
 _CASED: Final = [*map(chr, range(1, 0x300)), *map(chr, range(0x370, 0x530))]
 _UNCASED: Final = (range(0x2000, 0x2070), range(0x3000, 0x9FFF), range(0x1F300, 0x1FB00))
 _FINAL_SIGMA: Final = "Σ"
-"""Its lower case depends on its neighbours."""
+"""A letter whose lower case depends on its neighbours."""
 _UTC: Final = ("UTC", "Etc/UTC", "GMT", "Etc/GMT", "UCT", "Etc/UCT")
 _MOMENTS: Final = "86400, 4102444800, 435600"
 """From 1970 to 2100, in steps of five days and an hour."""

@@ -30,7 +30,7 @@ PATTERNS: Final = {
     "Day": "rpad(strftime({}, '%A'), 9, ' ')", "FMDay": "strftime({}, '%A')",
     "HH24": "strftime({}, '%H')", "MI": "strftime({}, '%M')", "SS": "strftime({}, '%S')",
 }  # fmt: skip
-"""Those of `to_char`."""
+"""The patterns of `to_char`."""
 _PATTERN: Final = re.compile(
     rf"({'|'.join(sorted(PATTERNS, key=len, reverse=True))})(?!SS|D(?<=DD)|Y(?<=YY))"
     r'|"([^"\\]*)"|([-/:. _]+)'

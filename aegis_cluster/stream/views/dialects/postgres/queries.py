@@ -98,7 +98,7 @@ class PgQuery(PgExpressions):
         """The queries of its WITH by their names, and at the top also the views by their ids. All
         readers of one get the same text, which is then computed once."""
         self._columns: dict[int, Callable[[PgNode], Term]] = {}
-        """What translates the columns of each entry of FROM."""
+        """The function that translates the columns of each entry of FROM."""
         self._keys: dict[str, Term] | None = None
         """While it translates expressions over groups, their keys by their SQL."""
         self._readers |= {
