@@ -86,7 +86,7 @@ def averages(sums: Row) -> Row:
 
 
 def plainly(flights: list[Row], weather: list[Row]) -> dict[tuple[str, str, str], Row]:
-    """The same results without a stream, by airport, carrier and day."""
+    """Compute the results without a stream, by airport, carrier and day."""
     skies = {(row["origin"], row["time_hour"]): row for row in weather}
     groups: dict[tuple[str, str, str], list[Row]] = defaultdict(list)
     for flight in flights:

@@ -51,7 +51,7 @@ class Aircraft(AggregateRoot):
 
 
 class Fleet(Projection):
-    """The same figures for all aircraft, in tables."""
+    """The figures for all aircraft, in tables."""
 
     name, streams = "fleet", "aircraft-*"
 
@@ -123,7 +123,7 @@ def show_progress(done: int, count: int) -> None:
 
 
 def fold(rows: Iterable[Row]) -> tuple[dict[tuple[str, str], int], dict[str, int]]:
-    """The same figures without an event store."""
+    """Compute the figures without an event store."""
     happened: Counter[tuple[str, str]] = Counter()
     minutes: Counter[str] = Counter()
     for row in rows:

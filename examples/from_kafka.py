@@ -83,7 +83,9 @@ async def copy(
     async with engine.producer(transactional_id=f"copy-{topic}") as producer:
         async with producer.transaction():
             pass  # from here on, an older process that still copies can write nothing
-        offsets = {one.key: one.payload for one in await engine.history_after(copied, EPOCH)}
+        offsets = {
+            message.key: message.payload for message in await engine.history_after(copied, EPOCH)
+        }
         places = None
         while True:
             found = await kafka.getmany(timeout_ms=1000 if places else 0, max_records=1000)

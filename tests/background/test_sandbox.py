@@ -96,7 +96,9 @@ def test_an_outbox_outside_the_block_reports_its_failure(aegis, engine, shop, ca
             post(shop, "Gift Card", "tea")
             with pytest.raises(Refused, match="Gift Card"):
                 aegis.run_until_idle()
-            logged = [it.getMessage() for it in caplog.records if it.levelname == "ERROR"]
+            logged = [
+                record.getMessage() for record in caplog.records if record.levelname == "ERROR"
+            ]
             assert logged == [cdc.state.warning] == [router.healthy().reason]
         with pytest.raises(Refused, match="Gift Card"), cdc.outbox() as router:
             engine._portal.run(router._inner._tasks.wait())

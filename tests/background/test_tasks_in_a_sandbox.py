@@ -58,7 +58,7 @@ def test_a_name_is_known_for_as_long_as_its_result(aegis, engine):
     assert states(tasks) == ["expired", "expired"]
 
 
-def test_a_fact_is_not_kept_for_as_long_as_those_that_were_filed_with_it(aegis, engine):
+def test_a_task_record_is_not_kept_for_as_long_as_those_that_were_flushed_with_it(aegis, engine):
     portal, inner = parts(engine)
     values = Values(inner.session, "jobs")
     portal.run(values.count("visits", "ann", ttl="30d"))  # with its member, which lasts 37 days

@@ -11,11 +11,11 @@ from tests.places import run_simulated
 
 
 def reports():
-    told = []
+    reported = []
     asyncio.get_running_loop().set_exception_handler(
-        lambda _, context: told.append(context["exception"])
+        lambda _, context: reported.append(context["exception"])
     )
-    return told
+    return reported
 
 
 async def fail():
@@ -24,11 +24,11 @@ async def fail():
 
 def test_a_failure_is_reported_at_once_unless_somebody_awaits_it():
     async def main():
-        told, tasks = reports(), Tasks()
+        reported, tasks = reports(), Tasks()
         kept = [tasks.start(fail()), tasks.once("key", fail)]
         with pytest.raises(ValueError, match="on purpose"):
             await tasks.start_awaited(fail())
-        assert told == [task.exception() for task in kept]
+        assert reported == [task.exception() for task in kept]
         assert not tasks
 
     run_simulated(main())
@@ -36,17 +36,17 @@ def test_a_failure_is_reported_at_once_unless_somebody_awaits_it():
 
 def test_an_owner_may_take_the_failures_itself():
     async def main():
-        told, taken = reports(), []
+        reported, taken = reports(), []
         task = Tasks(taken.append).start(fail())
         await asyncio.sleep(1)
-        assert (taken, told) == ([task.exception()], [])
+        assert (taken, reported) == ([task.exception()], [])
 
     run_simulated(main())
 
 
 def test_close_waits_for_the_end_also_of_tasks_that_begin_meanwhile():
     async def main():
-        told, tasks, started = reports(), Tasks(), []
+        reported, tasks, started = reports(), Tasks(), []
 
         async def work():
             try:
@@ -59,7 +59,7 @@ def test_close_waits_for_the_end_also_of_tasks_that_begin_meanwhile():
         await asyncio.sleep(0)
         await tasks.close()
         assert [task.cancelled() for task in started] == [True, True]
-        assert not told
+        assert not reported
 
     run_simulated(main())
 

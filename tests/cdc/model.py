@@ -104,7 +104,7 @@ class MemorySkips(Skips):
 
 
 class Runner:
-    """This class has one source and its feed; `step` does one round of a connector's loop."""
+    """Has one source and its feed; `step` does one round of a connector's loop."""
 
     def __init__(
         self, make: Callable[[], Source], partitions: int, rng: random.Random, *, crashes: float
@@ -160,7 +160,7 @@ class Runner:
 
 
 class Copier:
-    """This class mirrors a runner's feed step by step; each transaction takes some of the new
+    """Mirrors a runner's feed step by step; each transaction takes some of the new
     records."""
 
     def __init__(self, feed: MemoryFeed, path: Path, rng: random.Random) -> None:

@@ -38,7 +38,7 @@ def rows_of(server: MySQLServer, table: str) -> list[Any]:
 
 
 class Feed:
-    """This class reads a source step by step into a feed in memory."""
+    """Reads a source step by step into a feed in memory."""
 
     def __init__(
         self, server: MySQLServer, partitions: int = 1, url: str = "", **options: Any
@@ -95,6 +95,8 @@ class Feed:
         return tables_of(self.runner.feed.changes()).get(table, [])
 
 
-def told(changes: list[ChangeEvent]) -> list[tuple[str, Any]]:
+def reported(changes: list[ChangeEvent]) -> list[tuple[str, Any]]:
     """Return the type and the key of each change."""
-    return [(type(one).__name__, one.key and tuple(one.key.values())) for one in changes]
+    return [
+        (type(message).__name__, message.key and tuple(message.key.values())) for message in changes
+    ]

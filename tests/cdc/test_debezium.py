@@ -72,9 +72,24 @@ def test_sqlite_changes_are_published_in_debeziums_format(
             connection.execute("INSERT INTO orders VALUES (1004, 1, 2)")
             found = await records(engine, "sqlite.users", 5)
             (order,) = await records(engine, "sqlite.orders", 1)
-        assert [one.key for one in found] == ['{"id":1}', '{"id":2}', '{"id":1}', *['{"id":2}'] * 2]
-        assert [one.payload and one.payload["op"] for one in found] == ["r", "r", "u", "d", None]
-        assert [one.payload["source"]["snapshot"] for one in found[:3]] == ["true", "true", "false"]
+        assert [message.key for message in found] == [
+            '{"id":1}',
+            '{"id":2}',
+            '{"id":1}',
+            *['{"id":2}'] * 2,
+        ]
+        assert [message.payload and message.payload["op"] for message in found] == [
+            "r",
+            "r",
+            "u",
+            "d",
+            None,
+        ]
+        assert [message.payload["source"]["snapshot"] for message in found[:3]] == [
+            "true",
+            "true",
+            "false",
+        ]
         update, delete = found[2].payload, found[3].payload
         assert update["before"] == {"id": 1, "name": "Ann", "mail": "ann@x"}
         assert update["after"] == {"id": 1, "name": "Anne", "mail": "ann@x"}
@@ -137,9 +152,11 @@ def test_each_change_is_published_once_and_in_order_after_failures(
                 count = 2 + 2 * 2 + len(users) * rounds
                 found = await records(engine, "shop.users", count)
         assert disturbed
-        assert len({one.partition for one in found}) == partitions
+        assert len({message.partition for message in found}) == partitions
         for user in users:
-            mine = [one.payload for one in found if json.loads(one.key or "")["id"] == user]
+            mine = [
+                message.payload for message in found if json.loads(message.key or "")["id"] == user
+            ]
             names = [one["after"]["name"] for one in mine if one and one["op"] in "cu"]
             assert names == [str(number) for number in range(rounds)]
 
@@ -183,8 +200,8 @@ def test_debezium_schemas_and_truncates_include_tables_without_a_key(
             {"field": "name", "type": "string", "optional": True},
         ]
         assert found[2].payload["payload"]["op"] == "d"
-        assert {one.key for one in notes} == {None}
-        assert sorted((one.partition, one.payload["payload"]["op"]) for one in notes) == [
+        assert {message.key for message in notes} == {None}
+        assert sorted((message.partition, message.payload["payload"]["op"]) for message in notes) == [
             (0, "r"), (0, "t"), (1, "t"),
         ]  # fmt: skip
 
@@ -200,7 +217,7 @@ def test_the_blocking_api_works_without_asyncio(tmp_path: Path, shop: Path) -> N
     ):
         while publisher.published < 2:
             time.sleep(0.01)
-        assert [one.payload["op"] for one in engine.history("s.users", 5)] == ["r", "r"]
+        assert [message.payload["op"] for message in engine.history("s.users", 5)] == ["r", "r"]
 
 
 @pytest.mark.slow
@@ -254,7 +271,9 @@ def test_postgres_changes_are_published_in_debeziums_format(
             execute("UPDATE inventory.items SET id = 2")
             execute("BEGIN; INSERT INTO inventory.items (id, price) VALUES (3, 1), (4, 1); COMMIT")
             found = await records(engine, topic, 7)
-            read, update, delete, tombstone, moved, first, second = [one.payload for one in found]
+            read, update, delete, tombstone, moved, first, second = [
+                message.payload for message in found
+            ]
             assert read["after"] == {
                 "id": 1, "price": "MDk=", "any": {"scale": 1, "value": "Dw=="},
                 "at": 1529507596945104, "at_ms": 1529507596945,
@@ -262,7 +281,9 @@ def test_postgres_changes_are_published_in_debeziums_format(
                 "raw": "AP8=", "doc": '{"a": [1]}',
                 "mood": "happy", "small": "eA==", "list": [1, None], "flag": True,
             }  # fmt: skip
-            assert [one.key for one in found] == [f'{{"id":{n}}}' for n in (1, 1, 1, 1, 2, 3, 4)]
+            assert [message.key for message in found] == [
+                f'{{"id":{n}}}' for n in (1, 1, 1, 1, 2, 3, 4)
+            ]
             assert (update["op"], update["before"]) == ("u", None)
             assert update["after"]["at"] == 1529507597945104
             assert (delete["op"], tombstone) == ("d", None)
@@ -331,7 +352,7 @@ def test_mysql_changes_are_published_in_debeziums_format(tmp_path: Path) -> None
             server.run("UPDATE customers SET id = 2, born = NULL")
             server.run("INSERT INTO customers (id, price) VALUES (3, 1), (4, 1)")
             found = await records(engine, topic, 6)
-            read, delete, tombstone, moved, first, second = [one.payload for one in found]
+            read, delete, tombstone, moved, first, second = [message.payload for message in found]
             assert read["after"] == {
                 "id": 1, "price": "MDk=", "at": 1529476623000, "zoned": "2018-06-20T06:37:03.50Z",
                 "born": None, "kind": "b", "raw": "AP8=",

@@ -89,7 +89,7 @@ def record(
 
 def test_a_cancelled_read_keeps_the_transaction_whole() -> None:
     class Feed:
-        """This class stands in for an engine and its subscriber."""
+        """Stands in for an engine and its subscriber."""
 
         is_closed = False
         settings = StreamingConfig()
@@ -143,7 +143,7 @@ def test_subscribers_get_whole_transactions(
                     connection.execute("COMMIT")
                     found = await anext(steps)
                     assert len(found) == 5
-                    assert {one.source.table for one in found} == {"users"}
+                    assert {change.source.table for change in found} == {"users"}
                     if number == 0:
                         await found.ack()
             async with cdc.subscribe("users", named) as changes:
@@ -505,7 +505,7 @@ def test_outbox_rows_are_published_once(
                 while len(found) < 60:
                     found += await subscriber.poll(timeout=5)
                 assert not await subscriber.poll(timeout=0.1)
-            assert [one.payload for one in found] == [
+            assert [message.payload for message in found] == [
                 f"{t}/{n}" for t in range(3) for n in range(20)
             ]
             assert found[4].key == "o1"
@@ -569,7 +569,7 @@ def test_outbox_rows_of_a_repeated_snapshot_are_not_published_again(
                 found.clear()
                 async with cdc.outbox(), engine.subscribe("o", reading) as subscriber:
                     while f"{turn} end" not in found:
-                        found += [one.payload for one in await subscriber.poll(timeout=5)]
+                        found += [message.payload for message in await subscriber.poll(timeout=5)]
         assert found == ["before", "first", "first end", "second", "second end"]
 
     reading = SubscribeConfig(start=Offset.EARLIEST)
@@ -592,8 +592,8 @@ def test_an_invalid_outbox_row_stops_the_router_or_goes_to_the_dead_letter_topic
             async with cdc.outbox(OutboxConfig(dead_letter="o.dead")) as router:
                 while router.published < 2:  # noqa: ASYNC110 - it has no event for that
                     await asyncio.sleep(0.01)
-            assert [one.payload for one in await engine.history("o", 10)] == [1, 4]
-            first, second = [one.payload for one in await engine.history("o.dead", 10)]
+            assert [message.payload for message in await engine.history("o", 10)] == [1, 4]
+            first, second = [message.payload for message in await engine.history("o.dead", 10)]
             assert first["offset"] == caught.value.details["offset"] < second["offset"]
             assert "no topic" in first["reason"]
 

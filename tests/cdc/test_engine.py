@@ -122,8 +122,8 @@ def test_a_named_subscription_follows_a_written_auto_commit(
     async def work(engine: StreamingEngine) -> None:
         async with CDCEngine(engine, SQLiteSource(shop)) as cdc:
             for _ in range(2):  # nothing is acknowledged
-                async with cdc.subscribe("users", CDCConfig(name="billing")) as it:
-                    assert [change.key for change in await take(it, 1)] == [{"id": 1}]
+                async with cdc.subscribe("users", CDCConfig(name="billing")) as subscriber:
+                    assert [change.key for change in await take(subscriber, 1)] == [{"id": 1}]
 
     run(tmp_path, work)
 
@@ -136,9 +136,9 @@ def test_a_named_subscription_and_the_connector_continue_where_they_stopped(
     async def first(engine: StreamingEngine) -> None:
         async with (
             CDCEngine(engine, SQLiteSource(shop)) as cdc,
-            cdc.subscribe("users", named) as it,
+            cdc.subscribe("users", named) as subscriber,
         ):
-            (ann,) = await take(it, 1)
+            (ann,) = await take(subscriber, 1)
             await ann.ack()
         connection.execute("INSERT INTO users VALUES (3, 'Cy', NULL)")
 
@@ -146,9 +146,9 @@ def test_a_named_subscription_and_the_connector_continue_where_they_stopped(
         connection.execute("INSERT INTO users VALUES (4, 'Di', NULL)")
         async with (
             CDCEngine(engine, SQLiteSource(shop)) as cdc,
-            cdc.subscribe("users", named) as it,
+            cdc.subscribe("users", named) as subscriber,
         ):
-            found = await take(it, 3)
+            found = await take(subscriber, 3)
         return [change.key for change in found]
 
     run(tmp_path, first)
@@ -314,7 +314,7 @@ def test_a_stop_command_ends_the_connector_and_is_then_removed(tmp_path: Path, s
                 pass  # each call waits for the cluster
             await command(engine, "shop", STOP)
             await stopped.wait()
-            newest = {one.key: one.payload for one in await engine.history(TOPIC, 100)}
+            newest = {message.key: message.payload for message in await engine.history(TOPIC, 100)}
             assert [one for key, one in newest.items() if "command" in key] == [None]
             running.cancel()
             running = controlled(later.set)

@@ -41,9 +41,9 @@ def test_a_warning_comes_at_half_of_the_retention_time(lag: MySQLLag, said: str 
 
 def test_the_status_line_shows_what_is_left_to_read() -> None:
     state = {"role": "running", "holder": "x:1", "silent_s": 0.1, "is_current": True}
-    told = {"feed": "shop", "records": 3, "partitions": 1, "snapshot": None, "error": None}
+    reported = {"feed": "shop", "records": 3, "partitions": 1, "snapshot": None, "error": None}
     lag = {f"lag_{name}": value for name, value in MySQLLag(1200, 1.5, DAY)._asdict().items()}
-    described = _described({**state, **told, **lag})
+    described = _described({**state, **reported, **lag})
     assert described.endswith("1.5 s behind; 1.2 KB of the server's log to read")
 
 

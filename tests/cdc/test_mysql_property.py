@@ -47,7 +47,7 @@ def server(request: pytest.FixtureRequest) -> Iterator[MySQLServer]:
 
 
 class Writers:
-    """This class runs random statements in transactions that stay open for a while."""
+    """Runs random statements in transactions that stay open for a while."""
 
     def __init__(self, server: MySQLServer, rng: random.Random) -> None:
         self.rng = rng

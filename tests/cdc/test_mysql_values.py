@@ -122,7 +122,7 @@ def test_a_value_from_before_its_column_had_todays_type_stays_as_it_is(logged, v
 
 
 @pytest.mark.parametrize("kind", ["inet4", "int", "decimal", "uuid"])
-def test_a_snapshot_tells_that_a_column_has_got_another_type(kind) -> None:
+def test_a_snapshot_reports_that_a_column_has_got_another_type(kind) -> None:
     server = MagicMock()
     server.cursor().__iter__.return_value = [("1.2x",)]
     with pytest.raises(OtherType, match="A value in the table t does not fit"):

@@ -231,8 +231,8 @@ def test_the_fast_row_encoder_agrees_with_the_slow_one() -> None:
             slow = table._slowly(
                 "c", (1, 0), moment, None, [text.encode()], key_only=False, key=fast.record_key
             )
-            one, other = json.loads(fast.value), json.loads(slow.value)
-            assert one | {"ts_ms": 0} == other | {"ts_ms": 0}, (oid, text)
+            first, other = json.loads(fast.value), json.loads(slow.value)
+            assert first | {"ts_ms": 0} == other | {"ts_ms": 0}, (oid, text)
             key = {"v": types.converter(oid)(text)}
             assert fast.record_key == encode_row_key(key), (oid, text)
 

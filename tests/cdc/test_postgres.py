@@ -112,7 +112,7 @@ async def read_until(cdc: CDCEngine, want: Wanted) -> list[ChangeEvent]:
 
 
 class Wanted:
-    """This class has the final rows of `users`, and recognizes the last change."""
+    """Has the final rows of `users`, and recognizes the last change."""
 
     def __init__(self, server: PostgresServer, last_id: int) -> None:
         self._server = server

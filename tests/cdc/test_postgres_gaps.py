@@ -28,12 +28,14 @@ INSERT = "INSERT INTO t (id) SELECT max(id) + 1 FROM t"
 NAMES = (f"gaps{number}" for number in itertools.count())
 
 
-async def compared(it):
+async def compared(capture):
     """Continue until the connector has compared the catalogue, and done what follows from that."""
     name = next(NAMES)
-    it.execute(f"CREATE TABLE {name} (id int PRIMARY KEY); INSERT INTO {name} VALUES (1)")
-    await it.until(lambda: any(change.source.table == name for change in it.changes), name)
-    while (await it.runner.step()).more:
+    capture.execute(f"CREATE TABLE {name} (id int PRIMARY KEY); INSERT INTO {name} VALUES (1)")
+    await capture.until(
+        lambda: any(change.source.table == name for change in capture.changes), name
+    )
+    while (await capture.runner.step()).more:
         pass
 
 
@@ -71,30 +73,30 @@ async def compared(it):
     ids=["its own", "all tables", "a schema"],
 )  # fmt: skip
 def test_changes_that_are_not_sent_are_read_again(server, published, gaps, is_away):  # noqa: F811
-    async def work(it):
-        it.execute(TABLES)
+    async def work(capture):
+        capture.execute(TABLES)
         if published:
-            it.execute(f"CREATE PUBLICATION aegis_{it.name} FOR {published}")
-        await it.until_same()
+            capture.execute(f"CREATE PUBLICATION aegis_{capture.name} FOR {published}")
+        await capture.until_same()
         for statements in gaps:
-            await compared(it)
+            await compared(capture)
             if is_away:
-                await it.runner.die()
+                await capture.runner.die()
             for statement in statements:
-                it.execute(statement.format(f"aegis_{it.name}"))
-            await it.until_same()
+                capture.execute(statement.format(f"aegis_{capture.name}"))
+            await capture.until_same()
 
     play(server, next(NAMES), work)
 
 
 @pytest.mark.parametrize("published", ["", "ALL TABLES"])
 def test_statements_that_change_no_row_leave_the_feed_alone(server, published):  # noqa: F811
-    async def work(it):
-        it.execute(TABLES)
+    async def work(capture):
+        capture.execute(TABLES)
         if published:
-            it.execute(f"CREATE PUBLICATION aegis_{it.name} FOR {published}")
-        await it.until_same()
-        await compared(it)
+            capture.execute(f"CREATE PUBLICATION aegis_{capture.name} FOR {published}")
+        await capture.until_same()
+        await compared(capture)
         for statement in (
             "CREATE UNIQUE INDEX ON t (n)",
             "COMMENT ON TABLE t IS 'x'",
@@ -105,71 +107,73 @@ def test_statements_that_change_no_row_leave_the_feed_alone(server, published): 
             "REINDEX TABLE CONCURRENTLY t",
             "VACUUM FULL pg_publication, pg_publication_rel, pg_attribute, pg_enum",
         ):
-            it.execute(statement)
-        await compared(it)
-        await it.runner.die()
-        await compared(it)
-        assert len([change for change in it.changes if change.source.table == "t"]) == 9
+            capture.execute(statement)
+        await compared(capture)
+        await capture.runner.die()
+        await compared(capture)
+        assert len([change for change in capture.changes if change.source.table == "t"]) == 9
 
     play(server, next(NAMES), work)
 
 
 def test_a_snapshot_has_the_columns_and_rows_of_the_publication(server):  # noqa: F811
-    def rows(it):
-        mine = [change for change in it.changes if change.source.table == "t"]
+    def rows(capture):
+        mine = [change for change in capture.changes if change.source.table == "t"]
         return [None if isinstance(change, Truncate) else change.new_row for change in mine]
 
-    async def work(it):
-        publication = f"PUBLICATION aegis_{it.name}"
-        it.execute(f"{TABLES} CREATE {publication} FOR TABLE t (id, n) WHERE (id % 4 = 0)")
-        await it.until(lambda: len(it.changes) == 2, "a snapshot")
-        it.execute("UPDATE t SET n = 0 WHERE id < 5")
-        await compared(it)
-        assert rows(it) == [{"id": 4, "n": 4}, {"id": 8, "n": 8}, {"id": 4, "n": 0}]
-        it.execute(f"ALTER {publication} DROP TABLE t; ALTER {publication} ADD TABLE t (id, v)")
-        await it.until(lambda: len(rows(it)) == 13, "it is read again")
-        assert rows(it)[3:5] == [None, {"id": 1, "v": "a"}]
+    async def work(capture):
+        publication = f"PUBLICATION aegis_{capture.name}"
+        capture.execute(f"{TABLES} CREATE {publication} FOR TABLE t (id, n) WHERE (id % 4 = 0)")
+        await capture.until(lambda: len(capture.changes) == 2, "a snapshot")
+        capture.execute("UPDATE t SET n = 0 WHERE id < 5")
+        await compared(capture)
+        assert rows(capture) == [{"id": 4, "n": 4}, {"id": 8, "n": 8}, {"id": 4, "n": 0}]
+        capture.execute(
+            f"ALTER {publication} DROP TABLE t; ALTER {publication} ADD TABLE t (id, v)"
+        )
+        await capture.until(lambda: len(rows(capture)) == 13, "it is read again")
+        assert rows(capture)[3:5] == [None, {"id": 1, "v": "a"}]
 
     play(server, next(NAMES), work)
 
 
 @pytest.mark.parametrize(
-    ("wrong", "right", "told"),
+    ("wrong", "right", "reported"),
     [
         ("publish = 'insert'", "publish = 'insert, update, delete, truncate'", "publish update"),
         ("publish_via_partition_root = true", "publish_via_partition_root = false", "of public.t"),
     ],
 )
-def test_a_publication_that_narrows_or_renames_is_refused(server, wrong, right, told):  # noqa: F811
-    async def work(it):
-        it.execute(
+def test_a_publication_that_narrows_or_renames_is_refused(server, wrong, right, reported):  # noqa: F811
+    async def work(capture):
+        capture.execute(
             "CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY RANGE (id);"
             " CREATE TABLE t1 PARTITION OF t DEFAULT; INSERT INTO t VALUES (1, 1), (2, 2);"
-            f" CREATE PUBLICATION aegis_{it.name} FOR ALL TABLES WITH ({wrong})"
+            f" CREATE PUBLICATION aegis_{capture.name} FOR ALL TABLES WITH ({wrong})"
         )
         for _ in ("before the feed begins", "later"):
-            with pytest.raises(SourceError, match=told):
-                await it.until(lambda: False, "it is told")
-            await it.runner.die()
-            it.execute("UPDATE t SET n = n + 1")
-            it.execute(f"ALTER PUBLICATION aegis_{it.name} SET ({right})")
-            await it.until_same()
-            it.execute(f"ALTER PUBLICATION aegis_{it.name} SET ({wrong})")
+            with pytest.raises(SourceError, match=reported):
+                await capture.until(lambda: False, "it is told")
+            await capture.runner.die()
+            capture.execute("UPDATE t SET n = n + 1")
+            capture.execute(f"ALTER PUBLICATION aegis_{capture.name} SET ({right})")
+            await capture.until_same()
+            capture.execute(f"ALTER PUBLICATION aegis_{capture.name} SET ({wrong})")
 
     play(server, next(NAMES), work)
 
 
 @needs_postgres(18)
 def test_generated_columns_that_are_published_are_in_the_snapshot(server):  # noqa: F811
-    async def work(it):
-        it.execute(
+    async def work(capture):
+        capture.execute(
             "CREATE TABLE t (id int PRIMARY KEY, g int GENERATED ALWAYS AS (id * 2) STORED);"
-            f" INSERT INTO t VALUES (1); CREATE PUBLICATION aegis_{it.name} FOR TABLE t"
+            f" INSERT INTO t VALUES (1); CREATE PUBLICATION aegis_{capture.name} FOR TABLE t"
             " WITH (publish_generated_columns = stored)"
         )
-        await it.until_same()
-        it.execute(INSERT)
-        await it.until_same()
+        await capture.until_same()
+        capture.execute(INSERT)
+        await capture.until_same()
 
     play(server, next(NAMES), work)
 
@@ -177,39 +181,41 @@ def test_generated_columns_that_are_published_are_in_the_snapshot(server):  # no
 def test_a_publication_that_had_another_name_for_a_while_loses_nothing(server):  # noqa: F811
     """Before version 18, the server cannot send the log of that time."""
 
-    async def work(it):
-        it.execute(TABLES)
-        it.options["on_lost_slot"] = "snapshot"
-        await it.until_same()
-        await it.runner.die()
-        source = PostgresSource(it.dsn, name=it.name, **it.options)
-        it.runner._make = lambda: source  # a connector keeps its source
-        it.execute(f"ALTER PUBLICATION aegis_{it.name} RENAME TO other")
-        it.execute(WRITE)
-        it.execute(f"ALTER PUBLICATION other RENAME TO aegis_{it.name}")
-        await it.until_same()
+    async def work(capture):
+        capture.execute(TABLES)
+        capture.options["on_lost_slot"] = "snapshot"
+        await capture.until_same()
+        await capture.runner.die()
+        source = PostgresSource(capture.dsn, name=capture.name, **capture.options)
+        capture.runner._make = lambda: source  # a connector keeps its source
+        capture.execute(f"ALTER PUBLICATION aegis_{capture.name} RENAME TO other")
+        capture.execute(WRITE)
+        capture.execute(f"ALTER PUBLICATION other RENAME TO aegis_{capture.name}")
+        await capture.until_same()
 
     play(server, next(NAMES), work)
 
 
 def test_tables_that_are_not_captured_have_warnings_unless_they_are_excluded(server):  # noqa: F811
-    async def work(it):
-        it.execute(TABLES + "CREATE UNLOGGED TABLE u (id int PRIMARY KEY); CREATE TABLE tmp_1 ()")
-        it.options["exclude"] = ["tmp_*"]
-        await it.until_same()
-        assert [*it.runner.source.warnings] == ["public.u"]
-        it.execute("ALTER TABLE u SET LOGGED; INSERT INTO u VALUES (1)")
-        await it.until_same()
-        assert not it.runner.source.warnings
+    async def work(capture):
+        capture.execute(
+            TABLES + "CREATE UNLOGGED TABLE u (id int PRIMARY KEY); CREATE TABLE tmp_1 ()"
+        )
+        capture.options["exclude"] = ["tmp_*"]
+        await capture.until_same()
+        assert [*capture.runner.source.warnings] == ["public.u"]
+        capture.execute("ALTER TABLE u SET LOGGED; INSERT INTO u VALUES (1)")
+        await capture.until_same()
+        assert not capture.runner.source.warnings
 
     play(server, next(NAMES), work)
 
 
 def test_earlier_releases_read_a_comment_with_stamps(server):  # noqa: F811
-    async def work(it):
-        it.execute(TABLES)
-        await it.until_same()
-        ((comment,),) = it.execute("SELECT obj_description(oid) FROM pg_publication")
+    async def work(capture):
+        capture.execute(TABLES)
+        await capture.until_same()
+        ((comment,),) = capture.execute("SELECT obj_description(oid) FROM pg_publication")
         rows = json.loads(comment.removeprefix("aegis: "))
         tables = {(schema, table): key for schema, table, _, key, _ in rows}
         assert (len(rows), tables) == (2, {("public", "t"): ["id"]})
@@ -220,30 +226,31 @@ def test_earlier_releases_read_a_comment_with_stamps(server):  # noqa: F811
 def test_a_table_may_be_renamed_while_the_publication_is_created(server, monkeypatch):  # noqa: F811
     create = Publication.create
 
-    async def work(it):
+    async def work(capture):
         def rename_first(publication, tables):
-            it.execute("ALTER TABLE IF EXISTS t RENAME TO u")
+            capture.execute("ALTER TABLE IF EXISTS t RENAME TO u")
             create(publication, tables)
 
-        it.execute(TABLES)
+        capture.execute(TABLES)
         monkeypatch.setattr(Publication, "create", rename_first)
-        await it.until(lambda: len(it.changes) == 9, "a snapshot")
-        assert {change.source.table for change in it.changes} == {"u"}
+        await capture.until(lambda: len(capture.changes) == 9, "a snapshot")
+        assert {change.source.table for change in capture.changes} == {"u"}
 
     play(server, next(NAMES), work)
 
 
 def test_a_row_that_moves_to_another_partition_gets_its_large_value(server):  # noqa: F811
-    async def work(it):
-        it.execute(
+    async def work(capture):
+        capture.execute(
             "CREATE TABLE t (id int PRIMARY KEY, large text);"
             " INSERT INTO t SELECT 1, string_agg(md5(n::text), '') FROM generate_series(1, 300) n"
         )
-        await it.until_same()
-        ((large,),) = it.execute("UPDATE t SET id = 2 RETURNING large")
+        await capture.until_same()
+        ((large,),) = capture.execute("UPDATE t SET id = 2 RETURNING large")
         whole = {"id": 2, "large": large}
-        await it.until(
-            lambda: any(getattr(change, "new_row", None) == whole for change in it.changes), "whole"
+        await capture.until(
+            lambda: any(getattr(change, "new_row", None) == whole for change in capture.changes),
+            "whole",
         )
 
     play(server, next(NAMES), work, partitions=3)

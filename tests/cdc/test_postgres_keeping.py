@@ -46,9 +46,13 @@ def test_a_warning_comes_at_half_of_the_size_limit(
 
 def test_the_status_line_shows_what_is_left_to_read() -> None:
     state = {"role": "running", "holder": "x:1", "silent_s": 0.1, "is_current": True}
-    told = {"feed": "shop", "records": 3, "partitions": 1, "snapshot": None, "error": None}
-    assert _described({**state, **told, "warning": "The slot keeps 6GB."}).endswith("keeps 6GB.")
-    assert _described({**state, **told}).endswith("current")  # older connectors report no warning
+    reported = {"feed": "shop", "records": 3, "partitions": 1, "snapshot": None, "error": None}
+    assert _described({**state, **reported, "warning": "The slot keeps 6GB."}).endswith(
+        "keeps 6GB."
+    )
+    assert _described({**state, **reported}).endswith(
+        "current"
+    )  # older connectors report no warning
 
 
 def test_a_size_limit_that_is_not_a_size_is_refused() -> None:

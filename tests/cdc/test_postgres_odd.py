@@ -21,8 +21,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(90), 
 
 @pytest.fixture
 def found() -> Iterator[Shop]:
-    with shop() as it:
-        yield it
+    with shop() as capture:
+        yield capture
 
 
 def test_a_users_time_limits_do_not_end_a_long_snapshot(found: Shop) -> None:
@@ -47,7 +47,7 @@ def test_a_users_time_limits_do_not_end_a_long_snapshot(found: Shop) -> None:
         while found.ask(is_new):
             pass  # wait for longer than the limits allow
         await found.until(lambda: not found.database.is_busy)
-        changes = [one for one in found.runner.feed.changes() if one.source.table == "log"]
+        changes = [change for change in found.runner.feed.changes() if change.source.table == "log"]
         assert len(changes) == 2000
         assert not any(isinstance(one, Truncate) for one in changes)
         await found.runner.die()
@@ -79,8 +79,8 @@ def test_a_connection_that_the_server_ends_is_opened_again() -> None:
     """psycopg2 returns the message but leaves its error set, which Python reports later."""
     error = SystemError("<function decode> returned a result with an exception set")
     error.__cause__ = psycopg2.errors.AdminShutdown("terminating connection")
-    told = PostgresSource("postgresql://x/y")._explained(error)
-    assert isinstance(told, SourceUnavailable)
+    reported = PostgresSource("postgresql://x/y")._explained(error)
+    assert isinstance(reported, SourceUnavailable)
     assert PostgresSource("postgresql://x/y")._explained(SystemError("another")) is None
 
 
@@ -96,7 +96,9 @@ def test_unusual_columns_behave_as_documented(found: Shop) -> None:
         def rows() -> list[Any]:
             changes = found.runner.feed.changes()
             return [
-                one.new_row for one in changes if isinstance(one, Insert) and "m" in one.new_row
+                change.new_row
+                for change in changes
+                if isinstance(change, Insert) and "m" in change.new_row
             ]
 
         async def until(count: int) -> Any:

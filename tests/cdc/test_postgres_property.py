@@ -46,7 +46,7 @@ def server() -> Iterator[PostgresServer]:
 
 
 class Writers:
-    """This class runs random statements in transactions that stay open for a while."""
+    """Runs random statements in transactions that stay open for a while."""
 
     def __init__(self, server: PostgresServer, rng: random.Random) -> None:
         self.rng = rng

@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(90), 
 
 
 class Shop:
-    """This class has a server with a table `t`, and fills a feed in memory from it step by step."""
+    """Has a server with a table `t`, and fills a feed in memory from it step by step."""
 
     def __init__(self, server: PostgresServer, **options: Any) -> None:
         self.server, self.options = server, options
@@ -94,8 +94,8 @@ def test_the_server_gets_no_confirmation_for_changes_that_the_feed_lacks() -> No
             shop.ask("INSERT INTO t VALUES (2)")
             await shop.equal()
             written = shop.ask("SELECT pg_current_wal_lsn()::text")
-            told = f"SELECT confirmed_flush_lsn >= '{written}' {SLOT}"
-            await shop.until(lambda: shop.ask(told))
+            reported = f"SELECT confirmed_flush_lsn >= '{written}' {SLOT}"
+            await shop.until(lambda: shop.ask(reported))
             # From here on the feed does not answer, and the connector reads ahead.
             source = shop.runner.source
             assert source is not None

@@ -51,7 +51,7 @@ class Steady(random.Random):
 
 
 class Captured:
-    """This class has a database and its connector, which works only in `step`."""
+    """Has a database and its connector, which works only in `step`."""
 
     def __init__(
         self, server: PostgresServer, name: str, partitions: int = 1, more: str = ""
@@ -156,37 +156,37 @@ def _quick_looks(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_key_with_columns_in_another_order_is_captured(
     server: PostgresServer, partitions: int
 ) -> None:
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (a int, b int, x text, PRIMARY KEY (b, a) INCLUDE (x))")
-        it.execute("INSERT INTO t SELECT n, n % 3, 'old' FROM generate_series(1, 50) n")
-        await it.until(lambda: len(it.changes) >= 50, "a snapshot")
-        it.execute("UPDATE t SET x = 'new' WHERE a < 20; DELETE FROM t WHERE a > 40")
-        await it.until_same()
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (a int, b int, x text, PRIMARY KEY (b, a) INCLUDE (x))")
+        capture.execute("INSERT INTO t SELECT n, n % 3, 'old' FROM generate_series(1, 50) n")
+        await capture.until(lambda: len(capture.changes) >= 50, "a snapshot")
+        capture.execute("UPDATE t SET x = 'new' WHERE a < 20; DELETE FROM t WHERE a > 40")
+        await capture.until_same()
 
     play(server, f"ordered{partitions}", work, partitions=partitions)
 
 
 def test_a_table_that_takes_the_name_of_a_renamed_one_is_captured(server: PostgresServer) -> None:
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
-        it.execute("CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES (3)")
-        await it.until_same()
-        it.execute("ALTER TABLE t RENAME TO old; ALTER TABLE u RENAME TO t")
-        await it.until_same()
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
+        capture.execute("CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES (3)")
+        await capture.until_same()
+        capture.execute("ALTER TABLE t RENAME TO old; ALTER TABLE u RENAME TO t")
+        await capture.until_same()
 
     play(server, "renamed", work)
 
 
 def test_tables_dropped_while_the_connector_is_away_are_noticed(server: PostgresServer) -> None:
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
-        it.execute("CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES (3)")
-        it.execute("CREATE TABLE v (id int PRIMARY KEY)")
-        await it.until_same()
-        await it.runner.die()
-        it.execute("DROP TABLE t; DROP TABLE u; CREATE TABLE u (id int PRIMARY KEY)")
-        it.execute("INSERT INTO u VALUES (4)")
-        await it.until_same()
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
+        capture.execute("CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES (3)")
+        capture.execute("CREATE TABLE v (id int PRIMARY KEY)")
+        await capture.until_same()
+        await capture.runner.die()
+        capture.execute("DROP TABLE t; DROP TABLE u; CREATE TABLE u (id int PRIMARY KEY)")
+        capture.execute("INSERT INTO u VALUES (4)")
+        await capture.until_same()
 
     play(server, "away", work)
 
@@ -194,90 +194,96 @@ def test_tables_dropped_while_the_connector_is_away_are_noticed(server: Postgres
 def test_a_table_dropped_and_recreated_before_its_snapshot_is_captured(
     server: PostgresServer,
 ) -> None:
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
-        await it.until_same()
-        database = it.runner.source._opened()  # type: ignore[union-attr]
-        await it.until(lambda: database._output.progress.stage == "done", "the first snapshot ends")
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
+        await capture.until_same()
+        database = capture.runner.source._opened()  # type: ignore[union-attr]
+        await capture.until(
+            lambda: database._output.progress.stage == "done", "the first snapshot ends"
+        )
         for number in range(3):
-            it.execute(f"CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES ({number})")
+            capture.execute(f"CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES ({number})")
             database._watch.look_at = 0.0
             database._watch.look()
             if number < 2:
-                it.execute("DROP TABLE u")
+                capture.execute("DROP TABLE u")
                 database._watch.look_at = 0.0
                 database._watch.look()
-        await it.until(lambda: not database._output.progress.asked, "all of it is told")
-        await it.until_same()
+        await capture.until(lambda: not database._output.progress.asked, "all of it is told")
+        await capture.until_same()
 
     play(server, "comes", work)
 
 
 def test_tables_recreated_during_the_snapshot_are_captured(server: PostgresServer) -> None:
-    async def work(it: Captured) -> None:
+    async def work(capture: Captured) -> None:
         for table in "tu":
-            it.execute(f"CREATE TABLE {table} (id int PRIMARY KEY)")
-            it.execute(f"INSERT INTO {table} SELECT generate_series(1, 1000)")
-        await it.until(lambda: len(it.changes) > 0, "a snapshot has begun")
+            capture.execute(f"CREATE TABLE {table} (id int PRIMARY KEY)")
+            capture.execute(f"INSERT INTO {table} SELECT generate_series(1, 1000)")
+        await capture.until(lambda: len(capture.changes) > 0, "a snapshot has begun")
         for table in "tu":
-            it.execute(f"DROP TABLE {table}; CREATE TABLE {table} (id int PRIMARY KEY)")
-            it.execute(f"INSERT INTO {table} VALUES (5)")
-        await it.until_same()
+            capture.execute(f"DROP TABLE {table}; CREATE TABLE {table} (id int PRIMARY KEY)")
+            capture.execute(f"INSERT INTO {table} VALUES (5)")
+        await capture.until_same()
 
     play(server, "anew", work)
 
 
 def test_a_column_type_that_changes_during_the_snapshot_is_captured(server: PostgresServer) -> None:
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY, x int)")
-        it.execute("INSERT INTO t SELECT n, n FROM generate_series(1, 1000) n")
-        await it.until(lambda: len(it.changes) > 0, "a snapshot has begun")
-        it.execute("ALTER TABLE t ALTER COLUMN x TYPE text USING 'x' || x")
-        await it.until(lambda: len(it.changes) >= 1000, "a snapshot")
-        found = {type(change.new_row["x"]) for change in it.changes if isinstance(change, Insert)}
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY, x int)")
+        capture.execute("INSERT INTO t SELECT n, n FROM generate_series(1, 1000) n")
+        await capture.until(lambda: len(capture.changes) > 0, "a snapshot has begun")
+        capture.execute("ALTER TABLE t ALTER COLUMN x TYPE text USING 'x' || x")
+        await capture.until(lambda: len(capture.changes) >= 1000, "a snapshot")
+        found = {
+            type(change.new_row["x"]) for change in capture.changes if isinstance(change, Insert)
+        }
         assert found == {int, str}
 
     play(server, "typed", work)
 
 
 def test_a_table_with_a_generated_key_does_not_stop_the_others(server: PostgresServer) -> None:
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
-        it.execute("CREATE TABLE g (x int, id int GENERATED ALWAYS AS (x + 1) STORED PRIMARY KEY)")
-        it.execute("INSERT INTO g VALUES (1), (2)")
-        await it.until(lambda: len(it.changes) >= 2, "a snapshot")
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
+        capture.execute(
+            "CREATE TABLE g (x int, id int GENERATED ALWAYS AS (x + 1) STORED PRIMARY KEY)"
+        )
+        capture.execute("INSERT INTO g VALUES (1), (2)")
+        await capture.until(lambda: len(capture.changes) >= 2, "a snapshot")
 
     play(server, "generated", work)
 
 
 def test_a_table_that_loses_its_primary_key_can_still_be_updated(server: PostgresServer) -> None:
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY, x int); INSERT INTO t VALUES (1), (2)")
-        it.execute("CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES (3)")
-        await it.until_same()
-        it.execute("ALTER TABLE t DROP CONSTRAINT t_pkey")
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY, x int); INSERT INTO t VALUES (1), (2)")
+        capture.execute("CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES (3)")
+        await capture.until_same()
+        capture.execute("ALTER TABLE t DROP CONSTRAINT t_pkey")
 
         def may_write() -> bool:
             with suppress(psycopg2.errors.ObjectNotInPrerequisiteState):
-                it.execute("UPDATE t SET x = 5 WHERE id = 1")
+                capture.execute("UPDATE t SET x = 5 WHERE id = 1")
                 return True
             return False
 
-        await it.until(may_write, "updates are allowed again")
-        it.execute("DELETE FROM t WHERE id = 2; ALTER TABLE t ADD PRIMARY KEY (id)")
-        await it.until_same()
+        await capture.until(may_write, "updates are allowed again")
+        capture.execute("DELETE FROM t WHERE id = 2; ALTER TABLE t ADD PRIMARY KEY (id)")
+        await capture.until_same()
 
     play(server, "taken", work)
 
 
 def test_a_table_that_gets_another_primary_key_is_captured(server: PostgresServer) -> None:
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY, x int NOT NULL)")
-        it.execute("INSERT INTO t VALUES (1, 5), (2, 6)")
-        await it.until_same()
-        it.execute("ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (x)")
-        it.execute("UPDATE t SET id = 9 WHERE x = 5")
-        await it.until_same()
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY, x int NOT NULL)")
+        capture.execute("INSERT INTO t VALUES (1, 5), (2, 6)")
+        await capture.until_same()
+        capture.execute("ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (x)")
+        capture.execute("UPDATE t SET id = 9 WHERE x = 5")
+        await capture.until_same()
 
     play(server, "rekeyed", work)
 
@@ -285,27 +291,27 @@ def test_a_table_that_gets_another_primary_key_is_captured(server: PostgresServe
 def test_a_locked_new_table_does_not_delay_the_feed(server: PostgresServer) -> None:
     """The table is captured once the lock is released."""
 
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-        await it.until_same()
-        before = it.began_again
-        with closing(psycopg2.connect(it.dsn)) as other:
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+        await capture.until_same()
+        before = capture.began_again
+        with closing(psycopg2.connect(capture.dsn)) as other:
             other.autocommit = True
             cursor = other.cursor()
             cursor.execute("CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES (1)")
             # VACUUM takes the same lock.
             cursor.execute("BEGIN; LOCK TABLE u IN SHARE UPDATE EXCLUSIVE MODE")
             for number in range(2, 12):
-                it.execute(f"INSERT INTO t VALUES ({number})")
-                await it.until(lambda n=number: len(it.changes) == n, "it goes on")  # type: ignore[misc]
+                capture.execute(f"INSERT INTO t VALUES ({number})")
+                await capture.until(lambda n=number: len(capture.changes) == n, "it goes on")  # type: ignore[misc]
             cursor.execute("COMMIT")
-        await it.until_same()
-        it.execute("DROP SCHEMA IF EXISTS more CASCADE; CREATE SCHEMA more")
-        it.execute("CREATE TABLE more.v (id int PRIMARY KEY); INSERT INTO more.v VALUES (1)")
-        await it.until(lambda: it.changes[-1].source.table == "v", "a new schema")
-        it.execute("DROP SCHEMA more CASCADE")
-        await it.until_same()
-        assert it.began_again == before
+        await capture.until_same()
+        capture.execute("DROP SCHEMA IF EXISTS more CASCADE; CREATE SCHEMA more")
+        capture.execute("CREATE TABLE more.v (id int PRIMARY KEY); INSERT INTO more.v VALUES (1)")
+        await capture.until(lambda: capture.changes[-1].source.table == "v", "a new schema")
+        capture.execute("DROP SCHEMA more CASCADE")
+        await capture.until_same()
+        assert capture.began_again == before
 
     play(server, "locked", work)
 
@@ -316,19 +322,25 @@ def test_a_table_of_another_owner_is_left_out(
     # The connector looks at the tables in every step.
     monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", 0)
 
-    async def work(it: Captured) -> None:
-        it.execute("CREATE ROLE app LOGIN REPLICATION; CREATE ROLE other")
-        it.execute(f"GRANT CREATE ON DATABASE {it.name} TO app")
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-        it.execute("ALTER TABLE t OWNER TO app; GRANT ALL ON SCHEMA public TO app")
-        it.execute("CREATE TABLE systems (id int PRIMARY KEY)")  # extensions create such tables
-        it.dsn = it.dsn.replace("postgres@", "app@")
-        await it.until(lambda: len(it.changes) == 1, "a snapshot")
-        it.execute("CREATE TABLE theirs (id int PRIMARY KEY); ALTER TABLE theirs OWNER TO other")
-        await it.until(lambda: "theirs of owned is somebody else's" in caplog.text, "a warning")
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE ROLE app LOGIN REPLICATION; CREATE ROLE other")
+        capture.execute(f"GRANT CREATE ON DATABASE {capture.name} TO app")
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+        capture.execute("ALTER TABLE t OWNER TO app; GRANT ALL ON SCHEMA public TO app")
+        capture.execute(
+            "CREATE TABLE systems (id int PRIMARY KEY)"
+        )  # extensions create such tables
+        capture.dsn = capture.dsn.replace("postgres@", "app@")
+        await capture.until(lambda: len(capture.changes) == 1, "a snapshot")
+        capture.execute(
+            "CREATE TABLE theirs (id int PRIMARY KEY); ALTER TABLE theirs OWNER TO other"
+        )
+        await capture.until(
+            lambda: "theirs of owned is somebody else's" in caplog.text, "a warning"
+        )
         for number in range(2, 6):
-            it.execute(f"INSERT INTO t VALUES ({number})")
-            await it.until(lambda n=number: len(it.changes) == n, "it goes on")  # type: ignore[misc]
+            capture.execute(f"INSERT INTO t VALUES ({number})")
+            await capture.until(lambda n=number: len(capture.changes) == n, "it goes on")  # type: ignore[misc]
 
     play(server, "owned", work)
 
@@ -336,18 +348,18 @@ def test_a_table_of_another_owner_is_left_out(
 def test_changes_read_between_transactions_end_with_a_last_one(server: PostgresServer) -> None:
     """Otherwise a reader of whole transactions would wait for the next transaction."""
 
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (x int); ALTER TABLE t REPLICA IDENTITY FULL")
-        it.execute("INSERT INTO t VALUES (1), (2)")
-        await it.until_same()
-        assert it.changes[-1].is_last
-        source = it.runner.source
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (x int); ALTER TABLE t REPLICA IDENTITY FULL")
+        capture.execute("INSERT INTO t VALUES (1), (2)")
+        await capture.until_same()
+        assert capture.changes[-1].is_last
+        source = capture.runner.source
         assert source is not None
-        await it.until(lambda: source.progress() is None, "the table is let go")
-        it.execute("DROP TABLE t; CREATE TABLE u (id int PRIMARY KEY)")
-        await it.until_same()
-        assert isinstance(it.changes[-1], Truncate)
-        assert it.changes[-1].is_last
+        await capture.until(lambda: source.progress() is None, "the table is let go")
+        capture.execute("DROP TABLE t; CREATE TABLE u (id int PRIMARY KEY)")
+        await capture.until_same()
+        assert isinstance(capture.changes[-1], Truncate)
+        assert capture.changes[-1].is_last
 
     play(server, "ended", work)
 
@@ -355,14 +367,14 @@ def test_changes_read_between_transactions_end_with_a_last_one(server: PostgresS
 def test_a_snapshot_request_fails_when_the_connection_is_lost(
     server: PostgresServer,
 ) -> None:
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-        await it.until_same()
-        source = it.runner.source
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+        await capture.until_same()
+        source = capture.runner.source
         assert source is not None
         asking = asyncio.ensure_future(source.snapshot("t"))
         await asyncio.sleep(0)
-        await it.runner.die()
+        await capture.runner.die()
         async with asyncio.timeout(5):
             with pytest.raises(SourceUnavailable):
                 await asking
@@ -376,9 +388,9 @@ def test_a_process_with_more_than_1024_open_files_can_capture(server: PostgresSe
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 4_096), hard))
     held = [os.open(os.devnull, os.O_RDONLY) for _ in range(1_100)]
 
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-        await it.until_same()
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+        await capture.until_same()
 
     try:
         play(server, "crowded", work)
@@ -394,18 +406,21 @@ def test_a_large_row_that_moves_behind_the_snapshots_position_is_captured(
 ) -> None:
     """The connector may crash before the row moves, or as soon as the feed has the change."""
 
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY, big text)")
-        it.execute("ALTER TABLE t ALTER COLUMN big SET STORAGE EXTERNAL")
-        it.execute("INSERT INTO t SELECT n, repeat('x', 2500) FROM generate_series(1, 600) n")
-        await it.until(lambda: len(it.changes) > 0, "a snapshot has begun")
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY, big text)")
+        capture.execute("ALTER TABLE t ALTER COLUMN big SET STORAGE EXTERNAL")
+        capture.execute("INSERT INTO t SELECT n, repeat('x', 2500) FROM generate_series(1, 600) n")
+        await capture.until(lambda: len(capture.changes) > 0, "a snapshot has begun")
         if crash == "before":
-            await it.runner.die()
-        it.execute("UPDATE t SET id = -1 WHERE id = 600")
+            await capture.runner.die()
+        capture.execute("UPDATE t SET id = -1 WHERE id = 600")
         if crash == "after":
-            await it.until(lambda: any(one.key == {"id": -1} for one in it.changes), "it has moved")
-            await it.runner.die()
-        await it.until_same()
+            await capture.until(
+                lambda: any(message.key == {"id": -1} for message in capture.changes),
+                "it has moved",
+            )
+            await capture.runner.die()
+        await capture.until_same()
 
     play(server, f"moves_{crash}", work)
 
@@ -413,13 +428,13 @@ def test_a_large_row_that_moves_behind_the_snapshots_position_is_captured(
 def test_a_source_closed_while_it_reads_a_table_without_a_key_starts_again(
     server: PostgresServer,
 ) -> None:
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (x int); ALTER TABLE t REPLICA IDENTITY FULL")
-        it.execute("INSERT INTO t SELECT generate_series(1, 500)")
-        await it.until(lambda: len(it.changes) > 0, "a snapshot has begun")
-        await it.runner.die()
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (x int); ALTER TABLE t REPLICA IDENTITY FULL")
+        capture.execute("INSERT INTO t SELECT generate_series(1, 500)")
+        await capture.until(lambda: len(capture.changes) > 0, "a snapshot has begun")
+        await capture.runner.die()
         gc.collect()  # an error that cannot be caught would be reported here
-        await it.until_same()
+        await capture.until_same()
 
     play(server, "broken", work)
 
@@ -430,11 +445,11 @@ def test_a_page_of_large_rows_without_a_key_is_captured(
     """One page may refer to more than is read at once."""
     monkeypatch.setattr("aegis_cluster.cdc.postgres.table_reader.LINES_BYTES_MAX", 20_000)
 
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (x int, big text); ALTER TABLE t REPLICA IDENTITY FULL")
-        it.execute("ALTER TABLE t ALTER COLUMN big SET STORAGE EXTERNAL")
-        it.execute("INSERT INTO t SELECT n, repeat('x', 3000) FROM generate_series(1, 300) n")
-        await it.until_same()
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (x int, big text); ALTER TABLE t REPLICA IDENTITY FULL")
+        capture.execute("ALTER TABLE t ALTER COLUMN big SET STORAGE EXTERNAL")
+        capture.execute("INSERT INTO t SELECT n, repeat('x', 3000) FROM generate_series(1, 300) n")
+        await capture.until_same()
 
     play(server, "pages", work)
 
@@ -442,15 +457,17 @@ def test_a_page_of_large_rows_without_a_key_is_captured(
 def test_a_deferrable_primary_key_does_not_block_updates(server: PostgresServer) -> None:
     """PostgreSQL refuses updates of a published table that has no other key."""
 
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-        it.execute("CREATE TABLE late (id int PRIMARY KEY DEFERRABLE); INSERT INTO late VALUES (1)")
-        it.execute("CREATE TABLE whole (id int PRIMARY KEY DEFERRABLE, x text)")
-        it.execute("ALTER TABLE whole REPLICA IDENTITY FULL")
-        it.execute("INSERT INTO whole VALUES (1, 'a'), (2, 'b')")
-        await it.until(lambda: len(it.changes) >= 3, "a snapshot")
-        it.execute("UPDATE late SET id = 5; DROP TABLE late; UPDATE whole SET id = 3 - id")
-        await it.until_same()
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+        capture.execute(
+            "CREATE TABLE late (id int PRIMARY KEY DEFERRABLE); INSERT INTO late VALUES (1)"
+        )
+        capture.execute("CREATE TABLE whole (id int PRIMARY KEY DEFERRABLE, x text)")
+        capture.execute("ALTER TABLE whole REPLICA IDENTITY FULL")
+        capture.execute("INSERT INTO whole VALUES (1, 'a'), (2, 'b')")
+        await capture.until(lambda: len(capture.changes) >= 3, "a snapshot")
+        capture.execute("UPDATE late SET id = 5; DROP TABLE late; UPDATE whole SET id = 3 - id")
+        await capture.until_same()
 
     play(server, "late", work)
 
@@ -458,20 +475,20 @@ def test_a_deferrable_primary_key_does_not_block_updates(server: PostgresServer)
 def test_a_selected_table_that_was_dropped_does_not_stop_the_others(
     server: PostgresServer,
 ) -> None:
-    async def work(it: Captured) -> None:
-        it.options["tables"] = ["t", "u"]
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-        it.execute("CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES (2)")
-        await it.until_same()
-        it.execute("DROP TABLE u")
-        await it.runner.die()
-        it.execute("INSERT INTO t VALUES (3)")
-        await it.until_same()
-        it.execute("DROP TABLE t")
-        await it.runner.die()
-        await it.until_same()
-        it.execute("CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES (4)")
-        await it.until_same()
+    async def work(capture: Captured) -> None:
+        capture.options["tables"] = ["t", "u"]
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+        capture.execute("CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES (2)")
+        await capture.until_same()
+        capture.execute("DROP TABLE u")
+        await capture.runner.die()
+        capture.execute("INSERT INTO t VALUES (3)")
+        await capture.until_same()
+        capture.execute("DROP TABLE t")
+        await capture.runner.die()
+        await capture.until_same()
+        capture.execute("CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES (4)")
+        await capture.until_same()
 
     play(server, "fewer", work)
 
@@ -479,19 +496,19 @@ def test_a_selected_table_that_was_dropped_does_not_stop_the_others(
 def test_a_table_removed_from_the_selection_is_left_out_at_once(server: PostgresServer) -> None:
     """Its earlier changes are left out too: one of them may be a row that no feed can hold."""
 
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-        it.execute("CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES (2)")
-        await it.until_same()
-        await it.runner.die()
-        it.execute("BEGIN; INSERT INTO t VALUES (3); INSERT INTO u VALUES (4), (5); COMMIT")
-        it.execute("TRUNCATE u")
-        it.options["tables"] = ["t"]
-        await it.until(lambda: it.changes[-1].key == {"id": 3}, "it goes on")
-        it.execute("INSERT INTO t VALUES (6)")
-        await it.until(lambda: it.changes[-1].key == {"id": 6}, "it goes on")
-        assert [change.key for change in it.changes] == [{"id": n} for n in (1, 2, 3, 6)]
-        assert it.changes[-2].is_last
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+        capture.execute("CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES (2)")
+        await capture.until_same()
+        await capture.runner.die()
+        capture.execute("BEGIN; INSERT INTO t VALUES (3); INSERT INTO u VALUES (4), (5); COMMIT")
+        capture.execute("TRUNCATE u")
+        capture.options["tables"] = ["t"]
+        await capture.until(lambda: capture.changes[-1].key == {"id": 3}, "it goes on")
+        capture.execute("INSERT INTO t VALUES (6)")
+        await capture.until(lambda: capture.changes[-1].key == {"id": 6}, "it goes on")
+        assert [change.key for change in capture.changes] == [{"id": n} for n in (1, 2, 3, 6)]
+        assert capture.changes[-2].is_last
 
     play(server, "unnamed", work)
 
@@ -501,21 +518,25 @@ def test_a_key_can_be_dropped_while_the_feed_has_a_part_of_a_transaction(
 ) -> None:
     """Positions within the transaction must stay the same."""
 
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE t REPLICA IDENTITY FULL")
-        it.execute("CREATE TABLE u (id int PRIMARY KEY)")
-        it.execute("INSERT INTO t SELECT generate_series(1, 60)")
-        await it.until_same()
-        database = it.runner.source._opened()  # type: ignore[union-attr]
-        await it.until(lambda: database._output.progress.stage == "done", "the first snapshot ends")
-        count = len(it.changes)
-        it.execute("BEGIN; UPDATE t SET id = id + 100; INSERT INTO u SELECT generate_series(1, 9)")
-        it.execute("COMMIT")
-        await it.until(lambda: len(it.changes) >= count + 100, "a part of it")
-        assert len(it.changes) < count + 120
-        await it.runner.die()
-        it.execute("ALTER TABLE t DROP CONSTRAINT t_pkey")
-        await it.until_same()
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE t REPLICA IDENTITY FULL")
+        capture.execute("CREATE TABLE u (id int PRIMARY KEY)")
+        capture.execute("INSERT INTO t SELECT generate_series(1, 60)")
+        await capture.until_same()
+        database = capture.runner.source._opened()  # type: ignore[union-attr]
+        await capture.until(
+            lambda: database._output.progress.stage == "done", "the first snapshot ends"
+        )
+        count = len(capture.changes)
+        capture.execute(
+            "BEGIN; UPDATE t SET id = id + 100; INSERT INTO u SELECT generate_series(1, 9)"
+        )
+        capture.execute("COMMIT")
+        await capture.until(lambda: len(capture.changes) >= count + 100, "a part of it")
+        assert len(capture.changes) < count + 120
+        await capture.runner.die()
+        capture.execute("ALTER TABLE t DROP CONSTRAINT t_pkey")
+        await capture.until_same()
 
     play(server, "middle", work)
 
@@ -523,19 +544,23 @@ def test_a_key_can_be_dropped_while_the_feed_has_a_part_of_a_transaction(
 def test_a_dropped_publication_counts_as_a_lost_slot(server: PostgresServer) -> None:
     """Changes made without the publication are lost."""
 
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-        await it.until_same()
-        it.execute("DROP PUBLICATION aegis_dropped; INSERT INTO t VALUES (2)")
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+        await capture.until_same()
+        capture.execute("DROP PUBLICATION aegis_dropped; INSERT INTO t VALUES (2)")
         with pytest.raises(SourceError, match=r"publication .* on_lost_slot='snapshot'"):
-            await it.until(lambda: False, "it is told")
-        await it.runner.die()
-        it.options["on_lost_slot"] = "snapshot"
-        await it.until_same()
-        it.execute("DROP PUBLICATION aegis_dropped")  # the table itself does not change this time
-        await it.until(lambda: bool(it.execute("SELECT 1 FROM pg_publication")), "made anew")
-        it.execute("UPDATE t SET id = 3 WHERE id = 2")
-        await it.until_same()
+            await capture.until(lambda: False, "it is told")
+        await capture.runner.die()
+        capture.options["on_lost_slot"] = "snapshot"
+        await capture.until_same()
+        capture.execute(
+            "DROP PUBLICATION aegis_dropped"
+        )  # the table itself does not change this time
+        await capture.until(
+            lambda: bool(capture.execute("SELECT 1 FROM pg_publication")), "made anew"
+        )
+        capture.execute("UPDATE t SET id = 3 WHERE id = 2")
+        await capture.until_same()
 
     play(server, "dropped", work)
 
@@ -543,13 +568,13 @@ def test_a_dropped_publication_counts_as_a_lost_slot(server: PostgresServer) -> 
 def test_a_server_that_is_behind_the_feed_is_refused(server: PostgresServer) -> None:
     """Its new changes would be mistaken for changes that the feed already has."""
 
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-        await it.until_same()
-        await it.runner.die()
-        await it.runner.feed.append(0, (1 << 60, 0), None, 0.0)
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+        await capture.until_same()
+        await capture.runner.die()
+        await capture.runner.feed.append(0, (1 << 60, 0), None, 0.0)
         with pytest.raises(SourceError, match="behind what the feed has"):
-            await it.until(lambda: False, "it is told")
+            await capture.until(lambda: False, "it is told")
 
     play(server, "older", work)
 
@@ -558,55 +583,55 @@ def test_a_connector_waits_until_a_standby_is_promoted() -> None:
     """During a failover, a slot that the standby lacks is not lost."""
     with postgres() as server:
 
-        async def work(it: Captured) -> None:
-            it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-            await it.until_same()
-            await it.runner.die()
-            it.connection.close()
+        async def work(capture: Captured) -> None:
+            capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+            await capture.until_same()
+            await capture.runner.die()
+            capture.connection.close()
             signal, slot = server.directory / "standby.signal", server.directory / "pg_replslot"
             server.kill()
             signal.touch()
             away = (slot / "aegis_standby").rename(server.directory / "away")
             server.start()
-            before = it.began_again
-            await it.until(lambda: it.began_again > before + 2, "it tries again")
+            before = capture.began_again
+            await capture.until(lambda: capture.began_again > before + 2, "it tries again")
             server.kill()
             signal.unlink()
             away.rename(slot / "aegis_standby")
             server.start()
-            it.connect()
-            it.execute("INSERT INTO t VALUES (2)")
-            await it.until_same()
+            capture.connect()
+            capture.execute("INSERT INTO t VALUES (2)")
+            await capture.until_same()
 
         play(server, "standby", work)
 
 
 def test_columns_added_to_existing_rows_are_captured(server: PostgresServer) -> None:
-    async def work(it: Captured) -> None:
-        it.execute(
+    async def work(capture: Captured) -> None:
+        capture.execute(
             "CREATE TABLE t (id int PRIMARY KEY, x int); INSERT INTO t VALUES (1, 1), (2, 2)"
         )
-        it.execute("CREATE TABLE u (x int); ALTER TABLE u REPLICA IDENTITY FULL")
-        it.execute("INSERT INTO u VALUES (1), (1)")
-        await it.until_same()
-        source = it.runner.source
-        await it.until(lambda: source is not None and source.progress() is None, "u is let go")
-        it.execute("ALTER TABLE t ADD COLUMN y text DEFAULT 'y', ADD COLUMN z serial")
-        it.execute("ALTER TABLE t ALTER COLUMN y DROP DEFAULT")
-        it.execute("ALTER TABLE u ADD COLUMN y text DEFAULT 'y'")
-        await it.until_same()
-        await it.runner.die()
-        it.execute("ALTER TABLE t RENAME COLUMN x TO w")
-        await it.until_same()
-        count = len(it.changes)
-        it.execute("ALTER TABLE t ADD COLUMN v int, DROP COLUMN y")
-        it.execute("INSERT INTO t VALUES (3)")
-        database = it.runner.source._opened()  # type: ignore[union-attr]
+        capture.execute("CREATE TABLE u (x int); ALTER TABLE u REPLICA IDENTITY FULL")
+        capture.execute("INSERT INTO u VALUES (1), (1)")
+        await capture.until_same()
+        source = capture.runner.source
+        await capture.until(lambda: source is not None and source.progress() is None, "u is let go")
+        capture.execute("ALTER TABLE t ADD COLUMN y text DEFAULT 'y', ADD COLUMN z serial")
+        capture.execute("ALTER TABLE t ALTER COLUMN y DROP DEFAULT")
+        capture.execute("ALTER TABLE u ADD COLUMN y text DEFAULT 'y'")
+        await capture.until_same()
+        await capture.runner.die()
+        capture.execute("ALTER TABLE t RENAME COLUMN x TO w")
+        await capture.until_same()
+        count = len(capture.changes)
+        capture.execute("ALTER TABLE t ADD COLUMN v int, DROP COLUMN y")
+        capture.execute("INSERT INTO t VALUES (3)")
+        database = capture.runner.source._opened()  # type: ignore[union-attr]
         database._watch.look_at = 0.0
-        await it.until(lambda: len(it.changes) > count, "it goes on")
+        await capture.until(lambda: len(capture.changes) > count, "it goes on")
         for _ in range(2):
-            await it.step()
-        assert len(it.changes) == count + 1  # the feed already has everything else
+            await capture.step()
+        assert len(capture.changes) == count + 1  # the feed already has everything else
 
     play(server, "columns", work)
 
@@ -625,18 +650,18 @@ def test_a_column_that_may_reuse_the_name_of_an_unseen_one_does_not_fit() -> Non
 def test_a_column_that_was_never_seen_leaves_no_values_behind(server: PostgresServer) -> None:
     """It was added and dropped while the connector was away, and a new column has its name."""
 
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (0)")
-        await it.until_same()
-        source = it.runner.source
-        await it.until(lambda: source is not None and source.progress() is None, "all is read")
-        await it.runner.die()
-        it.execute("ALTER TABLE t ADD COLUMN y text DEFAULT 'new'")
-        it.execute("INSERT INTO t VALUES (1), (2)")
-        it.execute("ALTER TABLE t DROP COLUMN y")
-        it.execute("ALTER TABLE t ADD COLUMN y text")
-        it.execute("INSERT INTO t VALUES (3, 'mine')")
-        await it.until_same()
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (0)")
+        await capture.until_same()
+        source = capture.runner.source
+        await capture.until(lambda: source is not None and source.progress() is None, "all is read")
+        await capture.runner.die()
+        capture.execute("ALTER TABLE t ADD COLUMN y text DEFAULT 'new'")
+        capture.execute("INSERT INTO t VALUES (1), (2)")
+        capture.execute("ALTER TABLE t DROP COLUMN y")
+        capture.execute("ALTER TABLE t ADD COLUMN y text")
+        capture.execute("INSERT INTO t VALUES (3, 'mine')")
+        await capture.until_same()
 
     play(server, "unseen", work)
 
@@ -648,24 +673,24 @@ def test_a_temporary_column_name_is_forgotten_after_a_crash(
     """Only the connector that crashed read the temporary name, in the stream of changes."""
     monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", 1000)
 
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY, y int, x int)")
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY, y int, x int)")
         if not had_y:
-            it.execute("ALTER TABLE t DROP y")
-        it.execute("INSERT INTO t VALUES (1, 1)")
-        await it.until_same()
+            capture.execute("ALTER TABLE t DROP y")
+        capture.execute("INSERT INTO t VALUES (1, 1)")
+        await capture.until_same()
         if had_y:
-            it.execute("ALTER TABLE t DROP y")
-            await it.runner.die()
-        await it.until(lambda: it.runner.source is not None, "it goes on")
-        database = it.runner.source._opened()  # type: ignore[union-attr]
-        await it.until(lambda: database._watch.look_at > 0, "it has looked")
-        count = len(it.changes)
-        it.execute("ALTER TABLE t RENAME x TO y; INSERT INTO t (id, y) VALUES (2, 2)")
-        await it.until(lambda: len(it.changes) > count, "the feed has the row")
-        it.execute("ALTER TABLE t RENAME y TO x")
-        await it.runner.die()
-        await it.until_same({"t": ["id", "x"]})
+            capture.execute("ALTER TABLE t DROP y")
+            await capture.runner.die()
+        await capture.until(lambda: capture.runner.source is not None, "it goes on")
+        database = capture.runner.source._opened()  # type: ignore[union-attr]
+        await capture.until(lambda: database._watch.look_at > 0, "it has looked")
+        count = len(capture.changes)
+        capture.execute("ALTER TABLE t RENAME x TO y; INSERT INTO t (id, y) VALUES (2, 2)")
+        await capture.until(lambda: len(capture.changes) > count, "the feed has the row")
+        capture.execute("ALTER TABLE t RENAME y TO x")
+        await capture.runner.die()
+        await capture.until_same({"t": ["id", "x"]})
 
     play(server, f"renamed_{had_y}".lower(), work)
 
@@ -676,17 +701,19 @@ def test_a_temporary_table_name_that_is_never_seen_loses_no_rows(
 ) -> None:
     monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", 1000 if dies else 0.05)
 
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-        await it.until_same()
-        database = it.runner.source._opened()  # type: ignore[union-attr]
-        await it.until(lambda: database._watch.look_at > 0, "it has looked")
-        count = len(it.changes)
-        it.execute("ALTER TABLE t RENAME TO u; INSERT INTO u VALUES (2); ALTER TABLE u RENAME TO t")
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+        await capture.until_same()
+        database = capture.runner.source._opened()  # type: ignore[union-attr]
+        await capture.until(lambda: database._watch.look_at > 0, "it has looked")
+        count = len(capture.changes)
+        capture.execute(
+            "ALTER TABLE t RENAME TO u; INSERT INTO u VALUES (2); ALTER TABLE u RENAME TO t"
+        )
         if dies:
-            await it.until(lambda: len(it.changes) > count, "the feed has the row")
-            await it.runner.die()
-        await it.until_same()
+            await capture.until(lambda: len(capture.changes) > count, "the feed has the row")
+            await capture.runner.die()
+        await capture.until_same()
 
     play(server, f"called_{dies}".lower(), work)
 
@@ -704,11 +731,11 @@ def test_columns_may_change_at_any_time_around_a_crashing_connector(
     monkeypatch.setattr("chaos.cdc.application.ROWS", 10)
     rng = random.Random(seed)
 
-    async def work(it: Captured) -> None:
-        it.execute(application.TABLES[0])
-        with it.connection.cursor() as cursor:
+    async def work(capture: Captured) -> None:
+        capture.execute(application.TABLES[0])
+        with capture.connection.cursor() as cursor:
             application.fill(cursor, 0)
-            await it.until_same()
+            await capture.until_same()
             for _ in range(40):
                 match rng.choice(("alter", "write", "go on", "go on", "die")):
                     case "alter":
@@ -717,11 +744,11 @@ def test_columns_may_change_at_any_time_around_a_crashing_connector(
                         application.write(cursor, rng)
                     case "go on":
                         for _ in range(rng.randint(1, 20)):
-                            await it.step()
+                            await capture.step()
                     case "die":
-                        await it.runner.die()
-            await it.runner.die()
-            await it.until_same({"items": application.columns_of(cursor, "items")})
+                        await capture.runner.die()
+            await capture.runner.die()
+            await capture.until_same({"items": application.columns_of(cursor, "items")})
 
     play(server, f"dies_{seed}_{int(look_s)}", work)
 
@@ -729,15 +756,15 @@ def test_columns_may_change_at_any_time_around_a_crashing_connector(
 def test_a_feed_can_start_while_its_table_is_vacuumed(server: PostgresServer) -> None:
     """PostgreSQL's autovacuum releases a table when another session has waited a second for it."""
 
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-        with closing(psycopg2.connect(it.dsn)) as other:
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+        with closing(psycopg2.connect(capture.dsn)) as other:
             other.cursor().execute("LOCK TABLE t IN SHARE UPDATE EXCLUSIVE MODE")
             letting_go = threading.Timer(0.4, other.rollback)
             letting_go.start()
-            await it.until_same()
+            await capture.until_same()
             letting_go.join()
-        assert not it.began_again
+        assert not capture.began_again
 
     play(server, "vacuumed", work)
 
@@ -746,22 +773,26 @@ def test_a_feed_can_start_while_its_table_is_vacuumed(server: PostgresServer) ->
 def test_text_that_is_not_utf_8_is_reported(server: PostgresServer, when: str) -> None:
     """A database with the encoding SQL_ASCII accepts any bytes."""
 
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY, x text); INSERT INTO t VALUES (1, 'a')")
+    async def work(capture: Captured) -> None:
+        capture.execute(
+            "CREATE TABLE t (id int PRIMARY KEY, x text); INSERT INTO t VALUES (1, 'a')"
+        )
         if when == "later":
-            await it.until_same()
-        it.execute("INSERT INTO t VALUES (2, E'\\xff')")
-        told = r'The row {"id":2} of public.t: It has text that is not UTF-8.* skip = '
-        with pytest.raises(SourceError, match=told):
-            await it.until(lambda: False, "it is told")
-        await it.runner.die()
-        it.runner.skip = ["public.t:*"]
-        it.execute("INSERT INTO t VALUES (3, 'b')")
-        await it.until(lambda: {"id": 3} in [change.key for change in it.changes], "it goes on")
-        await it.until(lambda: bool(it.runner.skipped), "it is skipped")
-        assert [bad.key for bad in it.runner.skipped] == [b'{"id":2}']
-        it.execute("UPDATE t SET x = 'c' WHERE id = 2")
-        await it.until_same()
+            await capture.until_same()
+        capture.execute("INSERT INTO t VALUES (2, E'\\xff')")
+        reported = r'The row {"id":2} of public.t: It has text that is not UTF-8.* skip = '
+        with pytest.raises(SourceError, match=reported):
+            await capture.until(lambda: False, "it is told")
+        await capture.runner.die()
+        capture.runner.skip = ["public.t:*"]
+        capture.execute("INSERT INTO t VALUES (3, 'b')")
+        await capture.until(
+            lambda: {"id": 3} in [change.key for change in capture.changes], "it goes on"
+        )
+        await capture.until(lambda: bool(capture.runner.skipped), "it is skipped")
+        assert [bad.key for bad in capture.runner.skipped] == [b'{"id":2}']
+        capture.execute("UPDATE t SET x = 'c' WHERE id = 2")
+        await capture.until_same()
 
     play(server, f"ascii_{when}", work, more="ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0")
 
@@ -769,18 +800,20 @@ def test_text_that_is_not_utf_8_is_reported(server: PostgresServer, when: str) -
 def test_a_new_table_with_uncommitted_rows_is_captured(server: PostgresServer) -> None:
     """A slot lacks what a transaction did before the table was published."""
 
-    async def work(it: Captured) -> None:
-        it.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-        await it.until_same()
-        it.execute("CREATE TABLE u (id int PRIMARY KEY)")
-        with closing(psycopg2.connect(it.dsn)) as other:
+    async def work(capture: Captured) -> None:
+        capture.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+        await capture.until_same()
+        capture.execute("CREATE TABLE u (id int PRIMARY KEY)")
+        with closing(psycopg2.connect(capture.dsn)) as other:
             other.cursor().execute("INSERT INTO u VALUES (2)")
             published = "SELECT 1 FROM pg_publication_tables WHERE tablename = 'u'"
-            await it.until(lambda: bool(it.execute(published)), "it is published")
+            await capture.until(lambda: bool(capture.execute(published)), "it is published")
             for number in range(3, 9):
-                it.execute(f"INSERT INTO t VALUES ({number})")
-                await it.until(lambda n=number: it.changes[-1].key == {"id": n}, "it goes on")  # type: ignore[misc]
+                capture.execute(f"INSERT INTO t VALUES ({number})")
+                await capture.until(
+                    lambda n=number: capture.changes[-1].key == {"id": n}, "it goes on"
+                )  # type: ignore[misc]
             other.commit()
-        await it.until_same()
+        await capture.until_same()
 
     play(server, "filling", work)

@@ -65,8 +65,8 @@ USERS = {"users": ["id", "mail"], "orders": ["id", "amount"]}
 def test_settings_for_an_unknown_table_or_column_are_refused(
     settings: dict[str, CDCConfig], said: str
 ) -> None:
-    told = looked(settings, USERS)
-    assert (said in told) if said else not told
+    reported = looked(settings, USERS)
+    assert (said in reported) if said else not reported
 
 
 CONTACT = CDCConfig(masks={"contact": "***"})
@@ -96,8 +96,8 @@ CLIENTS = {"clients": ["id", "mail"], "orders": ["id", "amount"]}
 def test_settings_for_a_renamed_table_or_column_are_refused_until_they_are_updated(
     settings: dict[str, CDCConfig], now: Any, renamed: dict[str, str], said: str
 ) -> None:
-    told = looked(settings, now, USERS, **renamed)
-    assert (said in told) if said else not told
+    reported = looked(settings, now, USERS, **renamed)
+    assert (said in reported) if said else not reported
 
 
 # ---- with a running connector

@@ -39,7 +39,7 @@ TABLES = {
 
 
 class Writers:
-    """This class runs random statements on several connections."""
+    """Runs random statements on several connections."""
 
     def __init__(self, path: Path, rng: random.Random) -> None:
         self.path, self.rng = path, rng

@@ -104,7 +104,9 @@ def test_rows_are_read_again_only_if_a_trigger_may_have_changed_them(
         connection.execute(f"CREATE TRIGGER two AFTER INSERT ON users BEGIN {action}; END")
         await runner.drain()
         await runner.die()
-        voided = {one.source.table for one in runner.feed.changes() if isinstance(one, Truncate)}
+        voided = {
+            change.source.table for change in runner.feed.changes() if isinstance(change, Truncate)
+        }
         assert voided == ({"users"} if is_void else set())
 
     asyncio.run(work())

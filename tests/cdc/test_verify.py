@@ -1,6 +1,6 @@
 """A verification finds the rows that differ and no others, and a repair never loses a change.
 
-The steps of its progress let a test write at an exact moment, such as between two pieces.
+The steps of its progress let a test write at an exact moment, such as between two chunks.
 """
 
 from __future__ import annotations
@@ -392,7 +392,7 @@ def test_wrong_arguments_are_refused(tmp_path, shop):
         VerifyConfig(rows_per_second=0)
 
 
-def test_pieces_keep_to_the_rate(monkeypatch):
+def test_chunks_keep_to_the_rate(monkeypatch):
     pauses = []
 
     async def pause(seconds):

@@ -140,9 +140,9 @@ class World:
         self.model.report(first, self.count, keys if self.model.rules.keyed else None)
 
     def consumer(self, at_most: int = 1_000) -> Consumer:
-        made = Consumer(self, at_most)
-        made.session.start()
-        return made
+        consumer = Consumer(self, at_most)
+        consumer.session.start()
+        return consumer
 
     async def tick(self) -> None:
         """Let time pass at the coordinator."""

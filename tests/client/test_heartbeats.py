@@ -45,12 +45,12 @@ def test_a_refusal_of_an_earlier_session_does_not_affect_the_new_one(
             news: list[News] = []
             config = MemberConfig("g", "m", static=False, topics=("t",), session_timeout_ms=30_000)
             session = GroupSession(engine.session.background, config, news.append)
-            told, goes_on = threading.Event(), threading.Event()
+            reported, goes_on = threading.Event(), threading.Event()
             tell: Any = session._report
 
             def noted(*what: Any) -> None:
                 tell(*what)
-                told.set()
+                reported.set()
 
             monkeypatch.setattr(session, "_report", noted)
             session.join()
@@ -60,7 +60,7 @@ def test_a_refusal_of_an_earlier_session_does_not_affect_the_new_one(
             await until(lambda: not node._waiting)
             node.answers[Api.GROUP_BEAT] = lambda _: None
             goes_on.set()
-            assert told.wait(WAIT_MAX_S)
+            assert reported.wait(WAIT_MAX_S)
             session.join()
             await until(lambda: node.count(Api.GROUP_BEAT) == 2)
             assert news == []

@@ -314,8 +314,10 @@ def test_a_request_cancelled_while_the_link_closes_leaves_no_unretrieved_error(
     is_patient: bool,
 ) -> None:
     async def test() -> None:
-        told: list[dict[str, Any]] = []
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
+        reported: list[dict[str, Any]] = []
+        asyncio.get_running_loop().set_exception_handler(
+            lambda _, context: reported.append(context)
+        )
         async with fake_node() as node, link_to(node.endpoint) as link:
             node.answers[Api.FETCH] = mute
             await link.ready(far())
@@ -331,7 +333,7 @@ def test_a_request_cancelled_while_the_link_closes_leaves_no_unretrieved_error(
             assert task.cancelled()
             del task, asking
             gc.collect()
-        assert told == []
+        assert reported == []
 
     run_on_sockets(test())
 

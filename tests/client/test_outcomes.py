@@ -109,7 +109,7 @@ WRITES: Final = {
 }
 
 
-def told(write: Write, tries: list[AegisError]) -> type[BaseException]:
+def reported(write: Write, tries: list[AegisError]) -> type[BaseException]:
     """The error that the caller gets if these tries fail and then the deadline passes."""
     found: list[type[BaseException]] = []
 
@@ -140,14 +140,14 @@ def test_a_refusal_is_raised_only_if_the_call_certainly_had_no_effect(name: str)
     write = WRITES[name]
     refusal = write.refused("It is refused.")
     after_lost = write.refused if write.knows_repeats else OutcomeUnknown
-    assert told(write, [refusal]) is told(write, [BUSY, refusal]) is write.refused
+    assert reported(write, [refusal]) is reported(write, [BUSY, refusal]) is write.refused
     for order in ([LOST], [LOST, BUSY], [BUSY, LOST]):
-        assert told(write, [*order, refusal]) is after_lost, order
+        assert reported(write, [*order, refusal]) is after_lost, order
 
 
 @pytest.mark.parametrize("name", WRITES)
 def test_a_timeout_is_raised_only_if_every_try_was_refused(name: str) -> None:
     write = WRITES[name]
-    assert told(write, [BUSY, BUSY]) is RequestTimeout
+    assert reported(write, [BUSY, BUSY]) is RequestTimeout
     for order in ([LOST, BUSY], [BUSY, LOST]):
-        assert told(write, order) is OutcomeUnknown, order
+        assert reported(write, order) is OutcomeUnknown, order

@@ -71,15 +71,21 @@ class Client:
     """A socket, and everything that it has reported, in order."""
 
     def __init__(self, kind: str, context: zmq.Context, endpoint: str) -> None:
-        self.told: list[Any] = []
+        self.notices: list[Any] = []
         handshakes = Handshakes(endpoint, None, who="this client")
         new = PlainSocket if kind == "plain" else partial(ClientSocket, context)
         more = {} if kind == "plain" else {"handshakes": handshakes}
-        self.socket = new(endpoint, on_message=self.told.append, on_event=self.told.append, **more)
+        self.socket = new(
+            endpoint, on_message=self.notices.append, on_event=self.notices.append, **more
+        )
 
     @property
     def messages(self) -> list[list[bytes]]:
-        return [[bytes(part) for part in told] for told in self.told if isinstance(told, list)]
+        return [
+            [bytes(part) for part in notices]
+            for notices in self.notices
+            if isinstance(notices, list)
+        ]
 
 
 @asynccontextmanager
@@ -88,7 +94,7 @@ async def client(kind: str, node: Node) -> AsyncIterator[Client]:
     with own_context() as context:
         found = Client(kind, context, node.endpoint)
         try:
-            await until(lambda: found.told == [CONNECTED])
+            await until(lambda: found.notices == [CONNECTED])
             assert found.socket.send([b"hello"])
             await until(node.received)
             yield found
@@ -131,7 +137,7 @@ def test_a_busy_socket_leaves_turns_to_others(kind: str) -> None:
                 turns = [0]
                 while turns[-1] < 10 * MESSAGES_PER_TURN:
                     await asyncio.sleep(0)
-                    turns.append(len(found.told) - 1)
+                    turns.append(len(found.notices) - 1)
                 # A turn may have the calls of two readings, one of which was scheduled before.
                 assert max(b - a for a, b in pairwise(turns)) <= (2 * MESSAGES_PER_TURN)
                 numbers = [int(message[0]) for message in found.messages]
@@ -147,8 +153,8 @@ def test_the_messages_of_a_lost_connection_are_delivered_before_its_end() -> Non
                 for number in range(40):
                     router.send(b"%d" % number)
                 router.socket.close()
-                await until(lambda: LOST in found.told)
-                assert found.told[1:] == [*([b"%d" % n] for n in range(40)), LOST]
+                await until(lambda: LOST in found.notices)
+                assert found.notices[1:] == [*([b"%d" % n] for n in range(40)), LOST]
                 assert not found.socket.send([b"too late"])
 
     run_on_sockets(test())
@@ -161,8 +167,8 @@ def test_a_node_that_wants_keys_is_recognised() -> None:
         options = {"CURVE_SERVER": 1, "CURVE_SECRETKEY": keys.secret.encode()}
         with node(**options) as router, own_context() as context:
             found = Client("plain", context, router.endpoint)
-            await until(lambda: found.told)
-            assert found.told == [zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL]
+            await until(lambda: found.notices)
+            assert found.notices == [zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL]
             found.socket.close()
 
     run_on_sockets(test())
@@ -178,8 +184,8 @@ def test_a_program_that_blocks_its_loop_keeps_its_connection(kind: str) -> None:
                     time.sleep(1.5)  # noqa: ASYNC251 - this is what the program does
                     await asyncio.sleep(0.01)
                 router.send(b"still there")
-                await until(lambda: len(found.told) > 1)
-                assert found.told == [CONNECTED, [b"still there"]]
+                await until(lambda: len(found.notices) > 1)
+                assert found.notices == [CONNECTED, [b"still there"]]
 
     run_on_sockets(test())
 

@@ -87,7 +87,7 @@ def on_one_node(test):
 
 def test_the_marker_at_the_end_of_a_partition_is_no_lag():
     async def test(engine, look, node):
-        async def told():
+        async def reported():
             (lag,) = await group_lags(engine, [await engine.group("g").describe()])
             return lag.total, (await gather.group(engine, look, "g", 0)).findings[0].code
 
@@ -97,12 +97,12 @@ def test_the_marker_at_the_end_of_a_partition_is_no_lag():
         async with engine.subscribe("t", group="g", start="earliest") as reader:
             await (await anext(reader)).ack()
         await engine.group("g").reset(Offset.at(1))
-        assert await told() == (0, "idle")
+        assert await reported() == (0, "idle")
         node.kill()
         node.start()
-        assert await told() == (0, "idle")
+        assert await reported() == (0, "idle")
         await engine.publish("t", 2)
-        assert await told() == (2, "no_members")
+        assert await reported() == (2, "no_members")
 
     on_one_node(test)
 

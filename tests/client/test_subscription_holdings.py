@@ -21,7 +21,7 @@ def lock(offset: int) -> MessageLock:
 
 
 def offsets(locks: Iterable[MessageLock]) -> list[int]:
-    return [one.offset for one in locks]
+    return [message.offset for message in locks]
 
 
 def holding(count: int, *, at_most: int = 100, alone: bool = False, since: float = 0.0) -> Holdings:

@@ -48,8 +48,8 @@ def test_a_slow_handler_costs_no_other_message_a_delivery(rules: Rules, batch: i
     """Quickly handled messages come first, so that the consumer fetches others ahead."""
 
     async def test(world: World) -> None:
-        one, shown = world.consumer(), []
-        while messages := await one.take(batch, timeout=5):
+        consumer, shown = world.consumer(), []
+        while messages := await consumer.take(batch, timeout=5):
             for message in messages:
                 shown.append((message.offset, message.deliveries))
                 if message.offset in (100, 150):
@@ -139,16 +139,16 @@ def test_a_lost_connection_costs_a_delivery_only_for_messages_in_hand(is_dead: b
 
 def test_a_coordinator_failover_costs_no_delivery() -> None:
     async def test(world: World) -> None:
-        one = world.consumer()
-        assert await ahead(one) > 3
-        batch = await one.take(5)
+        consumer = world.consumer()
+        assert await ahead(consumer) > 3
+        batch = await consumer.take(5)
         world.fail_over()
         for message in batch:
             await asyncio.sleep(0.8 * LOCK_S)
             await message.settle("ack")
         settled = 10 + len(batch)
         while settled < 40:
-            for message in await one.take(3):
+            for message in await consumer.take(3):
                 assert message.deliveries == 1
                 await message.settle("ack")
                 settled += 1
@@ -159,13 +159,13 @@ def test_a_coordinator_failover_costs_no_delivery() -> None:
 
 def test_closing_gives_messages_back_and_counts_only_received_ones_as_delivered() -> None:
     async def test(world: World) -> None:
-        one, other = world.consumer(), world.consumer()
-        assert await ahead(one) > 3
-        shown = await one.take(2)
+        consumer, other = world.consumer(), world.consumer()
+        assert await ahead(consumer) > 3
+        shown = await consumer.take(2)
         assert len(shown) == 2
         acks = [asyncio.create_task(shown[0].settle("ack"))]
         await asyncio.sleep(0)
-        await one.session.close()
+        await consumer.session.close()
         await asyncio.gather(*acks)
         begun = asyncio.get_running_loop().time()
         found: dict[int, int] = {}
@@ -184,12 +184,12 @@ def test_acknowledgements_are_sent_although_the_loop_cancels_all_tasks() -> None
     """An interrupted `asyncio.run` does that, and the consumer's own tasks are among them."""
 
     async def test(world: World) -> None:
-        one = world.consumer()
-        (message,) = await one.take()
+        consumer = world.consumer()
+        (message,) = await consumer.take()
         acking = asyncio.create_task(message.settle("ack"))
         await asyncio.sleep(0)
-        one.session._tasks.cancel()
-        await one.session.close()
+        consumer.session._tasks.cancel()
+        await consumer.session.close()
         await acking
         assert world.is_done
 
@@ -198,13 +198,13 @@ def test_acknowledgements_are_sent_although_the_loop_cancels_all_tasks() -> None
 
 def test_closing_logs_unconfirmed_acknowledgements(caplog: pytest.LogCaptureFixture) -> None:
     async def test(world: World) -> None:
-        one = world.consumer()
-        messages = await one.take(3)
-        one.is_cut = True
+        consumer = world.consumer()
+        messages = await consumer.take(3)
+        consumer.is_cut = True
         acks = [asyncio.create_task(message.settle("ack", timeout=5)) for message in messages]
         await asyncio.sleep(0)
         begun = asyncio.get_running_loop().time()
-        await one.session.close()
+        await consumer.session.close()
         assert asyncio.get_running_loop().time() - begun < 10
         for ack in acks:
             with pytest.raises(OutcomeUnknown):
@@ -216,14 +216,16 @@ def test_closing_logs_unconfirmed_acknowledgements(caplog: pytest.LogCaptureFixt
 
 def test_a_lost_lock_of_a_message_fetched_ahead_leaves_no_unretrieved_error() -> None:
     async def test(world: World) -> None:
-        told: list[dict[str, Any]] = []
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
-        one = world.consumer()
-        (message,) = await one.take()
-        one.session.settling._coming = lambda: [message.lock._replace(offset=1, count=7)]
+        reported: list[dict[str, Any]] = []
+        asyncio.get_running_loop().set_exception_handler(
+            lambda _, context: reported.append(context)
+        )
+        consumer = world.consumer()
+        (message,) = await consumer.take()
+        consumer.session.settling._coming = lambda: [message.lock._replace(offset=1, count=7)]
         await message.settle("ack")
         gc.collect()
-        assert told == []
+        assert reported == []
 
     play(test, PLAIN, 40)
 
@@ -235,8 +237,8 @@ def test_a_message_that_ends_every_consumer_is_parked_alone(at_once: int) -> Non
     async def test(world: World) -> None:
         handled: set[int] = set()
         for _ in range(20):
-            one = world.consumer()
-            while messages := await one.take(at_once, timeout=0.2):
+            consumer = world.consumer()
+            while messages := await consumer.take(at_once, timeout=0.2):
                 for message in messages:
                     if message.offset == poison:
                         break
@@ -245,7 +247,7 @@ def test_a_message_that_ends_every_consumer_is_parked_alone(at_once: int) -> Non
                 else:
                     continue
                 break
-            world.cut(one)
+            world.cut(consumer)
             await asyncio.sleep(0.5)
         assert world.parked == {poison: 3}
         assert handled == set(range(30)) - {poison}
@@ -259,7 +261,7 @@ def test_a_partition_that_cannot_be_read_delays_no_other(
     """The odd offsets stand for a partition without a leader."""
 
     async def test(world: World) -> None:
-        one = world.consumer()
+        consumer = world.consumer()
         is_away = True
 
         async def read(log: LogId, first: int, end: int, deadline: float) -> list[Record]:
@@ -268,14 +270,14 @@ def test_a_partition_that_cannot_be_read_delays_no_other(
                 raise RequestTimeout("nobody leads it")
             return [Record(offset, 0, None, None, []) for offset in range(first, first + 1)]
 
-        one.session.reader = SimpleNamespace(read=read)  # type: ignore[assignment]
+        consumer.session.reader = SimpleNamespace(read=read)  # type: ignore[assignment]
         shown = []
         while len(shown) < 3:
-            shown += await one.take()
+            shown += await consumer.take()
         assert [message.offset for message in shown] == [0, 2, 4]
         is_away = False
         while len(shown) < 6:
-            shown += await one.take()
+            shown += await consumer.take()
         assert sorted(message.offset for message in shown) == list(range(6))
         assert {message.deliveries for message in shown} == {1}
 
@@ -288,10 +290,10 @@ def test_each_lock_of_a_message_gets_its_own_answer() -> None:
     both deliveries at the same time."""
 
     async def test(world: World) -> None:
-        one = world.consumer()
-        (late,) = await one.take()
+        consumer = world.consumer()
+        (late,) = await consumer.take()
         await asyncio.sleep(3 * LOCK_S)
-        (again,) = await one.take()
+        (again,) = await consumer.take()
         assert (late.offset, again.offset) == (0, 0)
         found = await asyncio.gather(
             late.settle("ack"), again.settle("ack"), return_exceptions=True
@@ -307,9 +309,9 @@ def test_a_batch_is_returned_at_once_when_the_consumer_may_hold_no_more(at_most:
     """Each batch has as many messages as the consumer may hold."""
 
     async def test(world: World) -> None:
-        one, begun = world.consumer(at_most), asyncio.get_running_loop().time()
+        consumer, begun = world.consumer(at_most), asyncio.get_running_loop().time()
         for _ in range(10):
-            messages = await one.take(100)
+            messages = await consumer.take(100)
             assert len(messages) == at_most
             for message in messages:
                 assert message.lock.count == 1, "it was not delivered before"

@@ -1,4 +1,5 @@
-"""What the tests of consumer groups share: a topic with messages, and members that read it."""
+"""Helpers that the tests of consumer groups share: a topic with messages, and members that read
+it."""
 
 from __future__ import annotations
 

@@ -95,8 +95,8 @@ def test_a_job_that_reads_once_and_ends_commits_its_messages(
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 3)
-        async with engine.subscribe(topic, member(group, ack_mode=mode)) as one:
-            assert await take(one) == [0, 1, 2]
+        async with engine.subscribe(topic, member(group, ack_mode=mode)) as subscriber:
+            assert await take(subscriber) == [0, 1, 2]
         assert await rest(engine, topic, group) == []
 
     engine_run(work)
@@ -109,8 +109,8 @@ def test_unhandled_messages_are_delivered_again_after_an_exception(
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 3)
         with suppress(ZeroDivisionError):
-            async with engine.subscribe(topic, member(group, ack_mode=mode)) as one:
-                await take(one)
+            async with engine.subscribe(topic, member(group, ack_mode=mode)) as subscriber:
+                await take(subscriber)
                 raise ZeroDivisionError
         assert await rest(engine, topic, group) == ([2] if take is stepped else [0, 1, 2])
 
@@ -128,14 +128,14 @@ def test_closing_without_a_block_commits_only_without_an_exception(
         with suppress(ZeroDivisionError):
             async with place.new_engine() as engine:
                 await fill(engine, topic, 3)
-                one = engine.subscribe(topic, member(group, ack_mode=AckMode.AUTO))
+                subscriber = engine.subscribe(topic, member(group, ack_mode=AckMode.AUTO))
                 try:
-                    await polled(one)
+                    await polled(subscriber)
                     if fails:
                         raise ZeroDivisionError
                 finally:
                     if end == "subscriber":
-                        await one.close()
+                        await subscriber.close()
         async with place.new_engine() as engine:
             assert await rest(engine, topic, group) == ([0, 1, 2] if fails else [])
 
@@ -148,9 +148,9 @@ def test_commit_covers_all_delivered_messages(
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 3)
-        async with engine.subscribe(topic, member(group, ack_mode=mode)) as one:
-            assert await take(one) == [0, 1, 2]
-            await one.commit()
+        async with engine.subscribe(topic, member(group, ack_mode=mode)) as subscriber:
+            assert await take(subscriber) == [0, 1, 2]
+            await subscriber.commit()
             assert await engine.group(group).positions() == {TopicPartition(topic, 0): 3}
 
     engine_run(work)
@@ -172,8 +172,8 @@ def test_messages_in_hand_of_another_task_are_delivered_again(
                         raise ZeroDivisionError
                     await asyncio.Event().wait()
 
-        async with engine.subscribe(topic, member(group, ack_mode=AckMode.AUTO)) as one:
-            task = asyncio.create_task(consume(one))
+        async with engine.subscribe(topic, member(group, ack_mode=AckMode.AUTO)) as reader:
+            task = asyncio.create_task(consume(reader))
             await has_two.wait()
             if end == "is cancelled":
                 task.cancel()
@@ -196,8 +196,8 @@ def test_a_cancelled_task_commits_the_acknowledged_messages(
         has_three = asyncio.Event()
 
         async def consume() -> None:
-            async with engine.subscribe(topic, member(group)) as one:
-                async for message in one:
+            async with engine.subscribe(topic, member(group)) as subscriber:
+                async for message in subscriber:
                     if message.payload == 2:
                         has_three.set()
                         await asyncio.Event().wait()
@@ -215,10 +215,10 @@ def test_a_cancelled_task_commits_the_acknowledged_messages(
 def test_a_returned_message_is_not_committed(engine_run: Run, topic: str, group: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 4)
-        async with engine.subscribe(topic, member(group, ack_mode=AckMode.AUTO)) as one:
-            messages = await one.poll(3)
+        async with engine.subscribe(topic, member(group, ack_mode=AckMode.AUTO)) as subscriber:
+            messages = await subscriber.poll(3)
             await messages[1].nack(delay=WAIT_MAX_S)
-            await one.commit()
+            await subscriber.commit()
             assert await engine.group(group).positions() == {TopicPartition(topic, 0): 1}
         assert await rest(engine, topic, group) == [1, 2, 3]
 
@@ -232,18 +232,20 @@ def test_commit_works_with_a_pattern_a_seek_and_a_pause(
         for name in ("a", "b", "c"):
             await fill(engine, f"{topic}.{name}", 4)
         a, b, c = (TopicPartition(f"{topic}.{name}", 0) for name in ("a", "b", "c"))
-        async with engine.subscribe(f"{topic}.*", member(group, ack_mode=AckMode.AUTO)) as one:
-            one.pause([c])
+        async with engine.subscribe(
+            f"{topic}.*", member(group, ack_mode=AckMode.AUTO)
+        ) as subscriber:
+            subscriber.pause([c])
             found: list[Any] = []
             while len(found) < 8:
-                found += await one.poll(timeout=WAIT_MAX_S)
-            await one.seek(a, 1)
-            await one.commit()
+                found += await subscriber.poll(timeout=WAIT_MAX_S)
+            await subscriber.seek(a, 1)
+            await subscriber.commit()
             assert await engine.group(group).positions() == {a: 1, b: 4, c: 0}
-            one.resume()
+            subscriber.resume()
             while len(found) < 15:
-                found += await one.poll(timeout=WAIT_MAX_S)
-            await one.commit()
+                found += await subscriber.poll(timeout=WAIT_MAX_S)
+            await subscriber.commit()
             assert await engine.group(group).positions() == {a: 4, b: 4, c: 4}
 
     engine_run(work)
@@ -255,13 +257,13 @@ def test_a_member_can_commit_while_partitions_move(engine_run: Run, topic: str, 
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 40, partitions=4)
         config = member(group, ack_mode=AckMode.AUTO)
-        async with engine.subscribe(topic, config) as one:
+        async with engine.subscribe(topic, config) as subscriber:
             found: list[Any] = []
             while len(found) < 40:
-                found += await polled(one)
+                found += await polled(subscriber)
             async with engine.subscribe(topic, config) as two:
-                await until(lambda: len(one.assignment) == 2)  # it waits for the commit
-                await one.commit()
+                await until(lambda: len(subscriber.assignment) == 2)  # it waits for the commit
+                await subscriber.commit()
                 await until(lambda: len(two.assignment) == 2)
                 assert await two.poll(timeout=0.5) == []
             assert sum((await engine.group(group).positions()).values()) == 40
@@ -279,21 +281,23 @@ def test_a_commit_in_a_callback_leaves_out_messages_in_hand(
         await fill(engine, f"{topic}.more", 1)
         await engine.publish_many(topic, range(3))
         revoked: list[TopicPartition] = []
-        async with engine.subscribe(f"{topic}*", member(group, ack_mode=AckMode.AUTO)) as one:
+        async with engine.subscribe(
+            f"{topic}*", member(group, ack_mode=AckMode.AUTO)
+        ) as subscriber:
 
             async def commit(places: list[TopicPartition]) -> None:
-                await one.commit()
+                await subscriber.commit()
                 revoked.extend(places)
 
-            await until(lambda: len(one.assignment) == 2)
-            one.pause([TopicPartition(f"{topic}.more", 0)])
-            messages = await one.poll(timeout=WAIT_MAX_S)
+            await until(lambda: len(subscriber.assignment) == 2)
+            subscriber.pause([TopicPartition(f"{topic}.more", 0)])
+            messages = await subscriber.poll(timeout=WAIT_MAX_S)
             assert len(messages) == 3
-            one.on_revoked = commit
+            subscriber.on_revoked = commit
             await engine.delete_topic(f"{topic}.more")
             await until(lambda: bool(revoked))
             assert (await engine.group(group).positions())[TopicPartition(topic, 0)] == 0
-            await one.commit()
+            await subscriber.commit()
             assert (await engine.group(group).positions())[TopicPartition(topic, 0)] == 3
 
     engine_run(work)
@@ -311,12 +315,12 @@ def test_a_program_that_acknowledges_nothing_gets_one_warning(
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 3)
-        async with engine.subscribe(topic, member(group)) as one:
-            assert await polled(one) == [0, 1, 2]
+        async with engine.subscribe(topic, member(group)) as subscriber:
+            assert await polled(subscriber) == [0, 1, 2]
             assert warnings(caplog) == []
-            await one.commit()
+            await subscriber.commit()
             assert await engine.group(group).positions() == {TopicPartition(topic, 0): 0}
-            await one.commit()
+            await subscriber.commit()
         (said,) = warnings(caplog)
         assert "3 messages" in said
         assert "ack()" in said
@@ -350,8 +354,8 @@ def test_other_programs_get_no_warning_about_acknowledgements(
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 3)
         with suppress(ZeroDivisionError):
-            async with engine.subscribe(topic, member(group, **more)) as one:
-                messages = await one.poll(timeout=WAIT_MAX_S)
+            async with engine.subscribe(topic, member(group, **more)) as subscriber:
+                messages = await subscriber.poll(timeout=WAIT_MAX_S)
                 if not more:
                     await messages[2].ack()
                 raise ZeroDivisionError
@@ -365,9 +369,9 @@ def test_a_commit_without_stored_positions_gives_a_warning(
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 3)
-        async with engine.subscribe(topic, member(group, ack_mode=AckMode.NONE)) as one:
-            assert await polled(one) == [0, 1, 2]
-            await one.commit()
+        async with engine.subscribe(topic, member(group, ack_mode=AckMode.NONE)) as subscriber:
+            assert await polled(subscriber) == [0, 1, 2]
+            await subscriber.commit()
         assert await engine.group(group).positions() == {}
         (said,) = warnings(caplog)
         assert "AckMode.NONE" in said
@@ -385,10 +389,10 @@ def test_a_failed_last_commit_logs_which_messages_are_delivered_again(
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 5)
         config = SubscribeConfig(group_id=group, start=Offset.EARLIEST)
-        async with engine.subscribe(topic, config) as one:
-            messages = await one.poll(timeout=WAIT_MAX_S)
+        async with engine.subscribe(topic, config) as subscriber:
+            messages = await subscriber.poll(timeout=WAIT_MAX_S)
             await messages[0].ack()
-            await one.commit()
+            await subscriber.commit()
 
             async def refuse(*_: Any, **__: Any) -> None:
                 raise RequestTimeout("Nobody answers.")

@@ -43,28 +43,28 @@ def batched(subscriber: sync.Subscriber) -> list[Any]:
 def test_commit_and_a_normal_end_cover_all_delivered_messages(
     engine: sync.StreamingEngine, take: Callable[[sync.Subscriber], list[Any]]
 ) -> None:
-    with engine.subscribe("t", AUTO) as one:
-        assert take(one) == [0, 1, 2]
-        one.commit()
+    with engine.subscribe("t", AUTO) as subscriber:
+        assert take(subscriber) == [0, 1, 2]
+        subscriber.commit()
         assert engine.group("g").positions() == {FIRST: 3}
         engine.publish_many("t", range(3))
-        assert take(one) == [0, 1, 2]
+        assert take(subscriber) == [0, 1, 2]
     assert engine.group("g").positions() == {FIRST: 6}
 
 
 @pytest.mark.parametrize("has_block", [True, False])
 def test_an_exception_commits_no_messages(engine: sync.StreamingEngine, has_block: bool) -> None:
-    one = engine.subscribe("t", AUTO)
+    subscriber = engine.subscribe("t", AUTO)
     with suppress(ZeroDivisionError):
         if has_block:
-            with one:
-                assert polled(one) == [0, 1, 2]
+            with subscriber:
+                assert polled(subscriber) == [0, 1, 2]
                 raise ZeroDivisionError
         try:
-            assert polled(one) == [0, 1, 2]
+            assert polled(subscriber) == [0, 1, 2]
             raise ZeroDivisionError
         finally:
-            one.close()
+            subscriber.close()
     assert engine.group("g").positions() == {FIRST: 0}
 
 
@@ -77,8 +77,8 @@ def test_messages_in_hand_of_another_thread_are_not_committed(engine: sync.Strea
         has_one.set()
         goes_on.wait()
 
-    with engine.subscribe("t", AUTO) as one:
-        thread = threading.Thread(target=work, args=(one,))
+    with engine.subscribe("t", AUTO) as reader:
+        thread = threading.Thread(target=work, args=(reader,))
         thread.start()
         assert has_one.wait(WAIT_MAX_S)
     goes_on.set()
@@ -90,17 +90,17 @@ def test_messages_of_an_interrupted_call_are_not_committed(
     engine: sync.StreamingEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ctrl-C interrupts the call before the program gets its messages."""
-    with engine.subscribe("t", AUTO) as one:
-        run: Any = one._portal.run
+    with engine.subscribe("t", AUTO) as subscriber:
+        run: Any = subscriber._portal.run
 
         def interrupted(work: Any) -> None:
             run(work)
             raise KeyboardInterrupt
 
         with monkeypatch.context() as patch:
-            patch.setattr(one._portal, "run", interrupted)
+            patch.setattr(subscriber._portal, "run", interrupted)
             with pytest.raises(KeyboardInterrupt):
-                one.poll(timeout=WAIT_MAX_S)
-        one.commit()
+                subscriber.poll(timeout=WAIT_MAX_S)
+        subscriber.commit()
         assert engine.group("g").positions() == {FIRST: 0}
     assert engine.group("g").positions() == {FIRST: 0}

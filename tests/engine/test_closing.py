@@ -170,9 +170,9 @@ def test_closing_ends_in_time_and_logs_how_many_messages_may_be_lost(
                     await one
 
     run(test())
-    (told,) = caplog.messages
-    assert told.startswith(f"{COUNT - 1} messages that were sent are not known to be stored:")
-    assert said in told
+    (notices,) = caplog.messages
+    assert notices.startswith(f"{COUNT - 1} messages that were sent are not known to be stored:")
+    assert said in notices
 
 
 def test_closing_does_not_log_errors_that_were_raised_before(
@@ -316,8 +316,8 @@ def test_messages_that_a_closed_event_loop_has_not_sent_are_counted(
             await engine.close()
 
     run_on_sockets(test())
-    (told,) = caplog.messages
-    assert told.startswith(f"{COUNT} messages")
+    (notices,) = caplog.messages
+    assert notices.startswith(f"{COUNT} messages")
 
 
 def test_a_forked_child_does_not_close_the_engine_of_its_parent(tmp_path: Path) -> None:

@@ -38,7 +38,7 @@ def member(*, in_transactions: bool) -> Membership:
     """A member with one partition, of which it has delivered ten messages."""
     cluster: Any = SimpleNamespace(now=lambda: asyncio.get_running_loop().time())
     background: Any = SimpleNamespace()
-    made = Membership(
+    membership = Membership(
         cluster=cluster,
         background=background,
         config=MemberConfig("bank", "one", False, ("orders",), 10_000),
@@ -50,19 +50,19 @@ def member(*, in_transactions: bool) -> Membership:
         on_assigned=nothing,
         on_revoked=nothing,
     )
-    made.commits.assignment = Assigned("first", 1, 1, frozenset({PLACE}))
-    made.positions.logs[PLACE] = 1
-    made.positions.current[PLACE] = Handled(0)
+    membership.commits.assignment = Assigned("first", 1, 1, frozenset({PLACE}))
+    membership.positions.logs[PLACE] = 1
+    membership.positions.current[PLACE] = Handled(0)
     for offset in range(10):
-        made.positions.handed_out(PLACE, offset)
-    return made
+        membership.positions.handed_out(PLACE, offset)
+    return membership
 
 
-def comes_back(made: Membership) -> None:
+def comes_back(membership: Membership) -> None:
     """Let the member lose its partition and get it again. Others have committed offset 20 since."""
-    made.commits.assignment = Assigned("second", 5, 1, frozenset({PLACE}))
-    made.positions.current[PLACE] = Handled(20)
-    made.positions.committed[PLACE] = 20
+    membership.commits.assignment = Assigned("second", 5, 1, frozenset({PLACE}))
+    membership.positions.current[PLACE] = Handled(20)
+    membership.positions.committed[PLACE] = 20
 
 
 @pytest.fixture
@@ -85,11 +85,11 @@ def test_a_transaction_cannot_commit_positions_of_a_lost_partition(
     sent: list[tuple[str, dict[TopicPartition, int]]],
 ) -> None:
     async def run() -> None:
-        made = member(in_transactions=True)
-        positions = made.transactions.moved_since_commit({PLACE: 10})
-        comes_back(made)  # while the group joins the transaction
+        membership = member(in_transactions=True)
+        positions = membership.transactions.moved_since_commit({PLACE: 10})
+        comes_back(membership)  # while the group joins the transaction
         with pytest.raises(MemberFenced, match="are delivered again"):
-            await made.transactions.commit_within(
+            await membership.transactions.commit_within(
                 PRODUCER, positions, asyncio.get_running_loop().time() + 5
             )
 
@@ -102,18 +102,18 @@ def test_a_waiting_commit_does_not_continue_in_another_session(
     sent: list[tuple[str, dict[TopicPartition, int]]], commit: str
 ) -> None:
     async def run() -> None:
-        made = member(in_transactions=commit == "within")
+        membership = member(in_transactions=commit == "within")
         loop = asyncio.get_running_loop()
         if commit == "within":
-            positions = made.transactions.moved_since_commit({PLACE: 10})
-            work = made.transactions.commit_within(PRODUCER, positions, loop.time() + 5)
+            positions = membership.transactions.moved_since_commit({PLACE: 10})
+            work = membership.transactions.commit_within(PRODUCER, positions, loop.time() + 5)
         else:
-            made.positions.all_handled()
-            work = made.commits.commit(loop.time() + 5)
+            membership.positions.all_handled()
+            work = membership.commits.commit(loop.time() + 5)
         task = loop.create_task(work)
         while not (sent or task.done()):  # noqa: ASYNC110 - there is no event
             await asyncio.sleep(0)
-        comes_back(made)
+        comes_back(membership)
         with pytest.raises(MemberFenced, match="are delivered again"):
             await task
 
@@ -125,10 +125,10 @@ def test_a_commit_uses_a_newer_epoch_of_the_same_assignment(
     sent: list[tuple[str, dict[TopicPartition, int]]],
 ) -> None:
     async def run() -> None:
-        made = member(in_transactions=True)
-        positions = made.transactions.moved_since_commit({PLACE: 10})
-        made.commits.assignment = Assigned("same life, newer word", 2, 2, frozenset({PLACE}))
-        await made.transactions.commit_within(
+        membership = member(in_transactions=True)
+        positions = membership.transactions.moved_since_commit({PLACE: 10})
+        membership.commits.assignment = Assigned("same life, newer word", 2, 2, frozenset({PLACE}))
+        await membership.transactions.commit_within(
             PRODUCER, positions, asyncio.get_running_loop().time() + 5
         )
 
@@ -140,11 +140,11 @@ def test_a_transaction_can_commit_positions_after_a_seek(
     sent: list[tuple[str, dict[TopicPartition, int]]],
 ) -> None:
     async def run() -> None:
-        made = member(in_transactions=True)
-        positions = made.transactions.moved_since_commit({PLACE: 10})
-        made.positions.moved_to(PLACE, 3)
-        made.commits.assignment = Assigned("second", 2, 2, frozenset({PLACE}))
-        await made.transactions.commit_within(
+        membership = member(in_transactions=True)
+        positions = membership.transactions.moved_since_commit({PLACE: 10})
+        membership.positions.moved_to(PLACE, 3)
+        membership.commits.assignment = Assigned("second", 2, 2, frozenset({PLACE}))
+        await membership.transactions.commit_within(
             PRODUCER, positions, asyncio.get_running_loop().time() + 5
         )
 
@@ -165,13 +165,13 @@ def test_a_commit_waits_for_another_one_only_until_its_deadline(
             await asyncio.Event().wait()  # nobody answers
 
         monkeypatch.setattr(module, "commit_positions", commit_positions)
-        made, loop = member(in_transactions=False), asyncio.get_running_loop()
-        made.positions.all_handled()
-        first = loop.create_task(made.commits.commit(loop.time() + 30))
+        membership, loop = member(in_transactions=False), asyncio.get_running_loop()
+        membership.positions.all_handled()
+        first = loop.create_task(membership.commits.commit(loop.time() + 30))
         await sent.wait()
         async with asyncio.timeout(100):
             with pytest.raises(RequestTimeout):
-                await made.commits.commit(loop.time() + 0.01)
+                await membership.commits.commit(loop.time() + 0.01)
         first.cancel()
 
     run_simulated(run())

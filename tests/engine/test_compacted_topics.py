@@ -60,11 +60,13 @@ def test_compaction_keeps_the_latest_message_of_each_key_and_readers_skip_gaps(
                         await message.ack()
                 assert seen == sorted(kept)
             assert set((await engine.group("g").lag()).values()) == {0}
-            times = [one.timestamp for one in found if one.timestamp is not None]
+            times = [message.timestamp for message in found if message.timestamp is not None]
             middle = times[len(times) // 2]
             after = await engine.history_after("state", middle)
-            wanted = [one.offset for one, time in zip(found, times, strict=True) if time >= middle]
-            assert [one.offset for one in after] == wanted
+            wanted = [
+                message.offset for message, time in zip(found, times, strict=True) if time >= middle
+            ]
+            assert [message.offset for message in after] == wanted
 
     asyncio.run(test())
 

@@ -21,7 +21,7 @@ def started(path):
 
 def stored(path):
     with sync.StreamingEngine.open(path, request_timeout=WAIT_MAX_S) as engine:
-        return [one.payload for one in engine.history("t", 100)]
+        return [message.payload for message in engine.history("t", 100)]
 
 
 @pytest.mark.parametrize("in_a_cycle", [False, True])

@@ -104,22 +104,22 @@ def test_a_callback_may_close_its_subscriber(
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic, TopicConfig(partitions=2))
         subscriber = engine.subscribe(topic, config)
-        told: list[Any] = []
+        reported: list[Any] = []
 
         async def close(places: list[Any]) -> None:
-            told.extend(places)
+            reported.extend(places)
             await subscriber.close()
 
         setattr(subscriber, when, close)
         async with asyncio.timeout(WAIT_MAX_S), subscriber:
             # The coordinator may not know the new topic yet when the member joins.
-            while not told and len(subscriber.assignment) < 2:  # noqa: ASYNC110 - there is no event
+            while not reported and len(subscriber.assignment) < 2:  # noqa: ASYNC110 - there is no event
                 await asyncio.sleep(0.01)
             async with engine.subscribe(topic, config) as other:
                 assert [message async for message in subscriber] == []
                 while len(other.assignment) < 2:  # noqa: ASYNC110 - there is no event
                     await asyncio.sleep(0.01)
-        assert len(told) == len(set(told)) == 2, "the callback gets each partition once"
+        assert len(reported) == len(set(reported)) == 2, "the callback gets each partition once"
 
     engine_run(work)
 
@@ -132,14 +132,14 @@ def test_a_callback_may_call_its_subscriber_while_it_joins(
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic)
         subscriber = engine.subscribe(topic, config)
-        told = []
+        reported = []
 
         async def ask(places: Any) -> None:
-            told.append(await subscriber.lag())
+            reported.append(await subscriber.lag())
 
         subscriber.on_assigned = ask
         async with asyncio.timeout(WAIT_MAX_S / 2), subscriber:
-            assert told == [{}], "nothing is read yet"
+            assert reported == [{}], "nothing is read yet"
 
     engine_run(work)
 

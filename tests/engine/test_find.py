@@ -59,13 +59,13 @@ def test_messages_are_found_by_all_conditions(engine_run, topic):
         async def numbers(**conditions):
             return [message.payload["n"] for message in await engine.find(topic, **conditions)]
 
-        told = []
-        assert await numbers(key="k5", on_progress=lambda *a: told.append(a)) == [5, 305, 605]
-        assert told[-1] == (900, 900)
+        reported = []
+        assert await numbers(key="k5", on_progress=lambda *a: reported.append(a)) == [5, 305, 605]
+        assert reported[-1] == (900, 900)
         assert await numbers(key="k5", last=2) == [305, 605]
         assert await numbers(fields={"n": 1}, last=5) == [1]
-        assert await numbers(last=3, on_progress=lambda *a: told.append(a)) == [897, 898, 899]
-        assert told[-1][0] < 300
+        assert await numbers(last=3, on_progress=lambda *a: reported.append(a)) == [897, 898, 899]
+        assert reported[-1][0] < 300
         span = {"start": now - timedelta(minutes=20), "until": now - timedelta(minutes=17)}
         assert sorted(await numbers(**span)) == [880, 881, 882]
         (message,) = await engine.channel(topic).find(fields={"n": 400})

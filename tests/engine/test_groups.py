@@ -55,8 +55,8 @@ def test_a_restarted_consumer_continues_at_its_position(
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 10)
-        async with engine.subscribe(topic, member(group)) as one:
-            assert await read(one, 4) == [0, 1, 2, 3]
+        async with engine.subscribe(topic, member(group)) as subscriber:
+            assert await read(subscriber, 4) == [0, 1, 2, 3]
         async with engine.subscribe(topic, member(group)) as two:
             assert await read(two, 6) == [4, 5, 6, 7, 8, 9]
         assert (await engine.group(group).lag()) == {TopicPartition(topic, 0): 0}
@@ -76,11 +76,11 @@ def test_a_group_that_has_read_everything_has_no_lag(
             for number in range(2):
                 async with producer.transaction() as tx:
                     await tx.send(topic, Message(payload=number))
-        async with engine.subscribe(topic, member(group)) as one:
-            assert await read(one, 2) == [0, 1]
+        async with engine.subscribe(topic, member(group)) as subscriber:
+            assert await read(subscriber, 2) == [0, 1]
             async with asyncio.timeout(WAIT_MAX_S):
                 while await engine.group(group).lag() != {TopicPartition(topic, 0): 0}:
-                    assert await one.poll(timeout=0.1) == []
+                    assert await subscriber.poll(timeout=0.1) == []
 
     engine_run(work)
 
@@ -90,8 +90,8 @@ def test_messages_after_an_unacknowledged_one_are_delivered_again(
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 5)
-        async with engine.subscribe(topic, member(group)) as one:
-            messages = await one.poll(5)
+        async with engine.subscribe(topic, member(group)) as subscriber:
+            messages = await subscriber.poll(5)
             await messages[0].ack()
             await messages[2].ack()  # message 1 is still open, so the position stays before it
         async with engine.subscribe(topic, member(group)) as two:
@@ -108,20 +108,20 @@ def test_two_members_share_the_partitions_and_the_last_one_gets_all(
         await fill(engine, topic, 40, partitions=4)
         assigned: list[TopicPartition] = []
         revoked: list[TopicPartition] = []
-        async with engine.subscribe(topic, member(group)) as one:
-            one.on_assigned, one.on_revoked = assigned.extend, revoked.extend
-            assert len(one.assignment) == 4
+        async with engine.subscribe(topic, member(group)) as reader:
+            reader.on_assigned, reader.on_revoked = assigned.extend, revoked.extend
+            assert len(reader.assignment) == 4
             two = engine.subscribe(topic, member(group))
             async with two:
-                await until(lambda: len(one.assignment) == len(two.assignment) == 2)
-                assert not set(one.assignment) & set(two.assignment)
+                await until(lambda: len(reader.assignment) == len(two.assignment) == 2)
+                assert not set(reader.assignment) & set(two.assignment)
                 assert sorted(revoked) == two.assignment
                 state = await engine.group(group).describe()
                 assert state.state == "stable"
                 assert len(state.members) == 2
-                found = await asyncio.gather(*(_drain(subscriber) for subscriber in (one, two)))
+                found = await asyncio.gather(*(_drain(subscriber) for subscriber in (reader, two)))
                 assert sorted(itertools.chain(*found)) == list(range(40))
-            await until(lambda: len(one.assignment) == 4)
+            await until(lambda: len(reader.assignment) == 4)
             assert sorted(assigned) == sorted(revoked)
 
     engine_run(work)
@@ -134,8 +134,8 @@ def test_a_group_description_has_commit_times_and_unacknowledged_messages(
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 3)
         described = engine.group(group).describe
-        async with engine.subscribe(topic, member(group, session_timeout="9s")) as one:
-            assert len(await one.poll(3)) == 3
+        async with engine.subscribe(topic, member(group, session_timeout="9s")) as subscriber:
+            assert len(await subscriber.poll(3)) == 3
             async with asyncio.timeout(WAIT_MAX_S):
                 while (await described()).members[0].unacknowledged != 3:  # noqa: ASYNC110 - as above
                     await asyncio.sleep(0.01)
@@ -168,13 +168,13 @@ def test_a_member_with_a_blocked_event_loop_stays_in_its_group(
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 2)
         config = member(group, session_timeout="1s")
-        async with engine.subscribe(topic, config) as one:
-            message = await anext(one)
+        async with engine.subscribe(topic, config) as subscriber:
+            message = await anext(subscriber)
             time.sleep(2.5)  # noqa: ASYNC251 - the test blocks the loop on purpose
             await message.ack()
-            await one.commit()
+            await subscriber.commit()
             assert (await engine.group(group).positions()) == {TopicPartition(topic, 0): 1}
-            assert await read(one, 1) == [1]
+            assert await read(subscriber, 1) == [1]
 
     engine_run(work)
 
@@ -185,24 +185,24 @@ def test_a_member_that_was_silent_for_too_long_is_fenced_and_joins_again(
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 3)
-        async with engine.subscribe(topic, member(group, session_timeout="1s")) as one:
-            message = await anext(one)
+        async with engine.subscribe(topic, member(group, session_timeout="1s")) as subscriber:
+            message = await anext(subscriber)
             engine.session.background.call(lambda: time.sleep(5))  # stops its heartbeats
             began = time.monotonic()
             await _until_it_is(engine, group, "empty")
             assert 0.5 < time.monotonic() - began < 2
             await message.ack()
             with pytest.raises(MemberFenced):
-                await one.commit()
+                await subscriber.commit()
             # It joins again by itself, and gets the uncommitted messages again.
-            assert await read(one, 3) == [0, 1, 2]
+            assert await read(subscriber, 3) == [0, 1, 2]
 
     engine_run(work)
 
 
 @in_simulated_time
 @pytest.mark.parametrize("case", ["uncommitted", "committed before", "read again"])
-def test_a_commit_tells_of_an_exclusion_also_after_the_member_has_joined_again(
+def test_a_commit_reports_an_exclusion_also_after_the_member_has_joined_again(
     engine_run: Run, topic: str, group: str, case: str
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
@@ -210,24 +210,24 @@ def test_a_commit_tells_of_an_exclusion_also_after_the_member_has_joined_again(
         is_back = asyncio.Event()
 
         async def assigned(_: object) -> None:
-            await one.commit()  # an error in a callback would end the membership
+            await subscriber.commit()  # an error in a callback would end the membership
             is_back.set()
 
-        async with engine.subscribe(topic, member(group, session_timeout="1s")) as one:
-            message = await anext(one)
+        async with engine.subscribe(topic, member(group, session_timeout="1s")) as subscriber:
+            message = await anext(subscriber)
             if case == "committed before":
                 await message.ack()
-                await one.commit()
-            one.on_assigned = assigned
+                await subscriber.commit()
+            subscriber.on_assigned = assigned
             engine.session.background.call(lambda: time.sleep(5))  # stops its heartbeats
             await is_back.wait()
             if case == "read again":
-                message = await anext(one)
+                message = await anext(subscriber)
             await message.ack()
             if case == "uncommitted":
                 with pytest.raises(MemberFenced, match="delivered again"):
-                    await one.commit()
-            await one.commit()
+                    await subscriber.commit()
+            await subscriber.commit()
             position = 0 if case == "uncommitted" else 1
             assert await engine.group(group).positions() == {TopicPartition(topic, 0): position}
 
@@ -265,10 +265,10 @@ def test_a_second_member_with_the_same_name_is_refused(
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 1)
-        async with engine.subscribe(topic, member(group, member_id="me")) as one:
+        async with engine.subscribe(topic, member(group, member_id="me")) as subscriber:
             with pytest.raises(MemberInUse, match="me"):
                 await engine.subscribe(topic, member(group, member_id="me")).__aenter__()
-            assert await read(one, 1) == [0]
+            assert await read(subscriber, 1) == [0]
 
     engine_run(work)
 
@@ -279,8 +279,8 @@ def test_at_most_once_commits_before_the_handler_has_the_message(
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 6)
         config = member(group, delivery_mode=DeliveryMode.AT_MOST_ONCE, max_poll_records=2)
-        async with engine.subscribe(topic, config) as one:
-            assert (await anext(one)).payload == 0
+        async with engine.subscribe(topic, config) as subscriber:
+            assert (await anext(subscriber)).payload == 0
             positions = await engine.group(group).positions()
             assert positions == {TopicPartition(topic, 0): 2}
         async with engine.subscribe(topic, config) as two:
@@ -300,11 +300,11 @@ def test_at_most_once_loses_nothing_when_a_partition_moves(
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 40, partitions=2)
         config = member(group, delivery_mode=DeliveryMode.AT_MOST_ONCE)
-        async with engine.subscribe(topic, config) as one:
-            found = [(await anext(one)).payload]
+        async with engine.subscribe(topic, config) as reader:
+            found = [(await anext(reader)).payload]
             async with engine.subscribe(topic, config) as two:
-                await until(lambda: len(one.assignment) == len(two.assignment) == 1)
-                for subscriber in (one, two):
+                await until(lambda: len(reader.assignment) == len(two.assignment) == 1)
+                for subscriber in (reader, two):
                     while polled := await subscriber.poll(timeout=0.5):
                         found += [message.payload for message in polled]
             assert sorted(found) == list(range(40))
@@ -317,10 +317,10 @@ def test_automatic_acknowledgement_leaves_out_returned_messages(
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 3)
-        async with engine.subscribe(topic, member(group, ack_mode=AckMode.AUTO)) as one:
-            await anext(one)
-            await (await anext(one)).nack(delay=WAIT_MAX_S)
-            assert await one.poll(timeout=0.1) == []
+        async with engine.subscribe(topic, member(group, ack_mode=AckMode.AUTO)) as subscriber:
+            await anext(subscriber)
+            await (await anext(subscriber)).nack(delay=WAIT_MAX_S)
+            assert await subscriber.poll(timeout=0.1) == []
         async with engine.subscribe(topic, member(group)) as two:
             assert await read(two, 2) == [1, 2]
 
@@ -330,8 +330,8 @@ def test_automatic_acknowledgement_leaves_out_returned_messages(
 def test_batches_and_filters_move_the_position(engine_run: Run, topic: str, group: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 4)
-        async with engine.subscribe(topic, member(group)) as one:
-            batches = one.batches()
+        async with engine.subscribe(topic, member(group)) as subscriber:
+            batches = subscriber.batches()
             assert (await anext(batches)).values == [0, 1, 2, 3]
             await engine.publish_many(topic, [4, 5])
             await anext(batches)
@@ -361,12 +361,12 @@ def test_a_batch_in_hand_is_not_delivered_to_another_member(
 
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 40, partitions=2)
-        async with engine.subscribe(topic, member(group)) as one:
-            in_hand = one.batches()
+        async with engine.subscribe(topic, member(group)) as subscriber:
+            in_hand = subscriber.batches()
             found = [(await anext(in_hand)).values, (await anext(in_hand)).values]
             assert sorted(itertools.chain(*found)) == list(range(40))
             async with engine.subscribe(topic, member(group)) as two:
-                await until(lambda: len(one.assignment) == 1)
+                await until(lambda: len(subscriber.assignment) == 1)
                 assert await two.poll(timeout=0.5) == [], "every message is handled or in hand"
 
     engine_run(work)
@@ -378,8 +378,8 @@ def test_at_most_once_commits_a_batch_before_its_delivery(
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 6)
         config = member(group, delivery_mode=DeliveryMode.AT_MOST_ONCE, max_poll_records=2)
-        async with engine.subscribe(topic, config) as one:
-            found = (await anext(one.batches())).values
+        async with engine.subscribe(topic, config) as subscriber:
+            found = (await anext(subscriber.batches())).values
             position = (await engine.group(group).positions())[TopicPartition(topic, 0)]
             assert found == list(range(position)), "only the delivered messages are committed"
 
@@ -406,14 +406,14 @@ def test_new_topics_of_a_pattern_and_new_partitions_are_read_from_their_beginnin
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, f"{topic}.a", 1)
         config = member(group, start=Offset.LATEST)
-        async with engine.subscribe(f"{topic}.*", config) as one:
-            await until(lambda: len(one.assignment) == 1)
+        async with engine.subscribe(f"{topic}.*", config) as subscriber:
+            await until(lambda: len(subscriber.assignment) == 1)
             await engine.create_topic(f"{topic}.b", TopicConfig(partitions=1))
             await engine.publish(f"{topic}.b", _message("new topic"))
-            assert await read(one, 1) == ["new topic"]
+            assert await read(subscriber, 1) == ["new topic"]
             await engine.alter_topic(f"{topic}.b", partitions=2)
             await _publish_to(engine, f"{topic}.b", 1, "new partition")
-            assert await read(one, 1) == ["new partition"]
+            assert await read(subscriber, 1) == ["new partition"]
 
     engine_run(work)
 
@@ -434,10 +434,10 @@ async def _publish_to(engine: StreamingEngine, topic: str, partition: int, paylo
 def test_a_seek_moves_the_committed_position(engine_run: Run, topic: str, group: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 5)
-        async with engine.subscribe(topic, member(group)) as one:
-            await read(one, 5)
-            await one.seek(0, 1)
-            assert await read(one, 1) == [1]
+        async with engine.subscribe(topic, member(group)) as subscriber:
+            await read(subscriber, 5)
+            await subscriber.seek(0, 1)
+            assert await read(subscriber, 1) == [1]
         assert (await engine.group(group).positions()) == {TopicPartition(topic, 0): 2}
 
     engine_run(work)
@@ -450,11 +450,11 @@ def test_a_message_returned_after_a_seek_is_delivered_in_order(
 
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 5)
-        async with engine.subscribe(topic, member(group)) as one:
-            messages = await one.poll(5)
-            await one.seek(0, 0)
+        async with engine.subscribe(topic, member(group)) as subscriber:
+            messages = await subscriber.poll(5)
+            await subscriber.seek(0, 0)
             await messages[4].nack()
-            assert await read(one, 1) == [0]
+            assert await read(subscriber, 1) == [0]
         async with engine.subscribe(topic, member(group)) as two:
             assert await read(two, 4) == [1, 2, 3, 4]
 
@@ -515,18 +515,18 @@ def test_a_callback_can_seek_before_the_first_message(
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 5)
-        one = engine.subscribe(topic, member(group))
+        subscriber = engine.subscribe(topic, member(group))
 
         async def wait_at_three(places: list[TopicPartition]) -> None:
             for place in places:
-                await one.seek(place, 3)
-            one.pause()
+                await subscriber.seek(place, 3)
+            subscriber.pause()
 
-        one.on_assigned = wait_at_three
-        async with one:
-            assert await one.poll(timeout=0.2) == []
-            one.resume()
-            assert await read(one, 2) == [3, 4]
+        subscriber.on_assigned = wait_at_three
+        async with subscriber:
+            assert await subscriber.poll(timeout=0.2) == []
+            subscriber.resume()
+            assert await read(subscriber, 2) == [3, 4]
 
     engine_run(work)
 
@@ -559,9 +559,9 @@ def test_a_start_beyond_the_end_is_not_committed(
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 3)
         beyond = member(group, start=Offset.at(99), delivery_mode=mode)
-        async with engine.subscribe(topic, beyond) as one:
+        async with engine.subscribe(topic, beyond) as subscriber:
             with pytest.raises(OffsetOutOfRange):
-                await one.poll(timeout=WAIT_MAX_S)
+                await subscriber.poll(timeout=WAIT_MAX_S)
         async with engine.subscribe(topic, member(group)) as two:
             assert await read(two, 3) == [0, 1, 2]
 
@@ -573,10 +573,10 @@ def test_a_member_at_an_offset_beyond_the_end_still_gives_up_partitions(
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 4, partitions=2)
-        async with engine.subscribe(topic, member(group)) as one:
-            await read(one, 4)
+        async with engine.subscribe(topic, member(group)) as subscriber:
+            await read(subscriber, 4)
             for partition in range(2):
-                await one.seek(partition, 1_000)
+                await subscriber.seek(partition, 1_000)
             async with engine.subscribe(topic, member(group)) as two:
                 await until(lambda: len(two.assignment) == 1)
 
@@ -616,8 +616,8 @@ def test_a_start_by_time_is_ignored_if_the_group_has_a_position(
             topic, [Message(payload=n, timestamp=begin + timedelta(hours=n)) for n in range(6)]
         )
         first = Offset.at_time(begin + timedelta(hours=1))
-        async with engine.subscribe(topic, member(group, start=first)) as one:
-            assert await read(one, 1) == [1]
+        async with engine.subscribe(topic, member(group, start=first)) as subscriber:
+            assert await read(subscriber, 1) == [1]
         later = Offset.at_time(begin + timedelta(hours=4))
         async with engine.subscribe(topic, member(group, start=later)) as two:
             assert await read(two, 4) == [2, 3, 4, 5]
@@ -630,8 +630,8 @@ def test_a_topic_created_again_has_no_old_positions(
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 5)
-        async with engine.subscribe(topic, member(group)) as one:
-            await read(one, 5)
+        async with engine.subscribe(topic, member(group)) as subscriber:
+            await read(subscriber, 5)
         await engine.delete_topic(topic)
         await fill(engine, topic, 2)
         async with engine.subscribe(topic, member(group)) as two:
@@ -647,8 +647,8 @@ def test_late_acknowledgements_do_not_count_in_a_topic_created_again(
 
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 2)
-        async with engine.subscribe(topic, member(group)) as one:
-            messages = await one.poll(2)
+        async with engine.subscribe(topic, member(group)) as subscriber:
+            messages = await subscriber.poll(2)
             await engine.delete_topic(topic)
             await fill(engine, topic, 4)
             for message in messages:
@@ -666,8 +666,8 @@ def test_the_reader_of_a_deleted_topic_reads_the_one_created_again(
 
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 5, partitions=2)
-        async with engine.subscribe(topic, member(group)) as one:
-            await read(one, 5)
+        async with engine.subscribe(topic, member(group)) as subscriber:
+            await read(subscriber, 5)
         async with engine.subscribe(topic, member(group, start=Offset.LATEST)) as two:
             for count in (3, 4):
                 await engine.delete_topic(topic)
@@ -686,16 +686,16 @@ def test_a_member_survives_a_topic_created_again_with_fewer_partitions(
 
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 20, partitions=2)
-        async with engine.subscribe(topic, member(group)) as one:
-            await read(one, 20)
-            await one.seek(1, 2)
-            message = await anext(one)
+        async with engine.subscribe(topic, member(group)) as subscriber:
+            await read(subscriber, 20)
+            await subscriber.seek(1, 2)
+            message = await anext(subscriber)
             assert (message.partition, message.offset) == (1, 2)
             await engine.delete_topic(topic)
             await fill(engine, topic, 3)
-            await one.commit()
+            await subscriber.commit()
             await message.ack()
-            assert await read(one, 3) == [0, 1, 2]
+            assert await read(subscriber, 3) == [0, 1, 2]
 
     engine_run(work)
 
@@ -709,16 +709,16 @@ def test_a_deleted_topic_does_not_prevent_commits_in_other_topics(
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, f"{topic}.lives", 2)
         await fill(engine, f"{topic}.goes", 2)
-        async with engine.subscribe(f"{topic}.*", member(group)) as one:
+        async with engine.subscribe(f"{topic}.*", member(group)) as subscriber:
             messages: list[Any] = []
             while len(messages) < 4:
-                messages += await one.poll(4)
+                messages += await subscriber.poll(4)
             if sought:
-                await one.seek(TopicPartition(f"{topic}.goes", 0), 1)
+                await subscriber.seek(TopicPartition(f"{topic}.goes", 0), 1)
             await engine.delete_topic(f"{topic}.goes")
             for message in messages:
                 await message.ack()
-            await one.commit()
+            await subscriber.commit()
             positions = await engine.group(group).positions()
             assert positions[TopicPartition(f"{topic}.lives", 0)] == 2
             await _until_it_is(engine, group, "stable")
@@ -748,8 +748,8 @@ def test_a_member_survives_the_deletion_of_a_topic_during_its_assignment(
 def test_programs_cannot_use_the_internal_topics(engine_run: Run, topic: str, group: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 1)
-        async with engine.subscribe(topic, member(group)) as one:
-            await read(one, 1)
+        async with engine.subscribe(topic, member(group)) as subscriber:
+            await read(subscriber, 1)
         assert "__groups" not in await engine.list_topics()
         for attempt in (
             engine.publish("__groups", _message(1)),
@@ -829,9 +829,9 @@ def test_a_pattern_that_is_too_long_is_refused(engine_run: Run) -> None:
 def test_committing_without_a_group_is_refused(engine_run: Run, topic: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 1)
-        async with engine.subscribe(topic) as one:
+        async with engine.subscribe(topic) as subscriber:
             with pytest.raises(Misuse):
-                await one.commit()
+                await subscriber.commit()
 
     engine_run(work)
 

@@ -80,7 +80,7 @@ def test_only_a_new_directory_at_a_relative_path_is_a_warning(
     monkeypatch.chdir(tmp_path)
     for path in ("./data", "./data", tmp_path / "other"):
         opened(path).start().close()
-    (warning,) = [it.message for it in caplog.records if it.levelno >= logging.WARNING]
+    (warning,) = [record.message for record in caplog.records if record.levelno >= logging.WARNING]
     assert warning.startswith(f"{tmp_path / 'data'} is a new, empty directory.")
 
 

@@ -128,9 +128,11 @@ def test_a_lost_message_is_counted_and_raised_until_it_is_skipped(
         for _ in range(2):
             async with queue(engine) as jobs:
                 for _ in range(2):
-                    with pytest.raises(OffsetOutOfRange, match=r"offsets 0 to 0|1 of the") as told:
+                    with pytest.raises(
+                        OffsetOutOfRange, match=r"offsets 0 to 0|1 of the"
+                    ) as reported:
                         await jobs.poll(timeout=6)
-        assert told.value.details["log_start"] == 1
+        assert reported.value.details["log_start"] == 1
         assert await counts(engine) == (1, 0, 1)
         await engine.publish("jobs", "next")
         async with queue(engine, lost="skip") as jobs:
@@ -251,7 +253,7 @@ def test_a_message_that_compaction_has_replaced_is_not_lost(world, run, caplog):
             world.scheduler.skip(7 * 86_400 * 1_000_000)
             await engine.publish("jobs", "new", key="a", timeout=10)
             await asyncio.sleep(3)
-        assert "old" not in [one.payload for one in await engine.history("jobs", 9)]
+        assert "old" not in [message.payload for message in await engine.history("jobs", 9)]
         async with queue(engine) as jobs:
             while messages := await jobs.poll(timeout=2):
                 await jobs.ack(messages)
@@ -410,7 +412,7 @@ def test_the_limits_of_parked_messages_and_of_one_consumer_are_named(run, monkey
     assert caplog.text.count("its limit (max_in_flight)") == 1
 
 
-def test_a_consumer_too_many_is_refused_until_there_is_room(run, monkeypatch):
+def test_a_consumer_too_many_is_refused_until_there_is_space(run, monkeypatch):
     monkeypatch.setattr(consumers, "SUBSCRIPTION_CONSUMERS_MAX", 1)
 
     async def work(engine):

@@ -66,7 +66,7 @@ def test_an_engine_can_have_more_partitions_than_the_soft_limit_allows(
         async with StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
             await engine.create_topic("t", TopicConfig(partitions=PARTITIONS))
             await engine.publish_many("t", list(range(600)))
-            return sum(one.high_watermark for one in (await engine.offsets("t")).values())
+            return sum(offsets.high_watermark for offsets in (await engine.offsets("t")).values())
 
     assert asyncio.run(stored()) == 600
     assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] > few_files

@@ -55,13 +55,15 @@ def test_every_call_takes_subclasses_of_the_types_of_json(place):
                 await producer.send(topic, value, key=Mixed.OPEN)
                 producer.post(topic, value, key=Mixed.OPEN)
         found = await engine.history(topic, 100)
-        assert [one.payload for one in found] == [value for value in VALUES for _ in range(4)]
-        assert {one.key for one in found} == {"open"}
+        assert [message.payload for message in found] == [
+            value for value in VALUES for _ in range(4)
+        ]
+        assert {message.key for message in found} == {"open"}
         assert found[0].headers == {"open": "open"}
         store = EventStore(engine, partitions=1)
         await store.append(Mixed.OPEN, [Event(Mixed.OPEN, one, {"it": one}) for one in VALUES])
         events = await store.load("open")
-        assert [one.data for one in events] == [one.metadata["it"] for one in events] == VALUES
+        assert [event.data for event in events] == [one.metadata["it"] for one in events] == VALUES
 
     place.run_with_engine(work)
 
@@ -76,8 +78,10 @@ def test_the_records_of_a_processor_may_have_subclasses():
     for number in range(len(VALUES)):
         driver.pipe("in", number)
     driver.advance(60)
-    assert [one.payload for one in driver.read("table")] == VALUES
-    assert [(one.key, one.payload) for one in driver.read("lists")] == [("open", VALUES)]
+    assert [message.payload for message in driver.read("table")] == VALUES
+    assert [(message.key, message.payload) for message in driver.read("lists")] == [
+        ("open", VALUES)
+    ]
     assert driver.read("numbers")[-1].payload == {"sum": 28.0, "max": 7.0}
 
 

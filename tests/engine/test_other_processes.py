@@ -27,7 +27,7 @@ def engine(cluster_address, topic):
 
 
 def payloads(engine, topic):
-    return [one.payload for one in engine.history(topic, 1_000)]
+    return [message.payload for message in engine.history(topic, 1_000)]
 
 
 # ---- forks

@@ -133,7 +133,7 @@ def test_a_subscriber_tries_again_after_a_refusal(monkeypatch):
                 patch.setattr(Fetcher, "_take_frames", lambda f, at, *_: f._refused(at, damaged))
                 with pytest.raises(CorruptLog):
                     await messages.poll()
-            assert [one.payload for one in await messages.poll()] == [1]
+            assert [message.payload for message in await messages.poll()] == [1]
 
     with simulated(nodes=1) as world:
         world.run(main(world))
@@ -173,9 +173,9 @@ def test_a_node_that_runs_alone_says_which_ones_to_start(caplog):
         start(world.nodes[0])
         reason = "node-1 runs, but the cluster has no majority: start node-2 or node-3"
         for timeout in (1, 5):
-            with pytest.raises(Unavailable, match=reason) as told:
+            with pytest.raises(Unavailable, match=reason) as reported:
                 await StreamingEngine.connect(world.bootstrap, request_timeout=timeout).start()
-            assert "Is it running?" not in str(told.value)
+            assert "Is it running?" not in str(reported.value)
         status = await cluster_status(world.bootstrap, 5)
         assert reason in status["nodes"][0]["shards"][0]["no_majority"]
         assert "No node" not in caplog.text
@@ -185,7 +185,7 @@ def test_a_node_that_runs_alone_says_which_ones_to_start(caplog):
         world.run(main(world))
 
 
-def test_a_new_producer_without_a_controller_is_told_why():
+def test_a_new_producer_without_a_controller_learns_why():
     async def main(world):
         engine = await connected(world)
         await engine.create_topic("orders")
@@ -229,7 +229,7 @@ async def _awaited(call):
     return await call
 
 
-def test_a_member_too_many_is_told_of_the_limit(monkeypatch, caplog):
+def test_a_member_too_many_learns_of_the_limit(monkeypatch, caplog):
     monkeypatch.setattr(decisions, "GROUP_MEMBERS_MAX", 1)
 
     async def main(world):

@@ -78,11 +78,11 @@ async def fill(engine: StreamingEngine, topic: str, count: int, partitions: int 
 def test_only_unacknowledged_messages_are_delivered_again(engine_run: Run, topic: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 30, partitions=3)
-        async with engine.persistent_subscription(topic, "work") as one:
-            messages = await some(one, 30)
+        async with engine.persistent_subscription(topic, "work") as queue:
+            messages = await some(queue, 30)
             assert {message.delivery_count for message in messages} == {1}
             await messages[0].ack()
-            await one.ack(messages[10:])
+            await queue.ack(messages[10:])
             left = sorted(message.payload for message in messages[1:10])
         async with engine.persistent_subscription(topic, "work") as two:
             again = await some(two, 9)
@@ -110,11 +110,11 @@ def test_messages_fetched_ahead_go_to_another_consumer_after_closing(
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 10)
         for _ in range(3):
-            async with engine.persistent_subscription(topic, "work", config) as one:
+            async with engine.persistent_subscription(topic, "work", config) as queue:
                 async with asyncio.timeout(WAIT_MAX_S):
-                    while (await one.describe()).held < 10:  # noqa: ASYNC110 - there is no event
+                    while (await queue.describe()).held < 10:  # noqa: ASYNC110 - there is no event
                         await asyncio.sleep(0.02)
-            assert not (await one.describe()).consumers
+            assert not (await queue.describe()).consumers
         async with engine.persistent_subscription(topic, "work", config) as two:
             found = await some(two, 10)
             assert sorted(message.payload for message in found) == list(range(10))
@@ -127,9 +127,9 @@ def test_messages_fetched_ahead_go_to_another_consumer_after_closing(
 def test_a_cancelled_close_still_ends_the_consumer(engine_run: Run, topic: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)
-        one = engine.persistent_subscription(topic, "work")
-        assert await one.poll(timeout=0.1) == []
-        closing = asyncio.create_task(one.close())
+        queue = engine.persistent_subscription(topic, "work")
+        assert await queue.poll(timeout=0.1) == []
+        closing = asyncio.create_task(queue.close())
         await asyncio.sleep(0)
         closing.cancel()
         await asyncio.gather(closing, return_exceptions=True)
@@ -149,12 +149,12 @@ def test_messages_that_the_only_consumer_never_settles_are_delivered_again(
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 3)
         config = PersistentConfig(max_in_flight=2, ack_timeout=SHORT, max_deliveries=None)
-        async with engine.persistent_subscription(topic, "work", config) as one:
-            found = await some(one, 6)
+        async with engine.persistent_subscription(topic, "work", config) as queue:
+            found = await some(queue, 6)
             assert max(message.delivery_count for message in found) > 1
             async with asyncio.timeout(WAIT_MAX_S):
-                while any((await one.lag()).values()):
-                    for message in await one.poll(timeout=0.1):
+                while any((await queue.lag()).values()):
+                    for message in await queue.poll(timeout=0.1):
                         await message.ack()
 
     engine_run(work)
@@ -167,14 +167,14 @@ def test_concurrent_decisions_on_one_message_have_their_own_results(
 
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 4)
-        async with engine.persistent_subscription(topic, "work") as one:
-            first, second, third, _ = messages = await some(one, 4)
+        async with engine.persistent_subscription(topic, "work") as queue:
+            first, second, third, _ = messages = await some(queue, 4)
             outcomes = await asyncio.gather(
                 first.ack(), first.extend(), second.nack(9), second.ack(), return_exceptions=True
             )
             assert [type(outcome) for outcome in outcomes] == [type(None), LockLost] * 2
-            await one.ack([third, third])
-            await one.ack(messages[3])
+            await queue.ack([third, third])
+            await queue.ack(messages[3])
 
     engine_run(work)
 
@@ -184,14 +184,14 @@ def test_acknowledging_many_messages_settles_all_that_have_a_lock(
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 5)
-        async with engine.persistent_subscription(topic, "work") as one:
-            messages = await some(one, 5)
+        async with engine.persistent_subscription(topic, "work") as queue:
+            messages = await some(queue, 5)
             await messages[0].ack()
             with monkeypatch.context() as patch:
                 patch.setattr(settling, "SUBSCRIPTION_IN_FLIGHT_MAX", 2)
                 with pytest.raises(LockLost):
-                    await one.ack(messages)
-            await none_is_left(one)
+                    await queue.ack(messages)
+            await none_is_left(queue)
 
     engine_run(work)
 
@@ -201,13 +201,13 @@ def test_settling_a_message_after_its_lock_has_ended_raises(engine_run: Run, top
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 2)
         config = PersistentConfig(ack_timeout=SHORT)
-        async with engine.persistent_subscription(topic, "work", config) as one:
-            slow, patient = await some(one, 2)
+        async with engine.persistent_subscription(topic, "work", config) as queue:
+            slow, patient = await some(queue, 2)
             again: list[LeasedMessage] = []
             async with asyncio.timeout(WAIT_MAX_S):
                 while not again:
                     await patient.extend()
-                    again = await one.poll(timeout=0.1)
+                    again = await queue.poll(timeout=0.1)
             await patient.ack()
             assert again[0].payload == slow.payload
             assert again[0].delivery_count > slow.delivery_count
@@ -219,7 +219,7 @@ def test_settling_a_message_after_its_lock_has_ended_raises(engine_run: Run, top
 
 
 @in_simulated_time
-def test_unsettled_messages_make_room_for_others_when_their_locks_end(
+def test_unsettled_messages_make_space_for_others_when_their_locks_end(
     engine_run: Run, topic: str
 ) -> None:
     """A failed handler never settles its messages, and they are delivered again."""
@@ -227,17 +227,17 @@ def test_unsettled_messages_make_room_for_others_when_their_locks_end(
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 1)
         config = PersistentConfig(max_in_flight=1, ack_timeout=SHORT, max_deliveries=None)
-        async with engine.persistent_subscription(topic, "work", config) as one:
-            first = (await some(one, 1))[0]
-            again = (await some(one, 1))[0]
+        async with engine.persistent_subscription(topic, "work", config) as queue:
+            first = (await some(queue, 1))[0]
+            again = (await some(queue, 1))[0]
             assert again.delivery_count == 2
             with pytest.raises(LockLost):
                 await first.ack()
             await again.ack()
             await engine.publish_many(topic, [1, 2])
             for _ in range(2):
-                await (await some(one, 1))[0].ack()
-            await none_is_left(one)
+                await (await some(queue, 1))[0].ack()
+            await none_is_left(queue)
 
     engine_run(work)
 
@@ -247,9 +247,9 @@ def test_a_consumer_takes_no_messages_after_its_close_was_cancelled(
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 1)
-        one = await engine.persistent_subscription(topic, "work").__aenter__()
-        await (await some(one, 1))[0].ack()
-        closing = asyncio.get_running_loop().create_task(one.close())
+        queue = await engine.persistent_subscription(topic, "work").__aenter__()
+        await (await some(queue, 1))[0].ack()
+        closing = asyncio.get_running_loop().create_task(queue.close())
         await asyncio.sleep(0)
         closing.cancel()
         await asyncio.wait([closing])
@@ -270,8 +270,8 @@ def test_messages_can_be_dead_lettered_parked_and_replayed(engine_run: Run, topi
         await engine.create_topic(topic)
         for value in ("good", "poison", "odd"):
             await engine.publish(topic, Message(key=value, payload=value, headers={"h": value}))
-        async with engine.persistent_subscription(topic, "work", config) as one:
-            for message in await some(one, 3):
+        async with engine.persistent_subscription(topic, "work", config) as queue:
+            for message in await some(queue, 3):
                 match message.payload:
                     case "good":
                         await message.ack()
@@ -279,20 +279,20 @@ def test_messages_can_be_dead_lettered_parked_and_replayed(engine_run: Run, topi
                         await message.nack(delay=0.1)
                     case _:
                         await message.park("look at this")
-            (poison,) = await some(one, 1)
+            (poison,) = await some(queue, 1)
             assert (poison.payload, poison.delivery_count) == ("poison", 2)
             await poison.nack()
-            (parked,) = await one.parked()
+            (parked,) = await queue.parked()
             assert (parked.reason, parked.delivery_count) == ("look at this", 1)
             assert parked.message is not None
             assert parked.message.payload == "odd"
-            await none_is_left(one)
-            assert await one.replay_parked([parked]) == 1
-            assert sum((await one.lag()).values()) == 1
-            (odd,) = await some(one, 1)
+            await none_is_left(queue)
+            assert await queue.replay_parked([parked]) == 1
+            assert sum((await queue.lag()).values()) == 1
+            (odd,) = await some(queue, 1)
             assert (odd.payload, odd.delivery_count) == ("odd", 2)
             await odd.ack()
-            state = await one.describe()
+            state = await queue.describe()
             assert (state.parked, state.unsettled) == (0, 0)
         (letter,) = await engine.history(dead, 10)
         assert (letter.key, letter.payload) == ("poison", "poison")
@@ -307,8 +307,8 @@ def test_dead_letters_follow_the_current_rules(engine_run: Run, topic: str) -> N
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 2)
         parking = PersistentConfig(max_deliveries=1)
-        async with engine.persistent_subscription(topic, "work", parking) as one:
-            for message, dead in zip(await some(one, 2), ("first", "second"), strict=True):
+        async with engine.persistent_subscription(topic, "work", parking) as queue:
+            for message, dead in zip(await some(queue, 2), ("first", "second"), strict=True):
                 dead_letter = f"{topic}.{dead}"
                 rules = PersistentConfig(max_deliveries=1, dead_letter=dead_letter)
                 await engine.persistent_subscription(topic, "work").update(rules)
@@ -316,7 +316,7 @@ def test_dead_letters_follow_the_current_rules(engine_run: Run, topic: str) -> N
                 async with asyncio.timeout(WAIT_MAX_S):
                     while not await engine.history(dead_letter, 1):  # noqa: ASYNC110
                         await asyncio.sleep(0.02)
-            assert await one.parked() == []
+            assert await queue.parked() == []
 
     engine_run(work)
 
@@ -325,16 +325,16 @@ def test_a_change_of_the_rules_loses_no_messages(engine_run: Run, topic: str) ->
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 4)
         config = PersistentConfig(max_in_flight=2)
-        async with engine.persistent_subscription(topic, "work", config) as one:
-            first = await some(one, 2)
-            await one.update(PersistentConfig(max_deliveries=7))
-            await one.ack(first)
-            second = await some(one, 2)
-            await one.ack(second)
+        async with engine.persistent_subscription(topic, "work", config) as queue:
+            first = await some(queue, 2)
+            await queue.update(PersistentConfig(max_deliveries=7))
+            await queue.ack(first)
+            second = await some(queue, 2)
+            await queue.ack(second)
             assert sorted(message.payload for message in first + second) == [0, 1, 2, 3]
             assert {message.delivery_count for message in first + second} == {1}
-            await none_is_left(one)
-            assert (await one.describe()).config.max_deliveries == 7
+            await none_is_left(queue)
+            assert (await queue.describe()).config.max_deliveries == 7
 
     engine_run(work)
 
@@ -347,16 +347,16 @@ def test_the_locks_of_waiting_messages_follow_the_current_rules(
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 2)
         patient = PersistentConfig(ack_timeout="10m")
-        async with engine.persistent_subscription(topic, "work", patient) as one:
+        async with engine.persistent_subscription(topic, "work", patient) as queue:
             async with asyncio.timeout(WAIT_MAX_S):
-                while (await one.describe()).held < 2:  # noqa: ASYNC110 - there is no event
+                while (await queue.describe()).held < 2:  # noqa: ASYNC110 - there is no event
                     await asyncio.sleep(0.02)
-                await one.update(PersistentConfig(ack_timeout=SHORT))
-                assert one._consumer is not None
-                while one._consumer.opened.rules.ack_timeout_ms > 1_000:  # noqa: ASYNC110
+                await queue.update(PersistentConfig(ack_timeout=SHORT))
+                assert queue._consumer is not None
+                while queue._consumer.opened.rules.ack_timeout_ms > 1_000:  # noqa: ASYNC110
                     await asyncio.sleep(0.02)
             for _ in range(2):
-                await (await some(one, 1))[0].ack()
+                await (await some(queue, 1))[0].ack()
 
     engine_run(work)
 
@@ -383,18 +383,18 @@ def test_a_consumer_lost_while_it_writes_dead_letters_leaves_all_or_none(
 
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 5)
-        async with engine.persistent_subscription(topic, "work", config) as one:
-            await one.nack(await some(one, 5))
+        async with engine.persistent_subscription(topic, "work", config) as queue:
+            await queue.nack(await some(queue, 5))
             async with asyncio.timeout(WAIT_MAX_S):
                 await lost.wait()
-            state = await one.describe()
+            state = await queue.describe()
             assert (state.unsettled, sum(state.lag.values())) == (5, 5)
             assert await engine.history(f"{topic}.dead", 10) == []
-        async with engine.persistent_subscription(topic, "work") as one:
-            await none_is_left(one)
+        async with engine.persistent_subscription(topic, "work") as queue:
+            await none_is_left(queue)
             letters = await engine.history(f"{topic}.dead", 10)
             assert [letter.payload for letter in letters] == list(range(5))
-            assert (await one.describe()).to_bury == 0
+            assert (await queue.describe()).to_bury == 0
 
     engine_run(work)
 
@@ -405,9 +405,9 @@ def test_a_start_beyond_the_end_of_a_partition_begins_at_its_end(
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 3)
         config = PersistentConfig(start=Offset.at(9))
-        async with engine.persistent_subscription(topic, "work", config) as one:
+        async with engine.persistent_subscription(topic, "work", config) as queue:
             await engine.publish(topic, Message(payload="new"))
-            assert (await some(one, 1))[0].payload == "new"
+            assert (await some(queue, 1))[0].payload == "new"
 
     engine_run(work)
 
@@ -415,8 +415,8 @@ def test_a_start_beyond_the_end_of_a_partition_begins_at_its_end(
 def test_a_reset_delivers_all_messages_from_the_new_position(engine_run: Run, topic: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 10)
-        async with engine.persistent_subscription(topic, "work") as one:
-            await one.ack((await some(one, 10))[:4])
+        async with engine.persistent_subscription(topic, "work") as queue:
+            await queue.ack((await some(queue, 10))[:4])
             with pytest.raises(SubscriptionInUse):
                 await engine.persistent_subscription(topic, "work").reset(Offset.EARLIEST)
         other = engine.persistent_subscription(topic, "work")
@@ -427,8 +427,8 @@ def test_a_reset_delivers_all_messages_from_the_new_position(engine_run: Run, to
         )
         assert await other.reset(Offset.at(2)) == {TopicPartition(topic, 0): 2}
         assert (await other.describe()).positions == {TopicPartition(topic, 0): 2}
-        async with engine.persistent_subscription(topic, "work") as one:
-            again = await some(one, 8)
+        async with engine.persistent_subscription(topic, "work") as queue:
+            again = await some(queue, 8)
             assert sorted(message.payload for message in again) == list(range(2, 10))
             assert {message.delivery_count for message in again} == {1}
 
@@ -449,8 +449,8 @@ def test_more_ordered_consumers_than_partitions_keep_the_order_of_keys(
         seen: dict[Any, list[int]] = {}
         by_consumer = [0] * 4
 
-        async def consume(number: int, one: PersistentSubscription) -> None:
-            async for message in one:
+        async def consume(number: int, queue: PersistentSubscription) -> None:
+            async for message in queue:
                 assert message.key not in busy
                 busy.add(message.key)
                 await asyncio.sleep(0.002)
@@ -495,15 +495,15 @@ def test_a_new_partition_is_read_although_its_metadata_come_late(
             if len(calls) <= 3:
                 cluster.metadata.topics[topic] = old
 
-        async with engine.persistent_subscription(topic, "work") as one:
-            await (await some(one, 1))[0].ack()
+        async with engine.persistent_subscription(topic, "work") as queue:
+            await (await some(queue, 1))[0].ack()
             monkeypatch.setattr(cluster, "refresh", late)
             await engine.alter_topic(topic, partitions=3)
             async with asyncio.timeout(WAIT_MAX_S):
                 while len(calls) < 4:
-                    assert await one.poll(timeout=0.1) == []
+                    assert await queue.poll(timeout=0.1) == []
             await engine.publish_many(topic, range(20), keys=list(map(str, range(20))))
-            assert sorted(m.payload for m in await some(one, 20)) == list(range(20))
+            assert sorted(m.payload for m in await some(queue, 20)) == list(range(20))
 
     engine_run(work)
 
@@ -528,12 +528,12 @@ def test_messages_removed_by_retention_are_skipped_in_their_partition_only(
             while (await engine.offsets(topic))[1].log_start < 3:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
         config = PersistentConfig(lost="skip")
-        async with engine.persistent_subscription(topic, "work", config) as one:
-            assert [message.payload for message in await some(one, 2)] == [3, 4]
+        async with engine.persistent_subscription(topic, "work", config) as queue:
+            assert [message.payload for message in await some(queue, 2)] == [3, 4]
             await engine.publish(topic, Message(key=key[0], payload="first"))
-            assert (await some(one, 1))[0].payload == "first"
-        async with engine.persistent_subscription(topic, "new", config) as one:
-            assert len(await some(one, 3)) == 3
+            assert (await some(queue, 1))[0].payload == "first"
+        async with engine.persistent_subscription(topic, "new", config) as queue:
+            assert len(await some(queue, 3)) == 3
 
     engine_run(work)
 
@@ -541,12 +541,12 @@ def test_messages_removed_by_retention_are_skipped_in_their_partition_only(
 def test_tasks_that_poll_without_a_block_share_one_consumer(engine_run: Run, topic: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 20)
-        one = engine.persistent_subscription(topic, "work")
-        polls = await asyncio.gather(*(one.poll(5, timeout=WAIT_MAX_S) for _ in range(4)))
+        queue = engine.persistent_subscription(topic, "work")
+        polls = await asyncio.gather(*(queue.poll(5, timeout=WAIT_MAX_S) for _ in range(4)))
         assert sorted(message.payload for messages in polls for message in messages) == [*range(20)]
-        assert len((await one.describe()).consumers) == 1
-        await one.close()
-        assert (await one.describe()).consumers == ()
+        assert len((await queue.describe()).consumers) == 1
+        await queue.close()
+        assert (await queue.describe()).consumers == ()
 
     engine_run(work)
 
@@ -567,8 +567,8 @@ def test_closing_the_engine_ends_a_subscription_that_is_starting(
         monkeypatch.setattr("aegis_cluster.client.subscriptions.persistent.offsets_at", slowly)
         async with place.new_engine() as engine:
             await engine.create_topic(topic)
-            one, two = (engine.persistent_subscription(topic, name) for name in ("one", "two"))
-            stepping = asyncio.create_task(anext(one))
+            first, two = (engine.persistent_subscription(topic, name) for name in ("one", "two"))
+            stepping = asyncio.create_task(anext(first))
             await asking.wait()
             asking.clear()
             polling = asyncio.create_task(two.poll(timeout=WAIT_MAX_S))
@@ -597,30 +597,30 @@ def test_invalid_calls_of_a_persistent_subscription_are_refused(
             engine.persistent_subscription(topic, "w", PersistentConfig(dead_letter=topic))
         async with engine.persistent_subscription(
             topic, "work", PersistentConfig(start=Offset.LATEST)
-        ) as one:
+        ) as queue:
             with pytest.raises(ConfigError, match="ordered"):
                 await anext(
                     engine.persistent_subscription(topic, "work", PersistentConfig(ordered=True))
                 )
-            assert await one.poll(timeout=0.2) == []
+            assert await queue.poll(timeout=0.2) == []
             await engine.publish(topic, Message(payload="new"))
-            (message,) = await some(one, 1)
-            await one.update(PersistentConfig(max_deliveries=1, ack_timeout="5s"))
-            assert (await one.describe()).config.max_deliveries == 1
+            (message,) = await some(queue, 1)
+            await queue.update(PersistentConfig(max_deliveries=1, ack_timeout="5s"))
+            assert (await queue.describe()).config.max_deliveries == 1
             with pytest.raises(ConfigError, match="another topic"):
-                await one.update(PersistentConfig(dead_letter=topic))
+                await queue.update(PersistentConfig(dead_letter=topic))
             await engine.create_topic(f"{topic}.events", TopicConfig(kind="eventstore"))
             with pytest.raises(ConfigError, match="a topic for messages"):
-                await one.update(PersistentConfig(dead_letter=f"{topic}.events"))
+                await queue.update(PersistentConfig(dead_letter=f"{topic}.events"))
             for delay in (-1, 31 * 86_400, float("nan")):
                 with pytest.raises(Misuse, match="delay"):
                     await message.nack(delay)
             await message.ack()
             names = [found.name for found in await engine.list_subscriptions(topic)]
             assert names == ["work"]
-            await one.delete()
+            await queue.delete()
             with pytest.raises(SubscriptionNotFound):
-                await one.poll(timeout=WAIT_MAX_S)
+                await queue.poll(timeout=WAIT_MAX_S)
         assert await engine.list_subscriptions(topic) == []
 
     engine_run(work)
@@ -654,17 +654,17 @@ def test_a_long_job_costs_the_messages_behind_it_no_delivery(
 
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 30)
-        async with engine.persistent_subscription(topic, "work", config) as one:
+        async with engine.persistent_subscription(topic, "work", config) as queue:
             shown: list[int] = []
             while len(shown) < 30:
-                for message in await one.poll(at_once):
+                for message in await queue.poll(at_once):
                     assert message.delivery_count == 1
                     for _ in range(15 if message.payload == 10 else 0):
                         await asyncio.sleep(0.2)
                         await message.extend()
                     shown.append(message.payload)
                     await message.ack()
-            assert await one.parked() == []
+            assert await queue.parked() == []
 
     engine_run(work)
 
@@ -679,12 +679,12 @@ def test_an_embedded_engine_delivers_unsettled_messages_at_once_after_a_restart(
         async with StreamingEngine.open(tmp_path) as engine:
             if topic not in await engine.list_topics():
                 await fill(engine, topic, 5)
-            one = engine.persistent_subscription(topic, "work", config)
-            found = await some(one, 5)
+            queue = engine.persistent_subscription(topic, "work", config)
+            found = await some(queue, 5)
             if not close:  # it ends as if it were killed
-                engine.session.users.discard(one)
-                assert one._consumer is not None
-                one._consumer._tasks.cancel()
+                engine.session.users.discard(queue)
+                assert queue._consumer is not None
+                queue._consumer._tasks.cancel()
             return found
 
     for close in (True, False, True):

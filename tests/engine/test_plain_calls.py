@@ -53,7 +53,7 @@ def test_a_plain_value_is_the_payload(engine_run: Run, topic: str) -> None:
         ):
             await tx.send(topic, 8, **more)
         messages = [message async for message in engine.history_after(topic, THEN)]
-        found = [(one.key, one.payload) for one in messages]
+        found = [(message.key, message.payload) for message in messages]
         assert found == [
             ("k", {"a": 1}), (None, "text"), ("k", None), ("new", 4), ("many", [5]),
             ("channel", 6), ("k", 7), ("k", 8),
@@ -76,7 +76,8 @@ def test_options_can_be_given_as_keywords(engine_run: Run, topic: str) -> None:
             found: list[Any] = []
             while len(found) < 3:
                 found += [
-                    one.payload for one in await subscriber.poll(timeout=timedelta(seconds=9))
+                    message.payload
+                    for message in await subscriber.poll(timeout=timedelta(seconds=9))
                 ]
             assert sorted(found) == [1, 2, 3]
         work = engine.persistent_subscription(topic, "work", ack_timeout="1m", strategy="pinned")

@@ -42,7 +42,10 @@ TIME = datetime(2024, 5, 6, 7, 8, 9, tzinfo=UTC)
 
 
 async def history(engine: StreamingEngine, topic: str) -> list[ReceivedMessage]:
-    return sorted(await engine.history(topic, 100_000), key=lambda one: (one.partition, one.offset))
+    return sorted(
+        await engine.history(topic, 100_000),
+        key=lambda message: (message.partition, message.offset),
+    )
 
 
 @pytest.mark.parametrize(
@@ -82,7 +85,7 @@ def test_a_message_has_the_value_that_it_had_at_the_call(engine_run: Run, topic:
             value = {"items": [1]}
             producer.post(topic, value)
             value["items"].append(2)
-        assert [one.payload for one in await engine.history(topic, 10)] == [{"items": [1]}]
+        assert [message.payload for message in await engine.history(topic, 10)] == [{"items": [1]}]
 
     engine_run(work)
 
@@ -105,7 +108,9 @@ def test_messages_of_all_calls_keep_their_order(engine_run: Run, topic: str) -> 
                     number += 1
                 if kind % 11 == 0:
                     await asyncio.sleep(0)
-        assert [int(one.payload) for one in await history(engine, topic)] == list(range(number))
+        assert [int(message.payload) for message in await history(engine, topic)] == list(
+            range(number)
+        )
 
     engine_run(work)
 
@@ -120,8 +125,8 @@ def test_many_posted_messages_fill_several_batches_and_partitions(
             for value in values:
                 producer.post(topic, value)
         found = await history(engine, topic)
-        assert sorted(one.payload for one in found) == values
-        assert {one.partition for one in found} == {0, 1, 2}
+        assert sorted(message.payload for message in found) == values
+        assert {message.partition for message in found} == {0, 1, 2}
 
     engine_run(work)
 
@@ -142,7 +147,9 @@ def test_a_transaction_has_its_posted_messages_or_none(engine_run: Run, topic: s
                     tx.post(topic, 200)
                     await tx.drain()
                     tx.post(topic, 1 / 0)
-        assert [one.payload for one in await engine.history(topic, 1_000)] == list(range(100))
+        assert [message.payload for message in await engine.history(topic, 1_000)] == list(
+            range(100)
+        )
 
     engine_run(work)
 
@@ -205,7 +212,7 @@ def test_a_full_buffer_refuses_messages_until_the_program_waits(
     engine_run(work)
 
 
-def test_topics_that_share_a_small_buffer_do_not_fill_it_with_reserved_room(
+def test_topics_that_share_a_small_buffer_do_not_fill_it_with_reserved_space(
     engine_run: Run, topic: str
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
@@ -295,7 +302,7 @@ def test_a_topic_that_is_not_known_yet_is_found_first() -> None:
     run(test())
 
 
-def test_messages_that_wait_for_their_topic_take_no_more_room_than_they_need() -> None:
+def test_messages_that_wait_for_their_topic_take_no_more_space_than_they_need() -> None:
     async def test() -> None:
         async with (
             fake_node(topic_info()) as node,
@@ -379,8 +386,8 @@ def test_flush_says_that_a_topic_does_not_exist(caplog: pytest.LogCaptureFixture
             assert producer.buffered_bytes == 0
 
     run(test())
-    (told,) = caplog.messages
-    assert told.startswith("2 messages that were sent are not known to be stored:")
+    (reported,) = caplog.messages
+    assert reported.startswith("2 messages that were sent are not known to be stored:")
 
 
 @pytest.mark.parametrize("topic", ["t", "nowhere"])
@@ -402,8 +409,8 @@ def test_closing_in_a_hurry_logs_the_number_of_posted_messages(
             await producer.close(timeout=0.05)
 
     run(test())
-    (told,) = caplog.messages
-    assert told.startswith("8 messages that were sent are not known to be stored:")
+    (reported,) = caplog.messages
+    assert reported.startswith("8 messages that were sent are not known to be stored:")
 
 
 def test_posted_messages_of_a_closed_event_loop_are_counted(
@@ -426,7 +433,7 @@ def test_posted_messages_of_a_closed_event_loop_are_counted(
             await engine.close()
 
     asyncio.run(test())
-    assert [told for told in caplog.messages if told.startswith("5 messages")]
+    assert [reported for reported in caplog.messages if reported.startswith("5 messages")]
 
 
 def test_a_message_that_passes_its_deadline_is_reported(caplog: pytest.LogCaptureFixture) -> None:
@@ -448,7 +455,7 @@ def test_a_message_that_passes_its_deadline_is_reported(caplog: pytest.LogCaptur
 # ---- threads
 
 
-def test_another_thread_is_told_to_use_the_blocking_classes() -> None:
+def test_another_thread_learns_to_use_the_blocking_classes() -> None:
     async def test() -> None:
         async with (
             fake_node(topic_info()) as node,
@@ -485,7 +492,7 @@ def test_many_threads_post_without_asyncio(
             for thread in threads:
                 thread.join()
             producer.flush()
-        found = [one.payload.split() for one in engine.history("t", 4 * count)]
+        found = [message.payload.split() for message in engine.history("t", 4 * count)]
     for thread in range(3):
         mine = [int(number) for name, number in found if int(name) == thread]
         assert mine == list(range(count))
@@ -517,7 +524,7 @@ def test_a_forked_child_cannot_post(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
             assert forked(post) == 0
             producer.post("t", 2)
-        assert [one.payload for one in engine.history("t", 10)] == [0, 2]
+        assert [message.payload for message in engine.history("t", 10)] == [0, 2]
 
 
 def test_the_blocking_post_waits_while_the_buffer_is_full(tmp_path: Path) -> None:
@@ -526,4 +533,4 @@ def test_the_blocking_post_waits_while_the_buffer_is_full(tmp_path: Path) -> Non
         with engine.producer(buffer_size="8MB") as producer:
             for _ in range(300):
                 producer.post("t", b"x" * 100_000)
-        assert sum(one.high_watermark for one in engine.offsets("t").values()) == 300
+        assert sum(offsets.high_watermark for offsets in engine.offsets("t").values()) == 300

@@ -168,8 +168,8 @@ def test_a_producer_sends_without_waiting(engine_run: Run, topic: str) -> None:
         async with engine.producer(ProducerConfig(linger="1ms", compression="lz4")) as producer:
             pending = [await producer.send(topic, Message(payload=n)) for n in range(500)]
             assert isinstance(pending[0], Pending)
-            receipts = [await one for one in pending]
-            assert all(one.done for one in pending)
+            receipts = [await sent for sent in pending]
+            assert all(sent.done for sent in pending)
         assert all(isinstance(receipt, Receipt) for receipt in receipts)
         assert [receipt.offset for receipt in receipts] == list(range(500))
         assert await read(engine, topic, 500) == list(range(500))
@@ -197,7 +197,7 @@ def test_plain_bytes_keep_their_order_and_limits_among_other_messages(
                 if number % 100 == 3:
                     with pytest.raises(MessageTooLarge):
                         await producer.send(topic, bytes(3_000))
-        assert [(await one).offset for one in pendings.values()] == list(pendings)
+        assert [(await sent).offset for sent in pendings.values()] == list(pendings)
         assert await read(engine, topic, len(values)) == values
         with pytest.raises(Misuse):
             await producer.send(topic, b"late")
@@ -211,7 +211,7 @@ def test_flush_waits_for_all_messages(engine_run: Run, topic: str) -> None:
         producer = engine.producer(ProducerConfig(linger="60s"))
         pending = [await producer.send(topic, Message(payload=n)) for n in range(10)]
         await producer.flush()
-        assert all(one.done for one in pending)
+        assert all(sent.done for sent in pending)
         assert (await engine.offsets(topic))[0].high_watermark == 10
         await producer.flush()
         await producer.close()
@@ -388,7 +388,7 @@ def test_producers_with_fewer_acks_store_their_messages(
             pending = [
                 await producer.send(topic, Message(key=str(n), payload=n)) for n in range(100)
             ]
-            receipts = [await one for one in pending]
+            receipts = [await sent for sent in pending]
             await producer.flush()
             assert producer.buffered_bytes == 0
         if acks == "none":

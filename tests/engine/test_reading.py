@@ -330,8 +330,8 @@ def test_a_returned_message_is_delivered_again_first(engine_run: Run, topic: str
         await engine.create_topic(topic)
         await engine.publish_many(topic, range(10))
         async with engine.subscribe(topic, EARLIEST) as subscriber:
-            zero, one, two = await take(subscriber, 3)
-            await one.nack()
+            zero, first, two = await take(subscriber, 3)
+            await first.nack()
             await zero.nack()
             assert await payloads(subscriber, 4) == [0, 1, 3, 4]
             await two.nack(delay=0.2)

@@ -113,7 +113,7 @@ def test_other_calls_in_the_loop_neither_lose_nor_repeat_messages(
             async for message in subscriber:
                 found.append(message.payload)
                 if message.payload % 4 == 2:
-                    found += [one.payload for one in await subscriber.poll(2)]
+                    found += [message.payload for message in await subscriber.poll(2)]
                 if message.payload % 7 == 3:
                     subscriber.pause()
                     subscriber.resume()

@@ -97,4 +97,8 @@ def test_a_forked_child_of_a_killed_server_holds_nobody_up_and_serves_later(tmp_
             assert len(engine.list_waiting("t")) == 2
         assert next_step(server) == "2\n"
     with StreamingEngine.connect(tmp_path) as engine:
-        assert [it.payload for it in engine.history("t", 9)] == ["before", "after", "child"]
+        assert [message.payload for message in engine.history("t", 9)] == [
+            "before",
+            "after",
+            "child",
+        ]

@@ -67,7 +67,7 @@ def in_world(work, seed=0):
 
 
 async def payloads(engine):
-    return [one.payload for one in await engine.history("t", 10_000)]
+    return [message.payload for message in await engine.history("t", 10_000)]
 
 
 @pytest.mark.parametrize("pause_s", [0.04, 0.5, 4.0])
@@ -149,11 +149,15 @@ def test_the_end_of_the_event_loop_finds_the_topic_of_posted_messages(caplog):
 
 
 def counts(caplog):
-    return [int(told.split()[0]) for told in caplog.messages if "not known to be stored" in told]
+    return [
+        int(reported.split()[0])
+        for reported in caplog.messages
+        if "not known to be stored" in reported
+    ]
 
 
 @pytest.mark.parametrize("way", [post, send])
-def test_losses_are_told_when_they_begin_and_then_once_a_minute(way, caplog):
+def test_losses_are_logged_when_they_begin_and_then_once_a_minute(way, caplog):
     def refuse(_):
         raise TopicNotFound("t is gone.")
 
@@ -245,10 +249,12 @@ def test_a_posted_message_is_the_one_that_send_stores(seed, entered):
                 given = more.get("timestamp")
                 times.append(round(given.timestamp() * 1000) if given else time.time_ns() // 10**6)
         await producer.flush()
-        stored = sorted(await engine.history(topic, 1_000), key=lambda one: one.offset)
-        found = [round(one.timestamp.timestamp() * 1000) for one in stored]
+        stored = sorted(await engine.history(topic, 1_000), key=lambda message: message.offset)
+        found = [round(message.timestamp.timestamp() * 1000) for message in stored]
         assert found == pytest.approx(times, abs=0 if is_posted else 100)  # `send` may wait
-        return results, [(one.key, one.payload, dict(one.headers)) for one in stored]
+        return results, [
+            (message.key, message.payload, dict(message.headers)) for message in stored
+        ]
 
     async def work(engine, _):
         assert await stored_by(engine, True) == await stored_by(engine, False)

@@ -31,7 +31,9 @@ def test_an_engine_works_under_gevent(tmp_path, how):
     ended = run(tmp_path, sys.executable, "-P", program, how, "./log")
     assert ended.returncode == -signal.SIGTERM, ended.stderr
     with StreamingEngine.open(tmp_path / "log", request_timeout=WAIT_MAX_S) as engine:
-        assert sorted(one.payload for one in engine.history("orders", 99)) == list(range(23))
+        assert sorted(message.payload for message in engine.history("orders", 99)) == list(
+            range(23)
+        )
 
 
 ON_THE_PATH = """

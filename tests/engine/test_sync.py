@@ -94,21 +94,21 @@ def test_a_persistent_subscription_works_without_asyncio(tmp_path: Path) -> None
             again.ack()
             with pytest.raises(LockLost):
                 subscription.ack([again])
-            assert [one.reason for one in subscription.parked()] == ["odd"]
+            assert [entry.reason for entry in subscription.parked()] == ["odd"]
             assert sum(subscription.lag().values()) == 0
         assert [one.name for one in engine.list_subscriptions("t")] == ["work"]
 
 
 def test_a_consumer_group_works_without_asyncio(tmp_path: Path) -> None:
-    told: list[str] = []
+    reported: list[str] = []
     with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t")
         engine.publish_many("t", [1, 2, 3])
         config = SubscribeConfig(group_id="g", start=Offset.EARLIEST)
         subscriber = engine.subscribe("t", config)
         # A callback may block, and ask its subscriber.
-        subscriber.on_assigned = lambda places: told.append(f"got {len(subscriber.positions)}")
-        subscriber.on_revoked = lambda places: told.append(f"lost {len(places)}")
+        subscriber.on_assigned = lambda places: reported.append(f"got {len(subscriber.positions)}")
+        subscriber.on_revoked = lambda places: reported.append(f"lost {len(places)}")
         assert subscriber.on_assigned is not None
         with subscriber:
             for message in subscriber:
@@ -117,7 +117,7 @@ def test_a_consumer_group_works_without_asyncio(tmp_path: Path) -> None:
                     break
             subscriber.commit()
             assert sum(engine.group("g").lag().values()) == 0
-    assert [what.split()[0] for what in told] == ["got", "lost"]
+    assert [what.split()[0] for what in reported] == ["got", "lost"]
 
 
 def test_a_stream_processor_works_without_asyncio(tmp_path: Path) -> None:

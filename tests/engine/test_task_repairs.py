@@ -316,8 +316,12 @@ def test_a_plain_message_is_dismissed(run, topic, kept):
         async with working(engine, topic, service, max_deliveries=1, **kept):
             await engine.publish_many(topic, ["dismissed", "replayed"])
             await asyncio.sleep(3)
-            parked = [it for it in await queue.parked() if it.message.payload == "dismissed"]
-            letters = await queue.dismiss_dead_letters(lambda it: it.message.payload == "dismissed")
+            parked = [
+                entry for entry in await queue.parked() if entry.message.payload == "dismissed"
+            ]
+            letters = await queue.dismiss_dead_letters(
+                lambda entry: entry.message.payload == "dismissed"
+            )
             assert letters + await queue.dismiss_parked(parked) == 1
             service.is_down = False
             assert await replay_all(queue) == 1

@@ -31,7 +31,7 @@ from aegis_cluster.broker.subscriptions import dispatcher
 from aegis_cluster.client.tasks import listing
 from aegis_cluster.client.tasks.calls import TaskCalls
 from aegis_cluster.client.tasks.values import Values
-from tests.engine.shipments import hold_shipments
+from tests.engine.outbox_batches import hold_outbox_batches
 from tests.places import everywhere, in_simulated_time
 
 
@@ -92,7 +92,7 @@ def test_any_process_gets_the_result_by_the_id(run, place, topic):
     async def main(engine):
         task = await engine.enqueue(topic, {"month": 5}, priority="high", unique="may")
         plain = await engine.enqueue(topic, {"month": 6}, key="k", headers={"by": "ann"})
-        assert [(await it.status()).state for it in (task, plain)] == ["waiting", "waiting"]
+        assert [(await handle.status()).state for handle in (task, plain)] == ["waiting", "waiting"]
         async with working(engine, topic, report):
             assert await task.result(timeout="30s") == {
                 "month": 5,
@@ -212,7 +212,10 @@ def test_results_of_any_size_or_kind_end_their_tasks(run, topic):
     async def main(engine):
         async with working(engine, topic, handler, concurrency=5):
             *large, too_large, odd = await engine.enqueue_many(topic, ["large", *returned])
-            assert await asyncio.gather(*(it.result() for it in large)) == [returned["large"]] * 2
+            assert (
+                await asyncio.gather(*(handle.result() for handle in large))
+                == [returned["large"]] * 2
+            )
             assert "MessageTooLarge" in (await too_large.wait()).error
             assert "UnsupportedPayload" in (await odd.wait()).error
         assert calls == {"large": 2, "too large": 1, "odd": 1}
@@ -399,7 +402,7 @@ def test_a_task_that_retention_removes_expires(run, topic):
         task = await engine.enqueue(topic, 1)
         unique = await engine.enqueue(topic, 2, unique="u")
         await asyncio.sleep(20)
-        assert [(await it.status()).state for it in (task, unique)] == ["expired"] * 2
+        assert [(await handle.status()).state for handle in (task, unique)] == ["expired"] * 2
         assert (await engine.enqueue(topic, 3, unique="u")).is_new
 
     run(main, retention="5s")
@@ -486,7 +489,7 @@ def test_limits_hold_across_workers_and_cost_no_attempt(run, place, topic, send)
 
 
 @in_simulated_time
-def test_a_rate_limit_outlasts_its_workers_and_cancelled_tasks_do_not_use_it(run, topic):
+def test_a_rate_limit_survives_its_workers_and_cancelled_tasks_do_not_use_it(run, topic):
     async def main(engine):
         tasks = await engine.enqueue_many(topic, range(6), ["k"] * 6)
         assert await tasks[0].cancel()
@@ -619,11 +622,17 @@ def test_tasks_are_listed_by_state_and_in_pages(run, topic):
                 "failed",
                 "succeeded",
             ]
-            assert [it.state for it in listed] == [it.payload for it in listed] == states
+            assert (
+                [listed_task.state for listed_task in listed]
+                == [message.payload for message in listed]
+                == states
+            )
             for status in listed:
-                assert [it.id for it in await engine.list_tasks(topic, status.state)] == [status.id]
+                assert [
+                    listed_task.id for listed_task in await engine.list_tasks(topic, status.state)
+                ] == [status.id]
             page = await engine.list_tasks(topic, limit=2, before=listed[1].id)
-            assert [it.state for it in page] == states[2:4]
+            assert [listed_task.state for listed_task in page] == states[2:4]
 
     run(main, partitions=3)
 
@@ -633,11 +642,13 @@ def test_tasks_are_listed_by_state_and_in_pages(run, topic):
 @pytest.mark.parametrize("starts_worker", [False, True])
 def test_a_task_is_listed_once_it_is_acknowledged(run, topic, monkeypatch, options, starts_worker):
     async def main(engine):
-        hold_shipments(monkeypatch, 5)
+        hold_outbox_batches(monkeypatch, 5)
         tasks = [await engine.enqueue(topic, 1), await engine.enqueue(topic, 2, **options)]
         async with meanwhile(*[Worker(topic, "w", echo).run(engine) for _ in range(starts_worker)]):
-            await asyncio.sleep(2)  # the worker asks for the ledger
-            assert {it.id for it in await engine.list_tasks(topic)} == {it.id for it in tasks}
+            await asyncio.sleep(2)  # the worker asks for the task table
+            assert {listed_task.id for listed_task in await engine.list_tasks(topic)} == {
+                listed_task.id for listed_task in tasks
+            }
 
     run(main)
 
@@ -645,7 +656,7 @@ def test_a_task_is_listed_once_it_is_acknowledged(run, topic, monkeypatch, optio
 @in_simulated_time
 def test_a_listing_fails_rather_than_leave_out_a_task(run, topic, monkeypatch):
     async def main(engine):
-        hold_shipments(monkeypatch, 60)
+        hold_outbox_batches(monkeypatch, 60)
         await engine.enqueue(topic, 1, id="a")
         with pytest.raises(RequestTimeout):
             await engine.list_tasks(topic, timeout=5)
@@ -658,11 +669,11 @@ def test_all_overdue_tasks_are_listed_as_waiting(run, topic, monkeypatch):
     monkeypatch.setattr(listing, "PAGE", 2)
 
     async def main(engine):
-        hold_shipments(monkeypatch, 60, from_outbox=False)
+        hold_outbox_batches(monkeypatch, 60, from_outbox=False)
         ids = [(await engine.enqueue(topic, 1, id=name)).id for name in "abcde"]
         await engine.enqueue(topic, 1, delay="1h")
         await asyncio.sleep(1)
-        assert [it.id for it in await engine.list_tasks(topic, "waiting")] == ids
+        assert [listed_task.id for listed_task in await engine.list_tasks(topic, "waiting")] == ids
 
     run(main)
 
@@ -670,8 +681,8 @@ def test_all_overdue_tasks_are_listed_as_waiting(run, topic, monkeypatch):
 @in_simulated_time
 def test_a_task_that_is_cancelled_at_once_leaves_no_delayed_message(run, topic, monkeypatch):
     async def main(engine):
-        await engine.enqueue(topic, "creates the ledger")
-        hold_shipments(monkeypatch, 1)
+        await engine.enqueue(topic, "creates the task table")
+        hold_outbox_batches(monkeypatch, 1)
         task = await engine.enqueue(topic, 1, delay="1h")
         assert await task.cancel()
         await asyncio.sleep(5)

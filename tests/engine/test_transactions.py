@@ -86,7 +86,9 @@ def test_a_transaction_publishes_all_of_its_messages_or_none(
                     found += [message.payload for message in await reader.poll()]
             assert found.count(99) == 101
         ends = await engine.offsets(topic)
-        assert all(one.last_stable_offset == one.high_watermark for one in ends.values())
+        assert all(
+            offsets.last_stable_offset == offsets.high_watermark for offsets in ends.values()
+        )
 
     engine_run(work)
 
@@ -176,9 +178,9 @@ def test_positions_are_committed_together_with_the_results(
     engine_run: Run, topic: str, name: str
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
-        made = f"{topic}-made"
+        output = f"{topic}-made"
         await engine.create_topic(topic, TopicConfig(partitions=2))
-        await engine.create_topic(made)
+        await engine.create_topic(output)
         await engine.publish_many(topic, range(40), keys=map(str, range(40)))
         group = f"group-of-{name}"
         done = 0
@@ -192,12 +194,12 @@ def test_positions_are_committed_together_with_the_results(
                             messages = await subscriber.poll(7)
                             async with producer.transaction() as tx:
                                 for message in messages:
-                                    await tx.send(made, Message(payload=message.payload))
+                                    await tx.send(output, Message(payload=message.payload))
                                 await tx.send_offsets(subscriber)
                                 if attempt < 3 and len(messages) > attempt:
                                     raise ZeroDivisionError
                             done += len(messages)
-        assert await payloads(engine, made) == list(range(40))
+        assert await payloads(engine, output) == list(range(40))
         lag = await engine.group(group).lag()
         assert lag == {TopicPartition(topic, 0): 0, TopicPartition(topic, 1): 0}
 
@@ -457,20 +459,20 @@ def test_an_abort_returns_all_messages_while_a_partition_moves(
         await engine.publish_many(topic, range(20), keys=map(str, range(20)))
         async with (
             engine.producer(ProducerConfig(transactional_id=name)) as producer,
-            engine.subscribe(topic, config) as one,
+            engine.subscribe(topic, config) as subscriber,
             asyncio.TaskGroup() as tasks,
         ):
             with suppress(ZeroDivisionError):
-                async with producer.transaction(one):
+                async with producer.transaction(subscriber):
                     count = 0
                     while count < 20:
-                        count += len(await one.poll())
+                        count += len(await subscriber.poll())
                     two = engine.subscribe(topic, config)
                     entering = tasks.create_task(two.__aenter__())
-                    while len(one.assignment) > 1:  # noqa: ASYNC110 - there is no event
+                    while len(subscriber.assignment) > 1:  # noqa: ASYNC110 - there is no event
                         await asyncio.sleep(0.01)
                     raise ZeroDivisionError
-            found = [message.payload for message in await one.poll()]
+            found = [message.payload for message in await subscriber.poll()]
             await entering
             while len(found) < 20:
                 found += [message.payload for message in await two.poll()]
@@ -554,17 +556,17 @@ def test_messages_are_delivered_again_if_their_transaction_cannot_begin(
         ):
             reading = subscriber.poll(2)
             first = await (asyncio.create_task(reading) if another_task_reads else reading)
-            assert [one.payload for one in first] == [0, 1]
+            assert [message.payload for message in first] == [0, 1]
             with monkeypatch.context() as patch:
                 patch.setattr(TransactionalProducer, "ready", unreachable)
                 with pytest.raises(RequestTimeout):
                     async with producer.transaction(subscriber):
                         pass
-            again = [one.payload for one in await subscriber.poll(2)]
+            again = [message.payload for message in await subscriber.poll(2)]
             assert again == [0, 1]
             async with producer.transaction() as tx:
                 await tx.send_offsets(subscriber)
-            assert [one.payload for one in await subscriber.poll(2)] == [2, 3]
+            assert [message.payload for message in await subscriber.poll(2)] == [2, 3]
 
     engine_run(work)
 
@@ -579,9 +581,9 @@ def test_a_transaction_is_not_committed_without_its_positions(
         raise OutcomeUnknown("The coordinator did not answer in time.")
 
     async def work(engine: StreamingEngine) -> None:
-        made = f"{topic}-made"
+        output = f"{topic}-made"
         await engine.create_topic(topic)
-        await engine.create_topic(made)
+        await engine.create_topic(output)
         await engine.publish_many(topic, range(3))
         async with (
             engine.producer(ProducerConfig(transactional_id=name)) as producer,
@@ -589,13 +591,15 @@ def test_a_transaction_is_not_committed_without_its_positions(
         ):
             with pytest.raises(TransactionAborted) if not again else nullcontext():
                 async with producer.transaction() as tx:
-                    await tx.send_many(made, [one.payload for one in await subscriber.poll(3)])
+                    await tx.send_many(
+                        output, [message.payload for message in await subscriber.poll(3)]
+                    )
                     with monkeypatch.context() as patch, suppress(OutcomeUnknown):
                         patch.setattr(member_commits, "commit_positions", unanswered)
                         await tx.send_offsets(subscriber)
                     if again:
                         await tx.send_offsets(subscriber)
-        assert await payloads(engine, made) == ([0, 1, 2] if again else [])
+        assert await payloads(engine, output) == ([0, 1, 2] if again else [])
 
     engine_run(work)
 
@@ -621,7 +625,7 @@ def test_a_transaction_commits_no_messages_behind_a_returned_one(
                     await message.nack()
                 await tx.send_offsets(subscriber)
             assert await engine.group(f"g-{name}").positions() == {TopicPartition(topic, 0): 1}
-            assert [one.payload for one in await subscriber.poll(4)] == [1, 2, 3]
+            assert [message.payload for message in await subscriber.poll(4)] == [1, 2, 3]
 
     engine_run(work)
 
@@ -647,7 +651,7 @@ def test_an_abort_returns_messages_that_another_task_has_read(
                 async with producer.transaction() as tx:
                     await tx.send_offsets(subscriber)
             again = await asyncio.create_task(subscriber.poll(4))
-            assert [one.payload for one in again] == [0, 1, 2, 3]
+            assert [message.payload for message in again] == [0, 1, 2, 3]
             async with producer.transaction() as tx:
                 await tx.send_offsets(subscriber)
 

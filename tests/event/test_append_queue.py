@@ -71,7 +71,7 @@ def test_appends_to_one_stream_keep_their_order_after_a_shared_batch_is_refused(
             appends.append(asyncio.create_task(right))
             for _ in range(number % 7):
                 await asyncio.sleep(0)
-        assert [one.version for one in await asyncio.gather(*appends)] == list(range(30))
+        assert [event.version for event in await asyncio.gather(*appends)] == list(range(30))
         errors = await asyncio.gather(*refused, return_exceptions=True)
         assert all(isinstance(error, WrongExpectedVersion) for error in errors)
 
@@ -90,7 +90,9 @@ def test_appends_to_one_stream_share_a_batch_and_keep_their_own_results(store_ru
         calls += [store.append("s", repeated), store.append("s", Event("E", 5))]
         found = await asyncio.gather(*calls, return_exceptions=True)
         assert isinstance(found.pop(3), WrongExpectedVersion)
-        assert [(one.version, one.offset) for one in found] == [(n, n) for n in (1, 2, 3, 4, 0, 5)]
+        assert [(event.version, event.offset) for event in found] == [
+            (n, n) for n in (1, 2, 3, 4, 0, 5)
+        ]
         batches = await store._scan(await store.partition_of("s"), 1, 10)
         assert len(batches[0]) == 3
 
@@ -197,7 +199,9 @@ def test_appends_share_a_transaction_and_fail_only_for_their_own_reasons(store_r
         found = await asyncio.gather(*odd, *map(append, range(10, 14)), return_exceptions=True)
         assert list(map(type, found[:3])) == [Appended, WrongExpectedVersion, TopicNotFound]
         assert found[1].details.keys() == {"stream", "expected", "actual"}
-        assert sorted(one.payload for one in await engine.history("mails", 100)) == list(range(14))
+        assert sorted(message.payload for message in await engine.history("mails", 100)) == list(
+            range(14)
+        )
         assert [info.version for info in await store.streams()] == [0] * 14
 
     store_run(work)

@@ -55,7 +55,7 @@ def test_a_blocking_projection_catches_up_and_can_be_rebuilt(tmp_path: Path) -> 
         store.append("account-1", [Event("Deposited", {"amount": n}) for n in range(4)])
         with sync.ProjectionRunner(store, Totals(), tmp_path / "totals.db") as totals:
             assert totals.catch_up() == 4
-            assert [one.version for one in store.read("account-1", from_version=2)] == [2, 3]
+            assert [event.version for event in store.read("account-1", from_version=2)] == [2, 3]
             assert next(totals.live(f"SELECT count(*) FROM {Totals().table}")) == [(1,)]
             store.append("account-2", Event("Deposited", {"amount": 7}))
             assert totals.catch_up() == 1

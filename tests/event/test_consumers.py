@@ -96,7 +96,10 @@ def test_many_events_are_settled_in_one_call(store_run: Run) -> None:
             while len(again) < 2:
                 again += await consumer.poll(6)
             assert {event.version for event in again} == {e.version for e in events[2:4]}
-            assert [one.reason for one in await consumer.subscription.parked()] == ["odd", "odd"]
+            assert [entry.reason for entry in await consumer.subscription.parked()] == [
+                "odd",
+                "odd",
+            ]
 
     store_run(work)
 

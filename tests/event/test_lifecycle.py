@@ -275,12 +275,12 @@ def test_projections_apply_each_event_once(store_run: Run, tmp_path: Path) -> No
                 await running.catch_up()
             before = running.query("SELECT sum(seen) FROM balance")[0][0]
             assert 30 <= before <= 40  # only committed events are visible
-        told: list[tuple[int, int]] = []
+        reported: list[tuple[int, int]] = []
         async with ProjectionRunner(store, WithoutPoison(), path) as running:
             assert running.applied == 0
-            await running.catch_up(lambda done, count: told.append((done, count)))
+            await running.catch_up(lambda done, count: reported.append((done, count)))
             assert total(running) == (sum(range(40)), 40)
-            assert told[-1][0] == told[-1][1] > 0
+            assert reported[-1][0] == reported[-1][1] > 0
             live = asyncio.create_task(running.run())
             await write(store, 40, 50)
             await asyncio.to_thread(
@@ -362,18 +362,18 @@ def test_a_projection_that_runs_twice_applies_each_event_once(
 
     async def work(store: EventStore) -> None:
         await store.append("account-0", [Event("Added", {"n": 1}) for _ in range(2_500)])
-        one, other = (ProjectionRunner(store, Balances(), path) for _ in range(2))
-        async with one, other:
-            await asyncio.gather(one.catch_up(), other.catch_up())
-            assert one.query("SELECT seen FROM balance") == [(2_500,)]
-            assert one.applied + other.applied == 2_500
-            live = asyncio.create_task(one.run())
+        first, other = (ProjectionRunner(store, Balances(), path) for _ in range(2))
+        async with first, other:
+            await asyncio.gather(first.catch_up(), other.catch_up())
+            assert first.query("SELECT seen FROM balance") == [(2_500,)]
+            assert first.applied + other.applied == 2_500
+            live = asyncio.create_task(first.run())
             for count in range(2_501, 2_504):
-                rebuilding = asyncio.create_task(one.rebuild())
+                rebuilding = asyncio.create_task(first.rebuild())
                 await store.append("account-0", Event("Added", {"n": 1}))
                 await rebuilding
                 await other.catch_up()
-                assert one.query("SELECT seen FROM balance") == [(count,)]
+                assert first.query("SELECT seen FROM balance") == [(count,)]
             async with ProjectionRunner(store, BalancesAgain(), path) as newer:
                 await newer.catch_up()
                 await store.append("account-0", Event("Added", {"n": 1}))

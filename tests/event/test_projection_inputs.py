@@ -92,7 +92,10 @@ def test_failing_events_are_named_skipped_or_sent_once(store_run, target):
         for _ in range(2):
             assert await total(store, target, on_error="dead_letter") == (6, 6)
         dead = await letters(store)
-        assert [(it.key, it.payload) for it in dead] == [("a", {}), ("a", {"n": 5000})]
+        assert [(message.key, message.payload) for message in dead] == [
+            ("a", {}),
+            ("a", {"n": 5000}),
+        ]
         assert "KeyError: 'n'" in str(dead[0].headers["error"])
         assert await total(store, target, 2, on_error="skip") == (6, 6)
         assert len(await letters(store)) == 2

@@ -185,23 +185,25 @@ def test_append_many_is_atomic_within_a_partition(store_run: Run) -> None:
         names: dict[int, list[str]] = {}
         for number in range(20):
             names.setdefault(await store.partition_of(f"s{number}"), []).append(f"s{number}")
-        (one, two, three, *_), (other, *_) = names[0], names[1]
+        (first, two, three, *_), (other, *_) = names[0], names[1]
         done = await store.append_many(
-            {one: deposits(1, 2), two: deposits(3)}, {one: ExpectedVersion.NO_STREAM, three: -1}
+            {first: deposits(1, 2), two: deposits(3)}, {first: ExpectedVersion.NO_STREAM, three: -1}
         )
-        assert (done[one].version, done[two].version) == (1, 0)
-        assert done[two].offset == done[one].offset + 2
-        apart = {name: Event("E") for name in (two, one)}
+        assert (done[first].version, done[two].version) == (1, 0)
+        assert done[two].offset == done[first].offset + 2
+        apart = {name: Event("E") for name in (two, first)}
         places = {name: await store.append(name, event) for name, event in apart.items()}
         await store.append(two, Event("E"))
-        assert await store.append_many({one: apart[one], two: apart[two]}) == places
+        assert await store.append_many({first: apart[first], two: apart[two]}) == places
         with pytest.raises(WrongExpectedVersion) as caught:
-            await store.append_many({one: deposits(1), three: deposits(1)}, {two: 5})
+            await store.append_many({first: deposits(1), three: deposits(1)}, {two: 5})
         assert caught.value.stream == two
-        assert versions(await store.load(one)) == [0, 1, 2]
+        assert versions(await store.load(first)) == [0, 1, 2]
         assert await store.load(three) == []
         assert [event.data for event in await store.load(two)] == [{"amount": 3}, {}, {}]
-        assert (await store.append_many({one: deposits(1), other: deposits(1)}))[one].version == 3
+        assert (await store.append_many({first: deposits(1), other: deposits(1)}))[
+            first
+        ].version == 3
 
     store_run(work)
 
@@ -216,33 +218,33 @@ def test_append_many_is_atomic_across_partitions(store_run: Run, engine_director
         return [name for _, name in sorted(found.items())]
 
     async def work(store: EventStore) -> None:
-        one, other = await names(store)
-        expected = {one: ExpectedVersion.NO_STREAM, other: -1}
-        done = await store.append_many({one: deposits(1, 2), other: moved}, expected)
-        assert (done[one].version, done[other].version) == (1, 0)
+        first, other = await names(store)
+        expected = {first: ExpectedVersion.NO_STREAM, other: -1}
+        done = await store.append_many({first: deposits(1, 2), other: moved}, expected)
+        assert (done[first].version, done[other].version) == (1, 0)
         with pytest.raises(WrongExpectedVersion) as caught:
-            await store.append_many({one: deposits(3), other: deposits(3)}, {one: 1, other: 7})
+            await store.append_many({first: deposits(3), other: deposits(3)}, {first: 1, other: 7})
         assert (caught.value.stream, caught.value.actual) == (other, 0)
         # The condition is on a stream in the other partition, which gets no event.
         with pytest.raises(WrongExpectedVersion):
-            await store.append_many({one: deposits(3)}, {other: 7})
-        await store.append_many({one: deposits(3)}, {other: 0})
-        again = await store.append_many({one: deposits(4), other: deposits(5)}, {one: 2})
-        assert (again[one].version, again[other].version) == (3, 1)
+            await store.append_many({first: deposits(3)}, {other: 7})
+        await store.append_many({first: deposits(3)}, {other: 0})
+        again = await store.append_many({first: deposits(4), other: deposits(5)}, {first: 2})
+        assert (again[first].version, again[other].version) == (3, 1)
         with pytest.raises(WrongExpectedVersion, match="Some of these"):
-            await store.append_many({one: deposits(9), other: moved})
-        await store.append(one, deposits(6), expected_version=3)
+            await store.append_many({first: deposits(9), other: moved})
+        await store.append(first, deposits(6), expected_version=3)
         follow = [event async for event in store.subscribe("*", live=False)]
         assert sorted((e.aggregate_id, e.version) for e in follow) == sorted(
-            [(one, n) for n in range(5)] + [(other, n) for n in range(2)]
+            [(first, n) for n in range(5)] + [(other, n) for n in range(2)]
         )
 
     async def look(store: EventStore) -> None:
-        one, other = await names(store)
-        amounts = [event.data["amount"] for event in await store.load(one)]
+        first, other = await names(store)
+        amounts = [event.data["amount"] for event in await store.load(first)]
         assert amounts == [1, 2, 3, 4, 6]
         assert versions(await store.load(other)) == [0, 1]
-        followed = [event async for event in store.subscribe(one, live=False)]
+        followed = [event async for event in store.subscribe(first, live=False)]
         assert versions(followed) == [0, 1, 2, 3, 4]
 
     store_run(work)
@@ -283,10 +285,10 @@ def test_concurrent_transfers_between_partitions_keep_the_total(store_run: Run) 
             nonlocal refused
             rng = random.Random(number)
             for _ in range(8):
-                one, other = rng.sample(accounts, 2)
-                expected = {name: (await store.describe(name)).version for name in (one, other)}
+                first, other = rng.sample(accounts, 2)
+                expected = {name: (await store.describe(name)).version for name in (first, other)}
                 try:
-                    await store.append_many({one: deposits(-5), other: deposits(5)}, expected)
+                    await store.append_many({first: deposits(-5), other: deposits(5)}, expected)
                 except WrongExpectedVersion:
                     refused += 1
 

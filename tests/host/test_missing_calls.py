@@ -163,7 +163,7 @@ def test_an_embedded_engine_needs_none_of_the_calls_that_have_a_substitute(tmp_p
             with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
                 engine.create_topic("t", exist_ok=True)
                 engine.publish("t", b"kept")
-                assert [one.payload for one in engine.history("t", 9)] == [b"kept"] * count
+                assert [message.payload for message in engine.history("t", 9)] == [b"kept"] * count
 
 
 # ---- what other systems have instead

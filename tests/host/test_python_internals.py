@@ -119,7 +119,7 @@ def test_an_abandoned_task_goes_without_a_complaint(is_abandoned):
     assert bool(complaints) != is_abandoned
 
 
-def test_a_loop_tells_that_it_closes_its_generators():
+def test_a_loop_reports_that_it_closes_its_generators():
     async def run():
         loop = asyncio.get_running_loop()
         assert not internals.is_closing_generators(loop)
@@ -189,7 +189,7 @@ print("ends")
 
 
 @pytest.mark.parametrize("threads", [1, 2])
-def test_a_pool_tells_whether_it_has_one_thread(threads):
+def test_a_pool_reports_whether_it_has_one_thread(threads):
     with ThreadPoolExecutor(threads) as pool:
         assert internals.has_one_thread(pool) == (threads == 1)
 
@@ -252,7 +252,7 @@ def test_the_program_for_which_a_thread_waits_is_found():
     thread.join()
 
 
-def test_the_basic_format_is_told_from_others():
+def test_the_basic_format_is_distinguished_from_others():
     assert internals.has_basic_format(logging.Formatter(logging.BASIC_FORMAT))
     assert not internals.has_basic_format(logging.Formatter("%(message)s"))
 

@@ -90,7 +90,9 @@ def test_legacy_results_expire_and_leave_the_disk_but_a_deferred_task_stays_know
     async def look(store, engine):
         await asyncio.sleep(5)
         found = [await store.load(id) for id in (ids[0], ids[-1])]
-        return [it and it.status for it in found], len(await engine.history("tasks._results", 99))
+        return [handle and handle.status for handle in found], len(
+            await engine.history("tasks._results", 99)
+        )
 
     with simulated(nodes=1) as world:
 

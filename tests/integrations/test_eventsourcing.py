@@ -202,19 +202,19 @@ class TestEventStoreSpecifics(OnAegis):
 
     def test_inserting_the_same_events_again_is_a_conflict_for_every_recorder(self) -> None:
         factory = self.fresh()
-        one, other = factory.application_recorder(), factory.application_recorder()
+        first, other = factory.application_recorder(), factory.application_recorder()
         stored = [StoredEvent("a", version, "t", b"s") for version in range(3)]
-        assert one.insert_events(stored) == [1, 2, 3]
-        for recorder in (one, other):
+        assert first.insert_events(stored) == [1, 2, 3]
+        for recorder in (first, other):
             with pytest.raises(IntegrityError):
                 recorder.insert_events(stored)
         more = [StoredEvent("a", 3, "t", b"s"), StoredEvent("b", 0, "t", b"s")]
         assert other.insert_events(more) == [4, 5]
-        assert one.insert_events([StoredEvent("a", 4, "t", b"s")]) == [6]
-        assert one.select_events("a", gt=1, lte=3) == stored[2:] + more[:1]
-        assert one.select_events("a", gt=4) == []
-        assert one.select_events("a", desc=True, limit=2)[1] == more[0]
-        assert one.select_events("a", desc=True)[1:] == (stored + more[:1])[::-1]
+        assert first.insert_events([StoredEvent("a", 4, "t", b"s")]) == [6]
+        assert first.select_events("a", gt=1, lte=3) == stored[2:] + more[:1]
+        assert first.select_events("a", gt=4) == []
+        assert first.select_events("a", desc=True, limit=2)[1] == more[0]
+        assert first.select_events("a", desc=True)[1:] == (stored + more[:1])[::-1]
 
     def test_recorders_work_after_an_aggregate_was_deleted_in_the_event_store(self) -> None:
         recorder = self.fresh().application_recorder()

@@ -70,11 +70,11 @@ def test_a_missing_library_is_named(engine, monkeypatch):
 
 
 def test_progress_counts_the_offsets_that_were_asked_for(engine):
-    told = []
+    reported = []
     table = engine.to_arrow(
-        "t", ["n", "n"], start=Offset.at(2), on_progress=lambda *both: told.append(both)
+        "t", ["n", "n"], start=Offset.at(2), on_progress=lambda *both: reported.append(both)
     )
-    assert (table.column_names, table["n"].to_pylist(), told) == (["n"], [2, 3, 4], [(3, 3)])
+    assert (table.column_names, table["n"].to_pylist(), reported) == (["n"], [2, 3, 4], [(3, 3)])
 
 
 def test_an_error_of_reading_keeps_its_class():
@@ -115,7 +115,7 @@ def test_a_query_that_is_cancelled_while_it_waits_for_a_node_closes_its_reader(
     asyncio.run(test())
 
 
-def test_a_simulation_is_told_that_it_has_no_thread():
+def test_a_simulation_learns_that_it_has_no_thread():
     async def test():
         async with StreamingEngine.connect(world.bootstrap) as engine:
             await engine.to_arrow("t")

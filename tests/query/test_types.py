@@ -76,7 +76,7 @@ def test_a_union_has_its_branch_and_an_empty_topic_its_columns():
     assert in_avro(schema).rows(query) == []
 
 
-def test_a_type_that_contains_itself_leaves_room_for_later_fields():
+def test_a_type_that_contains_itself_leaves_space_for_later_fields():
     tree = record("Tree", **{name: ["null", "Tree"] for name in "abcdef"})
     topic = in_avro(record("R", tree=tree, o=EVENTS[0]), {"tree": {}, "o": {"amount": AMOUNTS[0]}})
     assert topic.rows("SELECT o.amount FROM t") == [(AMOUNTS[0],)]

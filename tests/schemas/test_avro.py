@@ -162,8 +162,8 @@ def test_the_text_has_one_form_whatever_the_order_and_spaces():
 
 
 def test_types_of_references_are_known():
-    made = schema(record(("a", "x.Address")), address=record(name="Address", namespace="x"))
-    assert "x.Address" in made.text
+    parsed = schema(record(("a", "x.Address")), address=record(name="Address", namespace="x"))
+    assert "x.Address" in parsed.text
     with pytest.raises(InvalidSchema, match=r"x\.Address"):
         schema(record(("a", "x.Address")))
 

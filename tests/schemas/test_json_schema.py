@@ -161,9 +161,9 @@ def test_references_lead_to_other_schemas():
     other = thing(rest=False, street=TEXT)
     user = {"$id": "http://x.org/user", "properties": {"home": {"$ref": "address.json"}}}
     references = {"address.json": json.dumps(other)}
-    made = JsonSchema(json.dumps(user), references)
-    assert made.problems_reading(made) == []
-    assert made.faults() == []
+    parsed = JsonSchema(json.dumps(user), references)
+    assert parsed.problems_reading(parsed) == []
+    assert parsed.faults() == []
     assert "address.json" in schema(user).faults()[0]
 
 

@@ -159,9 +159,9 @@ service Orders { rpc Get (Order) returns (stream Order) { option deprecated = tr
 
 
 def test_a_whole_file_is_read_and_written():
-    made = read_proto(EVERYTHING)
-    assert made.package == "shop.orders"
-    order = made.message_type[0]
+    parsed = read_proto(EVERYTHING)
+    assert parsed.package == "shop.orders"
+    order = parsed.message_type[0]
     assert [field.name for field in order.field] == [
         "id",
         "kind",
@@ -174,15 +174,15 @@ def test_a_whole_file_is_read_and_written():
     ]
     assert order.field[0].default_value == 'a"b\n'
     assert [(one.start, one.end) for one in order.reserved_range][:2] == [(9, 10), (11, 13)]
-    assert read_proto(write_proto(made)) == made
+    assert read_proto(write_proto(parsed)) == parsed
 
 
 DESCRIPTOR = b64encode(struct_pb2.DESCRIPTOR.serialized_pb).decode()
 
 
 def test_the_descriptor_is_accepted_by_protobuf_itself():
-    made = ProtobufSchema(EVERYTHING, {})
-    file = descriptor_pb2.FileDescriptorProto.FromString(b64decode(made.serialized()))
+    parsed = ProtobufSchema(EVERYTHING, {})
+    file = descriptor_pb2.FileDescriptorProto.FromString(b64decode(parsed.serialized()))
     file.name = "orders.proto"
     pool = descriptor_pool.DescriptorPool()
     pool.AddSerializedFile(timestamp_pb2.DESCRIPTOR.serialized_pb)
@@ -195,14 +195,14 @@ def test_the_descriptor_is_accepted_by_protobuf_itself():
 def test_a_descriptor_becomes_a_readable_file():
     """Python's client sends descriptors; every other tool shows text."""
     file = descriptor_pb2.FileDescriptorProto.FromString(b64decode(DESCRIPTOR))
-    made = ProtobufSchema(DESCRIPTOR, {})
-    assert made.text == write_proto(read_proto(made.text))
-    assert [message.name for message in read_proto(made.text).message_type] == [
+    parsed = ProtobufSchema(DESCRIPTOR, {})
+    assert parsed.text == write_proto(read_proto(parsed.text))
+    assert [message.name for message in read_proto(parsed.text).message_type] == [
         message.name for message in file.message_type
     ]
-    again = ProtobufSchema(made.text, {})
-    assert again.problems_reading(made) == made.problems_reading(again) == []
-    assert again.normal() == made.normal()
+    again = ProtobufSchema(parsed.text, {})
+    assert again.problems_reading(parsed) == parsed.problems_reading(again) == []
+    assert again.normal() == parsed.normal()
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,5 @@
-"""What the tests of deployments and resets share: a simulated node, and processors that finish."""
+"""Helpers that the tests of deployments and resets share: a simulated node, and processors that
+finish."""
 
 from __future__ import annotations
 

@@ -60,7 +60,7 @@ def test_describe_shows_the_steps_of_a_processor(
 
 
 @pytest.mark.parametrize(
-    ("target", "told"),
+    ("target", "reported"),
     [
         ("{}", 'is not like "metrics:processor"'),
         ("no_such_module:make", "there is no module no_such_module"),
@@ -69,10 +69,10 @@ def test_describe_shows_the_steps_of_a_processor(
     ],
 )
 def test_invalid_processor_targets_are_refused(
-    module: str, target: str, told: str, capsys: pytest.CaptureFixture[str]
+    module: str, target: str, reported: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["stream", "run", target.format(module)]) == 2
-    assert told in capsys.readouterr().err
+    assert reported in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -95,7 +95,7 @@ def test_a_killed_worker_loses_and_repeats_no_record(
             async def ask() -> int:
                 async with nodes.engine() as engine:
                     found = await engine.offsets("copies")
-                    return sum(one.last_stable_offset for one in found.values())
+                    return sum(offsets.last_stable_offset for offsets in found.values())
 
             return asyncio.run(ask())
 

@@ -45,7 +45,7 @@ def joined(directory, flights, planes, kills):
         async with StreamingEngine.open(directory / "data") as engine:
             async with await enriching(engine, directory).start():
                 await read(engine, "out", flights["tailnum"].isin(planes["tailnum"]).sum())
-            return [one.payload for one in await engine.history("out", 2 * len(flights))]
+            return [message.payload for message in await engine.history("out", 2 * len(flights))]
 
     asyncio.run(publish())
     for commits in kills:

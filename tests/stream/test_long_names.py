@@ -26,7 +26,7 @@ def initial(value: Any) -> str:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_the_longest_names_leave_room_for_derived_topics_and_files(tmp_path: Path) -> None:
+def test_the_longest_names_leave_space_for_derived_topics_and_files(tmp_path: Path) -> None:
     async def counted() -> tuple[list[tuple[str, int]], list[Any]]:
         async with StreamingEngine.open(tmp_path / "data") as engine:
             await engine.create_topic(SOURCE, TopicConfig(partitions=2))

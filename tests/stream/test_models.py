@@ -53,7 +53,7 @@ def test_models_pass_repartitions_windows_and_a_crash(kind):
     )
     window.reduce(lambda first, _: first).sink("firsts")
     seen = []
-    orders.key_by(lambda it: (it.status, it.id)).window("1h").aggregate(list).peek(
+    orders.key_by(lambda handle: (handle.status, handle.id)).window("1h").aggregate(list).peek(
         seen.append
     ).sink("all")
     driver = TopologyTestDriver(processor, partitions=2)

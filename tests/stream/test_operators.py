@@ -180,11 +180,11 @@ def test_an_aggregate_may_change_its_state_in_place() -> None:
 def test_a_window_function_gets_the_key_the_times_and_the_values() -> None:
     app = processor()
 
-    def told(window: Any) -> dict[str, Any]:
+    def reported(window: Any) -> dict[str, Any]:
         assert window.end == window.start + MINUTE
         return {"key": window.key, "start": window.start.isoformat(), "values": list(window)}
 
-    app.source("in").window(MINUTE).aggregate(told).sink("out")
+    app.source("in").window(MINUTE).aggregate(reported).sink("out")
     driver = TopologyTestDriver(app)
     for second in (30, 10, 20, 60):
         driver.pipe("in", second, key="k", timestamp=second)

@@ -118,7 +118,7 @@ def test_both_remedies_work_after_a_source_has_lost_processed_records(tmp_path, 
         assert total(shop, rekeyed=True) == expected
 
 
-def test_the_state_outlasts_a_source_that_is_made_again_until_a_reset(shop, monkeypatch):
+def test_the_state_survives_a_source_that_is_made_again_until_a_reset(shop, monkeypatch):
     warnings = []
     monkeypatch.setattr(LOG, "warning", lambda text, *values: warnings.append(text % values))
     total(shop, rekeyed=True)

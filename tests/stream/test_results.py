@@ -85,7 +85,7 @@ def test_each_window_of_each_key_gets_a_row(tmp_path, key):
     )
 
 
-def test_a_table_that_has_no_room_for_windows_is_refused_unless_only_the_last_is_wanted(tmp_path):
+def test_a_table_that_has_no_space_for_windows_is_refused_unless_only_the_last_is_wanted(tmp_path):
     db = File(tmp_path / "report.db")
     db("CREATE TABLE t (shop PRIMARY KEY, value)")
     with pytest.raises(ProcessingFailed, match=r"one row for each \(shop\).* to_table"):

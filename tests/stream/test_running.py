@@ -201,12 +201,12 @@ def test_every_worker_answers_for_all_state_and_copies_that_of_the_others(
             counted = processor.source("in").aggregate(Count(), name="n")
             return await counted.sink(lambda _: None).start()
 
-        async with await begun("one") as one:
+        async with await begun("one") as first:
             async with await begun("two") as two:
-                await until(lambda: len(one.stats.tasks) == len(two.stats.tasks) == 1)
-                while len((await one.range())["n"]) < 20:  # noqa: ASYNC110 - it has no event for that
+                await until(lambda: len(first.stats.tasks) == len(two.stats.tasks) == 1)
+                while len((await first.range())["n"]) < 20:  # noqa: ASYNC110 - it has no event for that
                     await asyncio.sleep(0.01)
-                for worker in (one, two):
+                for worker in (first, two):
                     assert {key: await worker.query(key) for key in keys} == {
                         key: {"n": 1} for key in keys
                     }
@@ -214,10 +214,10 @@ def test_every_worker_answers_for_all_state_and_copies_that_of_the_others(
                     assert found == {
                         "n": dict.fromkeys(sorted(k for k in keys if k <= "k19")[1:], 1)
                     }
-                await until(lambda: one.standbys == two.stats.tasks)
-                await until(lambda: two.standbys == one.stats.tasks)
-            await until(lambda: len(one.stats.tasks) == 2)
-            assert len((await one.range())["n"]) == 20
+                await until(lambda: first.standbys == two.stats.tasks)
+                await until(lambda: two.standbys == first.stats.tasks)
+            await until(lambda: len(first.stats.tasks) == 2)
+            assert len((await first.range())["n"]) == 20
 
     run(work)
 
@@ -236,8 +236,8 @@ def test_an_idle_partition_follows_the_event_time_of_other_workers(
             counted = processor.source("in").window(MINUTE).aggregate(Count())
             return await counted.sink("out").start()
 
-        async with await begun("one") as one, await begun("two") as two:
-            await until(lambda: len(one.stats.tasks) == len(two.stats.tasks) == 1)
+        async with await begun("one") as first, await begun("two") as two:
+            await until(lambda: len(first.stats.tasks) == len(two.stats.tasks) == 1)
             await engine.publish("in", Message("k0", {"n": 0}, timestamp=from_ms(10**6)))
             found = counts_of(await read(engine, "out", 7))
             assert found == plain_counts(60)
@@ -442,8 +442,10 @@ def test_a_result_too_large_for_its_topic_is_skipped_or_stops_the_processor(
 
         def app(on_error: str) -> StreamProcessor:
             state_dir = tmp_path / on_error
-            made = StreamProcessor(engine, f"{on_error}", on_error=on_error, state_dir=state_dir)
-            return made.source("in").map(lambda n: "x" * n).sink("out")
+            processor = StreamProcessor(
+                engine, f"{on_error}", on_error=on_error, state_dir=state_dir
+            )
+            return processor.source("in").map(lambda n: "x" * n).sink("out")
 
         async with await app("skip").start() as running:
             found = await read(engine, "out", 2)
@@ -464,18 +466,18 @@ def test_a_paused_processor_does_not_read_new_partitions(run: Run, tmp_path: Pat
             processor = StreamProcessor(engine, "app", state_dir=tmp_path / worker)
             return await processor.source("in").sink(seen.append).start()
 
-        one, two = await begun("one"), await begun("two")
-        await until(lambda: len(one.stats.tasks) == len(two.stats.tasks) == 1)
-        await one.pause()
+        first, two = await begun("one"), await begun("two")
+        await until(lambda: len(first.stats.tasks) == len(two.stats.tasks) == 1)
+        await first.pause()
         await two.stop()
-        await until(lambda: len(one.stats.tasks) == 2)
+        await until(lambda: len(first.stats.tasks) == 2)
         keys = [f"k{number}" for number in range(10)]
         await engine.publish_many("in", range(10), keys=keys)
         await asyncio.sleep(0.3)
         assert seen == []
-        one.resume()
+        first.resume()
         await until(lambda: sorted(seen) == list(range(10)))
-        await one.stop()
+        await first.stop()
 
     run(work)
 
@@ -682,8 +684,8 @@ def test_a_worker_without_tasks_can_query_large_state(run: Run, tmp_path: Path) 
             processor = StreamProcessor(engine, "app", state_dir=tmp_path / worker)
             return await processor.table("in", name="t").sink(lambda _: None).start()
 
-        async with await begun("one") as one, await begun("two") as two:
-            await until(lambda: one.stats.processed == 4)
+        async with await begun("one") as first, await begun("two") as two:
+            await until(lambda: first.stats.processed == 4)
             assert not two.stats.tasks
             assert await two.query("k0", timeout=WAIT_MAX_S) == {"t": rows["k0"]}
             assert await two.range(timeout=WAIT_MAX_S) == {"t": rows}
@@ -704,15 +706,15 @@ def test_a_failed_query_does_not_prevent_later_answers(run: Run, tmp_path: Path)
             source.aggregate({"n": Count()}, name="n").sink(lambda _: None)
             return await processor.start()
 
-        async with await begun("one") as one, await begun("two") as two:
-            await until(lambda: len(one.stats.tasks) == len(two.stats.tasks) == 1)
+        async with await begun("one") as first, await begun("two") as two:
+            await until(lambda: len(first.stats.tasks) == len(two.stats.tasks) == 1)
             await engine.publish("in", Message(key="k", timestamp=from_ms(0)))
-            while not (one.stats.processed and two.stats.processed):
+            while not (first.stats.processed and two.stats.processed):
                 await engine.publish("in", Message(timestamp=from_ms(0)))
-            for worker in (one, two):
+            for worker in (first, two):
                 with pytest.raises((ZeroDivisionError, RequestTimeout)):
                     await worker.query("k", timeout=1)
-            for worker in (one, two):
+            for worker in (first, two):
                 assert list((await worker.range())["n"]) == [None, "k"]
 
     run(work)
@@ -804,10 +806,10 @@ def test_a_worker_stops_copying_a_task_that_it_takes_over(
             )
             return await processor.table("in").sink(print).start()
 
-        async with await begun("one") as one:
+        async with await begun("one") as first:
             async with await begun("two") as two:
-                await until(lambda: len(one.stats.tasks) == len(two.stats.tasks) == 4)
-            await until(lambda: len(one.stats.tasks) == 8)
+                await until(lambda: len(first.stats.tasks) == len(two.stats.tasks) == 4)
+            await until(lambda: len(first.stats.tasks) == 8)
         assert not failures
 
     run(work)
@@ -850,13 +852,13 @@ def test_foreign_messages_in_internal_topics_do_not_stop_a_processor(
             counted = processor.source("in").window(MINUTE).aggregate(Count(), name="n")
             return await counted.sink("out").start()
 
-        async with await begun("one") as one, await begun("two") as two:
-            await until(lambda: len(one.stats.tasks) == len(two.stats.tasks) == 1)
-            for worker in (one, two):
+        async with await begun("one") as first, await begun("two") as two:
+            await until(lambda: len(first.stats.tasks) == len(two.stats.tasks) == 1)
+            for worker in (first, two):
                 assert await worker.query("k0")
             for topic in ("questions", "progress"):
                 await engine.publish(f"app.{topic}", Message(payload=pack([1])))
-            for worker in (one, two):
+            for worker in (first, two):
                 assert await worker.query("k0")
             await engine.publish("in", Message("k0", {"n": 0}, timestamp=from_ms(10**6)))
             found = counts_of(await read(engine, "out", 7))

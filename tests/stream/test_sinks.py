@@ -183,9 +183,9 @@ def test_a_table_gets_each_commit_whole_and_once_through_kills_and_outages(
     app = balances.sink(TableSink(db.path, "t"))
     worker = started(shop, app)
     for number in range(1, 16):
-        one, other = rng.sample("abc", 2)
+        first, other = rng.sample("abc", 2)
         shop.run(
-            shop.engine.publish_many("orders", [Message(one, number), Message(other, -number)])
+            shop.engine.publish_many("orders", [Message(first, number), Message(other, -number)])
         )
         shop.sleep(rng.random() * 0.15)
         assert db("SELECT total(balance) FROM t") == [(0,)]

@@ -68,8 +68,8 @@ def test_a_key_without_new_records_expires(crash: bool) -> None:
 @pytest.mark.parametrize("size", [1, 3])
 def test_a_record_that_is_older_than_the_ttl_expires_at_once(size: int) -> None:
     app = StreamProcessor(None, "app")
-    looking, told = app.source("in").branch(lambda value: value == "look")
-    looking.join(told.to_table(ttl=MINUTE), lambda _, found: [found], how="left").sink("out")
+    looking, reported = app.source("in").branch(lambda value: value == "look")
+    looking.join(reported.to_table(ttl=MINUTE), lambda _, found: [found], how="left").sink("out")
     driver = TopologyTestDriver(app)
     rows = [("a", "new", 100), ("b", "old", 0), ("b", "look", 0)]
     messages = [Message(key, value, timestamp=from_ms(at * 1000)) for key, value, at in rows]
@@ -419,7 +419,7 @@ def test_an_agenda_equals_a_sorted_mapping_after_reloads(
     assert len(store.scan(b"", b"\xff")) == len(plain)
 
 
-def test_a_timer_that_is_postponed_often_takes_no_more_room() -> None:
+def test_a_timer_that_is_postponed_often_takes_no_more_space() -> None:
     agenda = Agenda(TaskState(MemoryStore()), 1, b"w")
     for due in range(1_000):
         agenda.delete(due - 1, b"key")

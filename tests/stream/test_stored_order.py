@@ -68,21 +68,21 @@ def test_the_order_does_not_depend_on_arrival():
 
 def test_rows_and_records_of_one_batch_keep_the_order_of_their_log():
     app = StreamProcessor(None, "app")
-    looking, told = app.source("in").key_by(lambda _: "k").branch(lambda value: value == "look")
-    looking.join(told.to_table(), lambda _, row: [row], how="left").sink("out")
+    looking, reported = app.source("in").key_by(lambda _: "k").branch(lambda value: value == "look")
+    looking.join(reported.to_table(), lambda _, row: [row], how="left").sink("out")
     driver = TopologyTestDriver(app, partitions=2)
     for value in ("look", "old", "look", "new", "look"):
         driver.pipe_many("in", [Message(payload=value)])
-    assert [one.payload for one in driver.read("out")] == [[None], ["old"], ["new"]]
+    assert [message.payload for message in driver.read("out")] == [[None], ["old"], ["new"]]
 
     app = StreamProcessor(None, "app")
-    looking, told = app.source("in").branch(lambda value: value == "look")
-    looking.key_by(lambda _: "k").join(told.to_table(), lambda _, row: [row], how="left").sink(
+    looking, reported = app.source("in").branch(lambda value: value == "look")
+    looking.key_by(lambda _: "k").join(reported.to_table(), lambda _, row: [row], how="left").sink(
         "out"
     )
     driver = TopologyTestDriver(app, partitions=2)
     driver.pipe_many("in", [Message("k", one) for one in ("look", "old", "look", "new", "look")])
-    assert [one.payload for one in driver.read("out")] == [[None], ["old"], ["new"]]
+    assert [message.payload for message in driver.read("out")] == [[None], ["old"], ["new"]]
 
 
 # ---- running processors
@@ -148,7 +148,7 @@ class Shop:
 
     async def check(self):
         results = await read(self.engine, "out", len(self.wanted))
-        assert sorted(one.payload for one in results) == [*map(list, self.wanted.items())]
+        assert sorted(message.payload for message in results) == [*map(list, self.wanted.items())]
 
 
 @pytest.mark.sampled
@@ -185,7 +185,7 @@ def test_an_empty_table_holds_nothing_up_and_an_idle_join_writes_nothing(place, 
         joined = await joining(engine, tmp_path, how="left", idle_timeout="1h")
         async with await joined.sink("out").start() as running:
             await engine.publish("orders", 1, key="a")
-            assert [one.payload for one in await read(engine, "out", 1)] == [[1, None]]
+            assert [message.payload for message in await read(engine, "out", 1)] == [[1, None]]
             await asyncio.sleep(1)
             commits = running.stats.commits
             await asyncio.sleep(5)
@@ -206,7 +206,7 @@ def test_a_row_behind_an_open_transaction_is_waited_for(place, tmp_path, caplog,
                 await engine.publish("rows", "row", key="a")
                 await engine.publish("orders", 1, key="a")
                 await until(lambda: "because it waits for rows/0." in caplog.text)
-            assert [one.payload for one in await read(engine, "out", 1)] == [[1, "row"]]
+            assert [message.payload for message in await read(engine, "out", 1)] == [[1, "row"]]
 
     place.run_with_engine(work)
 
@@ -219,7 +219,7 @@ def test_records_that_have_waited_are_not_late_and_become_dead_letters(place, tm
             await engine.publish("orders", second, key=key, timestamp=from_ms(second * 1000))
         windows = joined.peek(lambda pair: 1 / pair[0]).window("1m").aggregate(Count())
         async with await windows.sink("out").start() as running:
-            assert [one.payload for one in await read(engine, "out", 1)] == [2]
+            assert [message.payload for message in await read(engine, "out", 1)] == [2]
             (letter,) = await read(engine, "app.dead", 1)
         assert (letter.key, letter.payload) == ("a", 0)
         assert running.totals == Totals(read=6, written=1, skipped=1, unmatched=1)
@@ -240,7 +240,7 @@ def test_a_table_of_windows_has_those_that_earlier_records_have_closed(place, tm
         counts = app.source("rows").key_by(str).window("1m").aggregate(Count()).to_table()
         app.source("orders").join(counts, lambda *pair: list(pair), how="left").sink("out")
         async with await app.start():
-            found = [one.payload for one in await read(engine, "out", 4)]
+            found = [message.payload for message in await read(engine, "out", 4)]
         assert found == [[1, None], [2, 1], [3, 2], [4, 3]]
 
     place.run_with_engine(work)
@@ -274,7 +274,7 @@ def test_nothing_is_held_until_the_cluster_is_finalized(place, tmp_path, monkeyp
             await until(lambda: running.stats.processed >= 3 and running.stats.commits >= 2)
             assert not any(task.held for task in running._tasks.values())
             sent = await engine.history("app.keys-1.repartition", 10)
-            assert "rows/0" not in [one.key for one in sent]
+            assert "rows/0" not in [message.key for message in sent]
             assert "run `aegis cluster finalize`" in caplog.text
         async with running:
             await until(lambda: any(task.held for task in running._tasks.values()))
@@ -283,7 +283,7 @@ def test_nothing_is_held_until_the_cluster_is_finalized(place, tmp_path, monkeyp
                 await engine.publish(topic, value, key="a")
                 await asyncio.sleep(0.005)
             running.resume()
-            found = [one.payload for one in await read(engine, "out", 2)]
+            found = [message.payload for message in await read(engine, "out", 2)]
         assert found == [[1, "old"], [2, "new"]]
 
     place.run_with_engine(work)

@@ -215,8 +215,8 @@ def test_windows_can_use_processing_time() -> None:
     source.window(second(10)).aggregate(list).sink("out")
     driver = TopologyTestDriver(app)
     # The time of the clock, and the time in the record.
-    for time, told in ((1, 500), (9, -3), (11, 2)):
-        driver.pipe("in", told, key="k", timestamp=time)
+    for time, reported in ((1, 500), (9, -3), (11, 2)):
+        driver.pipe("in", reported, key="k", timestamp=time)
     assert [message.payload for message in driver.read("out")] == [[500, -3]]
 
 
@@ -243,9 +243,9 @@ def test_open_windows_can_be_queried(kind: Any, aggregate: Any) -> None:
 
 def test_state_of_another_topology_is_refused() -> None:
     def app(size: int) -> StreamProcessor:
-        made = StreamProcessor(None, "app")
-        made.source("in").window(second(size)).aggregate(Count()).sink("out")
-        return made
+        processor = StreamProcessor(None, "app")
+        processor.source("in").window(second(size)).aggregate(Count()).sink("out")
+        return processor
 
     store = MemoryStore()
     Task(app(10).topology, "in", 0, store).save()
@@ -275,9 +275,9 @@ def test_repartitioned_state_of_another_topology_is_refused() -> None:
 
 def test_a_removed_source_does_not_hold_event_time_back() -> None:
     def app(*topics: str) -> Topology:
-        made = StreamProcessor(None, "app")
-        made.source(topics).key_by("k").window(second(10)).aggregate(Count()).sink("out")
-        return made.topology
+        processor = StreamProcessor(None, "app")
+        processor.source(topics).key_by("k").window(second(10)).aggregate(Count()).sink("out")
+        return processor.topology
 
     store = MemoryStore()
     before, now = app("a", "b"), app("a")

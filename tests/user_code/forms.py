@@ -34,7 +34,9 @@ class Form:
         return name
 
     def messages(self, topic):
-        return sorted(self.call(self.engine.history, topic, 100), key=lambda it: it.offset)
+        return sorted(
+            self.call(self.engine.history, topic, 100), key=lambda message: message.offset
+        )
 
     def payloads(self, topic):
         return [message.payload for message in self.messages(topic)]

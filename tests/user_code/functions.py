@@ -309,7 +309,7 @@ def dismiss_where(form, shape):
     form.call(jobs.nack, form.poll(form.enter(jobs), 2), retry=False)
     while len(form.call(jobs.dead_letters)) < 2:
         pass
-    return form.call(jobs.dismiss_dead_letters, shape(lambda it: is_even(it.message.payload)))
+    return form.call(jobs.dismiss_dead_letters, shape(lambda entry: is_even(entry.message.payload)))
 
 
 @row("function", "PersistentSubscription.replay_dead_letters", awaits=None, result="condition")
@@ -318,7 +318,7 @@ def replay_where(form, shape):
     form.call(jobs.nack, form.poll(form.enter(jobs), 2), retry=False)
     while len(form.call(jobs.dead_letters)) < 2:
         pass
-    return form.call(jobs.replay_dead_letters, shape(lambda it: is_even(it.message.payload)))
+    return form.call(jobs.replay_dead_letters, shape(lambda entry: is_even(entry.message.payload)))
 
 
 def with_progress(calls, start, keyword="on_progress"):

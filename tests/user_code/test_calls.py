@@ -95,6 +95,9 @@ def test_calls_that_fix_their_arguments_are_still_async_functions(tmp_path):
             with pytest.raises(PartlyPublished) as raised:
                 await engine.publish_many("orders", orders, (str(it["id"]) for it in again))
             assert raised.value.details["failed"] == [1]
-            return {(it.key, it.payload["id"]) for it in await engine.history("orders", 9)}
+            return {
+                (message.key, message.payload["id"])
+                for message in await engine.history("orders", 9)
+            }
 
     assert asyncio.run(test()) == {(None, 1), (None, 3), ("4", 4), ("6", 6)}

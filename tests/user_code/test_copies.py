@@ -55,17 +55,17 @@ class Closing(Plain):
 
 Pair = namedtuple("Pair", "items other")
 HOLDERS = [
-    (lambda items: {"a": {"b": items}}, lambda it: it["a"]["b"]),
-    (lambda items: [[items]], lambda it: it[0][0]),
-    (lambda items: (1, items), lambda it: it[1]),
-    (lambda items: deque([items], 5), lambda it: it[0]),
-    (lambda items: defaultdict(list, a=items), lambda it: it["a"]),
-    (lambda items: OrderedDict(a=items), lambda it: it["a"]),
-    (lambda items: MappingProxyType({"a": items}), lambda it: it["a"]),
-    (lambda items: Plain(Plain(items)), lambda it: it.items.items),
-    (lambda items: SimpleNamespace(items=items), lambda it: it.items),
-    (lambda items: Pair(items, 1), lambda it: it.items),
-    *((kind, lambda it: it.items) for kind in (Frozen, Struct, Plain, Slotted)),
+    (lambda items: {"a": {"b": items}}, lambda container: container["a"]["b"]),
+    (lambda items: [[items]], lambda container: container[0][0]),
+    (lambda items: (1, items), lambda container: container[1]),
+    (lambda items: deque([items], 5), lambda container: container[0]),
+    (lambda items: defaultdict(list, a=items), lambda container: container["a"]),
+    (lambda items: OrderedDict(a=items), lambda container: container["a"]),
+    (lambda items: MappingProxyType({"a": items}), lambda container: container["a"]),
+    (lambda items: Plain(Plain(items)), lambda container: container.items.items),
+    (lambda items: SimpleNamespace(items=items), lambda container: container.items),
+    (lambda items: Pair(items, 1), lambda container: container.items),
+    *((kind, lambda container: container.items) for kind in (Frozen, Struct, Plain, Slotted)),
 ]
 
 

@@ -1,4 +1,4 @@
-"""What the tests of workers share."""
+"""Helpers that the tests of workers share."""
 
 from __future__ import annotations
 

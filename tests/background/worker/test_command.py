@@ -191,8 +191,8 @@ def test_a_queue_whose_process_keeps_crashing_has_failed(shop, cluster):
     with shop.worker("app:stubborn", jobs=["exit"]) as worker:
         worker.until_it_says("ended with code 3; another one starts")
         wait_until(has_failed, "for the report")
-    told = rf"Its process ended with code 3, while it ran {shop.topic}/\d+/0\."
-    assert re.fullmatch(told, errors[-1]["text"])
+    reported = rf"Its process ended with code 3, while it ran {shop.topic}/\d+/0\."
+    assert re.fullmatch(reported, errors[-1]["text"])
 
 
 @pytest.mark.sampled
@@ -224,7 +224,7 @@ def test_a_program_that_cannot_start_fails_the_command_once(shop, target, code, 
     assert "Traceback" not in worker.said
 
 
-def test_the_probe_has_the_reason_and_the_worker_outlasts_an_outage(shop, cluster):
+def test_the_probe_has_the_reason_and_the_worker_survives_an_outage(shop, cluster):
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]

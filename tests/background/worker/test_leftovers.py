@@ -161,7 +161,7 @@ def test_pythons_warning_still_names_the_line_of_the_call():
     assert caught[0].filename == __file__
 
 
-def test_an_async_handler_is_told_that_it_cannot_call_a_blocking_engine(tmp_path):
+def test_an_async_handler_learns_that_it_cannot_call_a_blocking_engine(tmp_path):
     async def handle(_):
         jobs.stop()
         engine.publish("jobs", 2)

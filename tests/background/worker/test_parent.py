@@ -202,7 +202,7 @@ def test_code_that_cannot_be_loaded_leaves_the_old_process_at_work(caplog):
     assert "process 0 goes on with the old code" in caplog.text
 
 
-def test_a_successor_is_told_how_many_jobs_its_predecessors_run():
+def test_a_successor_learns_how_many_jobs_its_predecessors_run():
     machine = Machine([(0, 1, None, [ENDLESS, ENDLESS._replace(partition=7)])], {20: sigterm})
     machine.events[5] = lambda: machine.started[0].kill()
     _, successor = machine.run()
@@ -223,14 +223,14 @@ def test_sighup_from_a_closed_terminal_stops(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("code", "told"),
+    ("code", "reported"),
     [(1, "A worker failed, and said why above"), (-9, "A worker was killed by signal 9"), (0, "")],
 )
-def test_processes_that_do_not_restart_run_until_one_fails(code, told):
+def test_processes_that_do_not_restart_run_until_one_fails(code, reported):
     machine = Machine([(0, 9, 0), (0, 3, code)], {}, count=2, restarts=False)
-    with pytest.raises(CommandFailed, match=told) if told else nullcontext():
+    with pytest.raises(CommandFailed, match=reported) if reported else nullcontext():
         machine.run()
-    assert [round(p.ends) for p in machine.started] == [5 if told else 9, 3]
+    assert [round(p.ends) for p in machine.started] == [5 if reported else 9, 3]
 
 
 @pytest.mark.parametrize("first", [(FOR_EVER, 1, 1), (0, 1, 1), (0, 1, 0)])

@@ -164,7 +164,7 @@ def test_a_snapshot_has_the_periods_and_what_deleted_queues_have_left():
     assert (copy.subscriptions[live].periods, copy.left) == (periods, {left.key: left})
 
 
-def test_the_error_outlasts_its_worker_and_all_nodes(world):
+def test_the_error_survives_its_worker_and_all_nodes(world):
     async def fail_and_die():
         async with StreamingEngine.connect(world.bootstrap) as engine:
             jobs = engine.persistent_subscription("jobs", "workers")

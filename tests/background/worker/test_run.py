@@ -62,7 +62,9 @@ def test_only_the_last_failure_is_logged_as_an_error(world, caplog, options, fat
 
     with_jobs(world, ["mail"], work, max_deliveries=2, **options)
     logged = [
-        (it.levelname, it.getMessage()) for it in caplog.records if "has failed" in it.message
+        (record.levelname, record.getMessage())
+        for record in caplog.records
+        if "has failed" in record.message
     ]
     assert [level for level, _ in logged] == ["WARNING", "ERROR"]
     assert logged[1][1].endswith(fate)
@@ -75,7 +77,7 @@ def test_a_last_try_without_a_result_is_logged_as_an_error(world, caplog, option
         assert await jobs.poll(timeout=40) == []
 
     with_jobs(world, ["mail"], work, max_deliveries=1, **options)
-    (error,) = [it.getMessage() for it in caplog.records if it.levelname == "ERROR"]
+    (error,) = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
     assert "ended without a result" in error
 
 

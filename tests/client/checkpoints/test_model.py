@@ -78,7 +78,7 @@ def test_a_check_without_times_or_without_chains_is_found(monkeypatch, name, res
         compare(clock_stands=name == "differ")
 
 
-def test_a_node_of_an_earlier_release_tells_what_offsets_can():
+def test_a_node_of_an_earlier_release_reports_what_offsets_can():
     log, seen = FoundHistory(0, 3, 9, 9), fingerprint.of_time(5)
     verdicts = [classify_point(Point(offset, seen), log)[0] for offset in (2, 3, 9, 10)]
     assert verdicts == ["hole", "continues", "continues", "diverged"]

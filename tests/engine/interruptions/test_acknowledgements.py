@@ -297,4 +297,6 @@ def test_an_interrupted_event_comes_again_without_the_programs_changes(engine):
             again = [next(events) for _ in range(3)]
     finally:
         signal.signal(signal.SIGINT, before)
-    assert [(it.aggregate_id, it.data) for it in again] == [(s, {"items": ["tea"]}) for s in "aba"]
+    assert [(event.aggregate_id, event.data) for event in again] == [
+        (s, {"items": ["tea"]}) for s in "aba"
+    ]

@@ -15,8 +15,8 @@ app.conf.worker_lost_wait = 0.1
 
 
 @app.task
-def add(one, other):
-    return one + other
+def add(first, other):
+    return first + other
 
 
 @app.task

@@ -17,7 +17,7 @@ from aegis_cluster.integrations.celery.envelope import Envelope
 from aegis_cluster.integrations.celery.large_values import LargeValues
 from aegis_cluster.integrations.celery.ranking import ConsumedQueue, choose
 from aegis_cluster.testing.simulator.scheduler import SECOND
-from tests.engine.shipments import hold_shipments
+from tests.engine.outbox_batches import hold_outbox_batches
 
 pytestmark = pytest.mark.slow
 
@@ -334,7 +334,7 @@ def test_a_purge_takes_delayed_tasks_and_spares_running_ones(run):
 def test_a_purge_takes_a_delayed_task_that_was_just_acknowledged(run, monkeypatch):
     async def work(broker):
         await broker.declare("q", {"x-max-priority": 9}, exclusive=False, auto_delete=False)
-        hold_shipments(monkeypatch, 5)
+        hold_outbox_batches(monkeypatch, 5)
         await broker.publish("", "q", task("a", 9, eta="2999-01-01T00:00:00+00:00"))
         assert await broker.purge("q") == 1
 

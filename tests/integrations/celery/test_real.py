@@ -142,7 +142,9 @@ def test_kombu_alone(shop):
         second.ack()
     with Connection("aegis://") as connection, connection.SimpleQueue("plain") as queue:
         left = [queue.get(timeout=WAIT_MAX_S) for _ in range(2)]
-        again = {one.payload["number"]: one.delivery_info["redelivered"] for one in left}
+        again = {
+            message.payload["number"]: message.delivery_info["redelivered"] for message in left
+        }
         assert (sorted(again), again[0]) == ([0, 2], True)
 
 

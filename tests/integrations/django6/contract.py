@@ -155,7 +155,9 @@ class Contract(SimpleTestCase):
         SIGNALS.remove(result.id)
         queue = task_backends["default"].engine.persistent_subscription("tasks.default", "django")
         wait_until(
-            lambda: queue.replay_dead_letters(lambda it: it.message.headers.get(TASK) == result.id),
+            lambda: queue.replay_dead_letters(
+                lambda entry: entry.message.headers.get(TASK) == result.id
+            ),
             "the letter is replayed",
         )
         assert (finished(result).return_value, result.attempts) == (result.id, 3)

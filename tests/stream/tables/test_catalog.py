@@ -89,13 +89,13 @@ def follow_a_family(seed):
         if len(rows[part]) < 2 + rng.randrange(5):
             rows[part].append({"id": free("id"), "number": free("number")})
             return [change(part, by[part], rows[part][-1], "insert")]
-        one, other = rng.sample(rows[part], 2)
+        first, other = rng.sample(rows[part], 2)
         column = "id" if by[part] == "number" else "number"
         if rng.random() < 0.4:  # both have the same value in between
-            one[column], other[column] = other[column], one[column]
-            return [change(part, by[part], one), change(part, by[part], other)]
-        rows[part].remove(one)
-        return [change(part, by[part], one, "delete")]
+            first[column], other[column] = other[column], first[column]
+            return [change(part, by[part], first), change(part, by[part], other)]
+        rows[part].remove(first)
+        return [change(part, by[part], first, "delete")]
 
     migrate()
     for _ in range(30):
@@ -252,7 +252,7 @@ def test_only_some_aggregates_need_the_types_of_texts(aggregate, is_needed, part
     assert steps_with_types(topology, readings) == ["of-t"] * is_needed
 
 
-def test_the_writer_of_a_feed_tells_which_tables_need_the_catalog():
+def test_the_writer_of_a_feed_reports_which_tables_need_the_catalog():
     note = CatalogNote(SHOP.digest, 7, SHOP.indirect)
     assert catalog_note(f"name=3{note}~1.2@3.4.5") == note
     for needs_key, names in [(True, {"payments", "indexed"}), (False, {"payments"})]:

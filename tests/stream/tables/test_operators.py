@@ -173,7 +173,7 @@ def test_a_failure_counts_only_if_it_lasts_to_the_end_of_its_transaction():
         ([change("a.t", 1, n=1), change("b.t", 1, n=1)], "Name it with its schema"),
     ],
 )
-def test_a_table_whose_rows_cannot_be_told_apart_stops_the_processor(batch, words):
+def test_a_table_whose_rows_cannot_be_distinguished_stops_the_processor(batch, words):
     app = StreamProcessor(None, "app", on_error="skip").table(changes("shop", "t")).sink("out")
     with pytest.raises(ProcessingFailed, match=words):
         TopologyTestDriver(app).pipe_many("shop", batch)

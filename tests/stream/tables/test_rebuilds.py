@@ -214,9 +214,9 @@ def test_a_gap_waits_for_a_snapshot(shop, command, partitions, caplog):
 @pytest.mark.release
 def test_a_snapshot_in_the_feed_serves_until_its_beginning_expires(shop):
     def app(name):
-        made = shop.app(name)
-        made.table(changes("shop", "wishes")).sink("more")
-        return made.table(changes("shop", "users")).map(lambda row: row["country"]).sink("out")
+        processor = shop.app(name)
+        processor.table(changes("shop", "wishes")).sink("more")
+        return processor.table(changes("shop", "users")).map(lambda row: row["country"]).sink("out")
 
     capture(shop)
     shop.expire("shop")
@@ -270,7 +270,7 @@ def test_a_table_without_snapshots_stops_the_processor(shop):
 
 
 @pytest.mark.release
-def test_a_processor_is_told_which_acl_lets_it_ask(shop):
+def test_a_processor_learns_which_acl_lets_it_ask(shop):
     async def process(engine):
         await (await report(shop).start(engine)).finish()
 
@@ -338,10 +338,10 @@ def test_a_stream_of_the_same_feed_decides_on_its_own_gap(shop):
 @pytest.mark.parametrize("is_joined", [False, True])
 def test_tables_of_topics_are_rebuilt_from_their_rows(shop, is_joined):
     def app(least, **settings):
-        made = shop.app(**settings)
-        rows = made.source("orders").key_by("id").to_table(name="rows")
+        processor = shop.app(**settings)
+        rows = processor.source("orders").key_by("id").to_table(name="rows")
         if is_joined:
-            rows = rows.join(made.table("customers", name="c"), lambda a, _: a, how="left")
+            rows = rows.join(processor.table("customers", name="c"), lambda a, _: a, how="left")
         rows = rows.filter(lambda row: row["total"] >= least)
         return rows.group_by(lambda row: str(row["id"] % 2)).aggregate(Sum("total")).sink("out")
 
@@ -354,9 +354,9 @@ def test_tables_of_topics_are_rebuilt_from_their_rows(shop, is_joined):
 
 def test_a_stream_joins_the_rows_of_the_new_revision(shop):
     def app(convert, **settings):
-        made = shop.app(**settings)
-        users = made.table(changes("shop", "users")).map(lambda row: convert(row["country"]))
-        orders = made.source("orders").key_by("customer")
+        processor = shop.app(**settings)
+        users = processor.table(changes("shop", "users")).map(lambda row: convert(row["country"]))
+        orders = processor.source("orders").key_by("customer")
         return orders.join(users, lambda _, country: country, name="lookup").sink("out")
 
     capture(shop)

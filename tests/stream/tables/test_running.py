@@ -208,8 +208,10 @@ def test_one_row_changes_many_results_in_one_commit_and_few_are_in_memory(shop, 
 
 def test_two_workers_share_the_tables_of_topics(shop):
     def app():
-        made = shop.app()
-        rows = made.table("orders").join(made.table("customers"), lambda a, b: a | b, on="user")
+        processor = shop.app()
+        rows = processor.table("orders").join(
+            processor.table("customers"), lambda a, b: a | b, on="user"
+        )
         return revenue(rows).sink("kept")
 
     shop.aegis("topic alter orders --partitions 2")

@@ -36,7 +36,7 @@ class Messages:
     async def add(self, number):
         await self.engine.publish("large", VALUE, key=str(number), timeout=1)
 
-    async def make_room(self):
+    async def free_space(self):
         await self.engine.alter_topic("large", retention="1s")
 
     async def check(self):
@@ -49,7 +49,7 @@ class Compacted(Messages):
     async def prepare(self):
         await self.engine.create_topic("large", cleanup="compact")
 
-    async def make_room(self):
+    async def free_space(self):
         await self.engine.delete_topic("large")
 
 
@@ -83,7 +83,7 @@ class SmallDelayed(Delayed):
 class Cancelled(Delayed):
     advice = "`aegis later cancel ID`"
 
-    async def make_room(self):
+    async def free_space(self):
         assert all(await asyncio.gather(*map(self.engine.cancel, self.ids)))
 
 
@@ -99,7 +99,7 @@ class Events(Compacted):
 
 
 class Streams(Events):
-    async def make_room(self):
+    async def free_space(self):
         await EventStore(self.engine, "large", partitions=1).delete("stream")
 
 
@@ -134,8 +134,8 @@ def test_the_advice_brings_writes_back(kind, last_byte, tmp_path, caplog):
                 await state.add(number)
         assert state.advice in caplog.text
 
-    async def make_room():
-        await state.make_room()
+    async def free_space():
+        await state.free_space()
         await state.engine.publish("small", 1)
         await state.check()
         async with asyncio.timeout(WAIT_MAX_S):
@@ -152,4 +152,4 @@ def test_the_advice_brings_writes_back(kind, last_byte, tmp_path, caplog):
         if last_byte:
             asyncio.run(use(fill))
             (disk / "other").write_bytes(bytes(shutil.disk_usage(disk).free))
-        asyncio.run(use(make_room) if last_byte else use(fill, make_room))
+        asyncio.run(use(free_space) if last_byte else use(fill, free_space))
