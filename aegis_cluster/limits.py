@@ -482,7 +482,7 @@ invariant(KAFKA_REQUEST_BYTES_MAX < REQUEST_BYTES_MAX, "a gateway can forward an
 invariant(KAFKA_GROUP_PACKED_BYTES_MAX < BATCH_BYTES_MAX, "a group's members fit a frame")
 invariant(KAFKA_GROUP_BYTES_MAX < REPLY_FIELDS_BYTES_MAX < REQUEST_BYTES_MAX, "and a reply")
 invariant(REQUEST_BYTES_MAX < READ_AHEAD_BYTES_MAX, "the largest request is never cut")
-invariant(REQUEST_BYTES_MAX <= SHARD_IN_FLIGHT_BYTES_OWN, "the largest request finds room")
+invariant(REQUEST_BYTES_MAX <= SHARD_IN_FLIGHT_BYTES_OWN, "the largest request fits")
 invariant(
     TOPIC_PARTITIONS_MAX <= FETCH_ITEMS_WAITING_PER_CLIENT_MAX,
     "a client may wait for a whole topic",
@@ -517,7 +517,7 @@ for _client, _all, _own, _all_own in (
         SHARD_WAITING_BYTES_OWN,
     ),
 ):
-    invariant(2 * _client <= _all, "one client leaves room for others")
+    invariant(2 * _client <= _all, "one client leaves capacity for others")
     invariant(_own <= _client, "a client's own share is a part of what it may have")
     invariant(50 * _own <= _all_own, "many clients find their own share")
 invariant(UNMARKED_BYTES_MAX * CONNECTIONS_MAX <= 512 * MIB, "what is not counted is small")

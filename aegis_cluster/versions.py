@@ -59,6 +59,7 @@ class Format(NamedTuple):
 class Addition(NamedTuple):
     """An addition to a format that keeps its version.
 
+    where, what: clients name an addition by these texts (`needed_for`), so they never change.
     is_passed_over: older releases ignore it, so it may be written before the cluster is finalized.
     """
 
@@ -210,7 +211,7 @@ LARGE_BATCHES: Final = Addition(
 )
 LONG_CONFIGS: Final = Addition(
     "topics in `__cluster` and its snapshots",
-    "a config of Kafka with more than 100 characters, in chunks",
+    "a config of Kafka with more than 100 characters, in pieces",
     3,
     True,
 )
@@ -283,7 +284,7 @@ UNUSED_GROUPS: Final = Addition(
     "commands in `__groups`, and its snapshots", "since when a group is unused", 3
 )
 MACHINE_INFO: Final = Addition(
-    "the status of a shard", "details of its machine; why replicas lag", 3, True
+    "the status of a shard", "facts about its machine; why replicas lag", 3, True
 )
 SORTED_BODIES: Final = Addition(
     "the ids of HTTP writes to new topics", "made from the body with sorted fields", 4
@@ -392,7 +393,7 @@ DELAY_NOTICES: Final = Addition("replies", "notices that a quota delays an answe
 AUDIT: Final = Addition("the topic `__audit`, requests", "refusals and administrative acts", 3)
 LATER: Final = Addition(
     "the topic `__later+`; annotations and snapshots of the logs that it delivers to; requests",
-    "messages for a later time; in `__subscriptions`, messages that are spilled",
+    "messages for a later time; in `__subscriptions`, messages that are shelved",
     3,
 )
 SHARE_GROUPS: Final = Addition(
@@ -456,7 +457,7 @@ WRITE_LINES: Final = Addition(
 )
 BOOTSTRAP: Final = Addition(
     "a node's directory, and requests",
-    "the file `candidate`; the first nodes' names in `identity`; whether a node has a cluster",
+    "the file `candidate`; the founders' names in `identity`; whether a node has a cluster",
     5,
     True,
 )
@@ -473,14 +474,14 @@ POLL_WAITS: Final = Addition(
 )
 QUEUE_CONTROLS: Final = Addition(
     "commands in `__subscriptions`, its snapshots and requests",
-    "paused queues; `keep_unfinished`; the offsets of spilled tasks; keys that are learned late",
+    "paused queues; `keep_unfinished`; the offsets of shelved tasks; keys that are learned late",
     6,
 )
 ISSUED_KEYS: Final = Addition(
     "`__cluster` and its snapshots, requests", "the public keys of credentials", 5
 )
 DISK_MARKS: Final = Addition(
-    "a node's directory; greetings and requests between nodes; inventories",
+    "a node's directory; greetings and requests between nodes; surveys",
     "the files `marks-N`, by which an old copy is recognised; `has_gone_back` in `identity`",
     5,
     True,
@@ -570,7 +571,7 @@ WAITING_LOOKUPS: Final = Addition(
 )
 PURGES: Final = Addition(
     "commands in `__subscriptions`, and its snapshots",
-    "the tasks and spilled messages that a purge has dropped",
+    "the tasks and shelved messages that a purge has dropped",
     6,
 )
 KEY_IDS: Final = Addition(

@@ -29,7 +29,8 @@ PACKAGE = ROOT / "aegis_cluster"
 # layers and of its own. It belongs to the longest name here that begins its own name.
 BOTH_SIDES = (
     "errors", "limits", "basics.topic_roles", "ids", "basics", "host", "versions", "config",
-    "node_options", "node_config", "security.acl", "security", "network.pacing", "wire", "logins", "network",
+    "node_options", "node_config", "security.acl", "security", "network.pacing", "wire",
+    "logins", "network",
 )  # fmt: skip
 NODES = (
     "raft", "cluster",

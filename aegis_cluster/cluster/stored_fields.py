@@ -103,4 +103,4 @@ def read_slice(table: Any, kind: str, values: list[Any]) -> None:
             else:
                 setattr(table, name, values[place])
     except LookupError:
-        raise ValueError(f"unknown piece of a metadata table: {kind!r}") from None
+        raise ValueError(f"unknown chunk of a metadata table: {kind!r}") from None

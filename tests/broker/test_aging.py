@@ -74,7 +74,9 @@ def test_a_short_log_of_commands_is_cut_once_and_then_left_alone():
         assert partition.log.begin.offset == partition.high_watermark > 0
     written = [(partition.log.last_index, partition.snapshot.index) for partition in partitions]
     cluster.tick(2 * DAY_TICKS)
-    assert [(it.log.last_index, it.snapshot.index) for it in partitions] == written
+    assert [
+        (partition.log.last_index, partition.snapshot.index) for partition in partitions
+    ] == written
 
 
 def test_streams_leave_memory_and_keep_their_versions():

@@ -35,11 +35,11 @@ def replicas(count: int) -> list[Partition]:
 
 
 def log_ids(partitions: Iterable[Partition]) -> list[int]:
-    return sorted(one.log_id for one in partitions)
+    return sorted(campaigner.log_id for campaigner in partitions)
 
 
 def begun(partitions: Sequence[Partition]) -> int:
-    return sum(cast("FakeReplica", one.replica).campaigns for one in partitions)
+    return sum(cast("FakeReplica", campaigner.replica).campaigns for campaigner in partitions)
 
 
 def test_with_few_leaderless_replicas_all_of_them_tick() -> None:
@@ -52,7 +52,7 @@ def test_with_many_leaderless_replicas_each_gets_its_turn() -> None:
     campaigns, waiting = Campaigns(NodeId(1)), replicas(5 * CAMPAIGNS_PER_TICK)
     ticks = [list(campaigns.those_to_tick(waiting)) for _ in range(5)]
     assert {len(tick) for tick in ticks} == {CAMPAIGNS_PER_TICK}
-    assert log_ids(one for tick in ticks for one in tick) == log_ids(waiting)
+    assert log_ids(campaigner for tick in ticks for campaigner in tick) == log_ids(waiting)
 
 
 def test_the_clusters_own_logs_get_every_tick_among_thousands() -> None:
@@ -72,8 +72,8 @@ def test_each_node_begins_with_different_replicas() -> None:
 
 def test_wanted_campaigns_begin_at_once_up_to_the_limit_of_each_tick() -> None:
     campaigns, waiting = Campaigns(NodeId(1)), replicas(3 * CAMPAIGNS_PER_TICK)
-    for one in waiting:
-        campaigns.want(one)
+    for campaigner in waiting:
+        campaigns.want(campaigner)
     assert begun(waiting) == CAMPAIGNS_PER_TICK
     for tick in (2, 3):
         ticked = list(campaigns.those_to_tick(waiting))
@@ -85,7 +85,7 @@ def test_wanted_campaigns_begin_at_once_up_to_the_limit_of_each_tick() -> None:
 
 def test_a_replica_that_has_found_a_leader_does_not_campaign() -> None:
     campaigns, waiting = Campaigns(NodeId(1)), replicas(CAMPAIGNS_PER_TICK + 2)
-    for one in waiting:
-        campaigns.want(one)
+    for campaigner in waiting:
+        campaigns.want(campaigner)
     list(campaigns.those_to_tick(waiting[:-1]))
     assert [begun([one]) for one in waiting[-2:]] == [1, 0]

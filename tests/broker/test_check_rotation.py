@@ -16,7 +16,7 @@ def rotation_of(count):
 
 
 def due(patrol, **options):
-    return [one.log_id for one in patrol.due(**options)]
+    return [partition.log_id for partition in patrol.due(**options)]
 
 
 def test_a_check_sees_all_of_a_few_replicas():

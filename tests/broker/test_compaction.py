@@ -322,7 +322,7 @@ def test_compaction_loses_nothing_and_restores_nothing_during_faults(
         assert values(host, log_id) == feed.wanted
 
 
-def test_a_table_is_compacted_with_less_room_than_a_copy_of_it_takes(monkeypatch) -> None:
+def test_a_table_is_compacted_with_less_space_than_a_copy_of_it_takes(monkeypatch) -> None:
     cluster = Cluster(nodes=1)
     log_id = cluster.topic(settings=COMPACTED, replicas=1).partitions[0].log_id
     feed, (host,) = Feed(cluster, log_id), cluster.alive

@@ -32,11 +32,11 @@ class Listener:
         self.gone: list[bytes] = []
 
     def client(self, linger_ms: int = 0) -> zmq.Socket[bytes]:
-        made = self._context.socket(zmq.DEALER)
-        made.set(zmq.LINGER, linger_ms)
-        made.connect(f"tcp://127.0.0.1:{self._port}")
-        made.send(b"hello")
-        return made
+        dealer = self._context.socket(zmq.DEALER)
+        dealer.set(zmq.LINGER, linger_ms)
+        dealer.connect(f"tcp://127.0.0.1:{self._port}")
+        dealer.send(b"hello")
+        return dealer
 
     def hear(self) -> None:
         while self._router.poll(0):

@@ -176,7 +176,7 @@ def test_a_new_client_finds_its_share_however_many_others_use_up_theirs(count: i
     clients.check_capacity(honest)
 
 
-def test_waiting_fetches_leave_room_for_the_next_client() -> None:
+def test_waiting_fetches_leave_space_for_the_next_client() -> None:
     clients = Clients(Waiting())  # type: ignore[arg-type]
     for number in range(500):
         client = Standing(Listener.DATA, b"%d" % number)
@@ -192,7 +192,7 @@ def test_waiting_fetches_leave_room_for_the_next_client() -> None:
         clients.take_fetch(Standing(Listener.DATA, b"greedy"), 1_024)
 
 
-def test_bytes_in_flight_leave_room_for_the_next_client() -> None:
+def test_bytes_in_flight_leave_space_for_the_next_client() -> None:
     clients = Clients(Waiting())  # type: ignore[arg-type]
     for number in range(20):
         client = Standing(Listener.DATA, b"%d" % number)

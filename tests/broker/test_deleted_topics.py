@@ -24,11 +24,11 @@ def test_a_queued_snapshot_of_a_deleted_topic_does_not_stop_the_shard() -> None:
     topic = cluster.topic(partitions=2, replicas=1)
     host = cluster.host(1)
     client = Client(cluster, host)
-    for one in topic.partitions:
-        client.stored(one.log_id, batch(b"x"))
+    for partition in topic.partitions:
+        client.stored(partition.log_id, batch(b"x"))
     cluster.tick()
-    for one in topic.partitions:
-        host.alive.manager.want_snapshot(host.partition(one.log_id))
+    for partition in topic.partitions:
+        host.alive.manager.want_snapshot(host.partition(partition.log_id))
     assert client.ask(Api.DELETE_TOPIC, ["t"]).code == 0
     cluster.tick(20)
     assert (

@@ -90,7 +90,7 @@ def test_a_leader_sends_nothing_to_a_full_follower() -> None:
         client.stored(log_id, batch(bytes(1_000)))
     cluster.tick(100)
     assert sent == [], "the full follower would refuse every entry"
-    words = [one["why"] for one in leader.alive.damaged]
+    words = [problem["why"] for problem in leader.alive.damaged]
     name = full.alive.context.name
     assert any(why.startswith(f"{name} takes no messages") and "t/0" in why for why in words)
     assert full.alive.damaged[0]["why"].startswith(f"The disk of {name} is full")
@@ -197,7 +197,9 @@ def test_a_snapshot_is_fetched_only_once_there_is_space_for_it(
     cluster.until(lambda: bool(captures), "a snapshot is asked for")
     cluster.tick(400)
     assert captures == [log_id]
-    assert any("has no room for the state of __groups" in one["why"] for one in host.alive.damaged)
+    assert any(
+        "has no room for the state of __groups" in problem["why"] for problem in host.alive.damaged
+    )
     host.disk.capacity = None
     cluster.until(lambda: holds_all(host, cluster, log_id), "it is brought up", 2_000)
 

@@ -87,7 +87,7 @@ def test_partitions_beyond_the_limit_come_first_next_time(client, logs):
     assert session.ask({logs[1]: 0}, bytes_max=1) == (logs[2:], logs[1:2])
 
 
-def test_a_new_start_of_the_log_is_told(client, logs):
+def test_a_new_start_of_the_log_is_notified(client, logs):
     write(client, logs[0])
     session = Session(client)
     session.ask({logs[0]: 1})
@@ -107,7 +107,7 @@ def test_a_request_out_of_turn_changes_nothing(client, logs, epoch):
     assert session.ask() == (logs[:1], [])
 
 
-def test_the_oldest_sessions_make_room_and_idle_ones_end(cluster, client, logs, monkeypatch):
+def test_the_oldest_sessions_make_space_and_idle_ones_end(cluster, client, logs, monkeypatch):
     monkeypatch.setattr(limits, "FETCH_ITEMS_IDLE_MAX", 2 * (OWN_ITEMS + 1))
     sessions = [Session(client, number) for number in range(3)]
     for session in sessions:

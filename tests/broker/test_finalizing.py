@@ -108,7 +108,7 @@ def test_a_node_of_the_old_release_prevents_finalizing_and_is_refused_afterwards
     assert said in caplog.text
 
 
-def test_a_node_that_is_two_releases_behind_gets_no_link_and_is_told_both_ways(caplog) -> None:
+def test_a_node_that_is_two_releases_behind_gets_no_link_and_is_notified_both_ways(caplog) -> None:
     cluster = upgraded()
     old = next(host for host in cluster.alive if host is not cluster.elect())
     cluster.kill(old)

@@ -45,7 +45,7 @@ KINDS = {
 @pytest.mark.sampled
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_deleting_them_needs_no_room(nodes, kind, monkeypatch):
+def test_deleting_them_needs_no_space(nodes, kind, monkeypatch):
     monkeypatch.setattr(controller, "INTERNAL_PARTITIONS", 2)
     limits = replace(worlds.SMALL_STORE, reserve_bytes=8_192)
     monkeypatch.setattr(worlds, "SMALL_STORE", limits)

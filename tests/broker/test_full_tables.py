@@ -177,8 +177,8 @@ def snapshots_forget_the_order_of_ids(patch: pytest.MonkeyPatch) -> None:
 def snapshots_sort_consumers(patch: pytest.MonkeyPatch) -> None:
     right = subscription_table._to_fields
 
-    def to_fields(one: Any) -> list[Any]:
-        *rest, settled = right(one)
+    def to_fields(stored: Any) -> list[Any]:
+        *rest, settled = right(stored)
         return [*rest, sorted(settled)]
 
     patch.setattr(subscription_table, "_to_fields", to_fields)

@@ -6,7 +6,7 @@ from aegis_cluster.broker.index_file import IndexFile
 from aegis_cluster.limits import MIB
 
 
-def test_an_idle_file_is_shortened_on_a_disk_with_room(tmp_path):
+def test_an_idle_file_is_shortened_on_a_disk_with_space(tmp_path):
     path = tmp_path / "index.sqlite"
     with closing(IndexFile(str(path), pragmas="", tables="CREATE TABLE t (v);", version=1)) as file:
         with file.opened() as db:

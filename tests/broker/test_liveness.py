@@ -12,7 +12,7 @@ from aegis_cluster.testing import simulated
 from tests.broker.harness import Client, Cluster, batch
 
 
-def test_a_link_to_the_shard_itself_is_neither_told_nor_given_up(caplog):
+def test_a_link_to_the_shard_itself_is_neither_notified_nor_given_up(caplog):
     cluster = Cluster()
     shard = cluster.elect().alive
     shard.env.ensure_link(shard.env.here)

@@ -184,7 +184,7 @@ def test_two_wiped_nodes_of_three_are_reported_and_the_last_log_is_kept() -> Non
     assert all(log_id not in cluster.host(n).alive.manager.partitions for n in (2, 3))
 
 
-def test_replacing_a_member_keeps_the_founders_of_a_partition() -> None:
+def test_replacing_a_member_keeps_the_initial_members_of_a_partition() -> None:
     cluster = Cluster()
     cluster.topic()
     table = cluster.elect().alive.table.copy()
@@ -274,7 +274,7 @@ def test_a_partition_that_moves_to_a_dead_node_elects_a_leader_without_delay() -
     assert Client(cluster, cluster.elect(placed.log_id)).stored(placed.log_id, batch(b"a")) == 0
 
 
-def test_a_founder_starts_a_partition_that_has_been_placed_elsewhere(
+def test_an_initial_member_starts_a_partition_that_has_been_placed_elsewhere(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The initial member was down when the topic was created, and without it no majority can remove

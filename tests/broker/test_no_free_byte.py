@@ -76,7 +76,7 @@ WAYS = pytest.mark.parametrize("way", [delete_topic, shorten_time, shorten_size,
 
 @WAYS
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.simulation)])
-def test_room_is_made_after_a_start_on_full_disks(way, nodes):
+def test_space_is_freed_after_a_start_on_full_disks(way, nodes):
     cluster, log_id = filled(nodes)
     starve(cluster, cluster.alive)
     for host in cluster.alive:
@@ -89,7 +89,7 @@ def test_room_is_made_after_a_start_on_full_disks(way, nodes):
 
 @WAYS
 @pytest.mark.simulation
-def test_room_is_made_on_a_full_follower_that_lags(way):
+def test_space_is_freed_on_a_full_follower_that_lags(way):
     cluster, log_id = filled(3)
     full = cluster.followers(log_id)[0]
     starve(cluster, [full])
@@ -100,7 +100,7 @@ def test_room_is_made_on_a_full_follower_that_lags(way):
 
 @pytest.mark.simulation
 @pytest.mark.parametrize("lags", [False, True])
-def test_room_is_made_on_a_full_follower_whose_only_segment_expires(lags):
+def test_space_is_freed_on_a_full_follower_whose_only_segment_expires(lags):
     cluster, log_id = filled(3, replace(LIMITS, segment_bytes=128 * KIB))
     full = cluster.followers(log_id)[0]
     starve(cluster, [full])
@@ -111,7 +111,7 @@ def test_room_is_made_on_a_full_follower_whose_only_segment_expires(lags):
 
 
 @pytest.mark.simulation
-def test_room_is_made_behind_messages_that_full_followers_have_not_taken():
+def test_space_is_freed_behind_messages_that_full_followers_have_not_taken():
     cluster, log_id = filled(3)
     leader, followers = cluster.elect(log_id), cluster.followers(log_id)
     cluster.isolate(leader.key.node)
@@ -132,7 +132,7 @@ def test_room_is_made_behind_messages_that_full_followers_have_not_taken():
 
 
 @WAYS
-def test_a_node_starts_and_makes_room_without_a_reserve(way):
+def test_a_node_starts_and_makes_space_without_a_reserve(way):
     """Releases up to 0.2 leave a full disk like this."""
     cluster, log_id = filled(1)
     (host,) = cluster.alive
@@ -150,7 +150,7 @@ def test_a_node_starts_and_makes_room_without_a_reserve(way):
 
 
 @pytest.mark.simulation
-def test_more_logs_make_room_than_the_reserve_could_serve_at_once(monkeypatch):
+def test_more_logs_make_space_than_the_reserve_could_serve_at_once(monkeypatch):
     monkeypatch.setattr(retention, "STARTS_ON_FULL_DISK", 2)
     cluster = Cluster(1, limits=replace(LIMITS, reserve_bytes=8 * KIB))
     (host,) = cluster.alive

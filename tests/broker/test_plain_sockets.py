@@ -67,28 +67,28 @@ class Shard:
 
     def client(self, name: bytes = b"", listener: Listener = Listener.CONTROL) -> zmq.Socket:
         """A client of libzmq that has said its name."""
-        made = self._context.socket(zmq.DEALER)
-        self._clients.append(made)
-        made.set(zmq.LINGER, 0)
+        created = self._context.socket(zmq.DEALER)
+        self._clients.append(created)
+        created.set(zmq.LINGER, 0)
         if name:
-            made.set(zmq.ROUTING_ID, name)
-            made.set(zmq.RECONNECT_IVL, -1)  # it would take its name back
-        made.connect(self.sockets.address(listener))
-        made.send(b"hello")
+            created.set(zmq.ROUTING_ID, name)
+            created.set(zmq.RECONNECT_IVL, -1)  # it would take its name back
+        created.connect(self.sockets.address(listener))
+        created.send(b"hello")
         before = len(self.heard)
         self.until("the client", lambda: len(self.heard) > before)
-        return made
+        return created
 
     def raw(self, *, is_greeted: bool = True) -> socket.socket:
         """A bare connection to the control listener."""
         host, port = self.sockets.address(Listener.CONTROL).removeprefix("tcp://").split(":")
-        made = socket.create_connection((host, int(port)), 20)
-        self._raw.append(made)
-        greeting = threading.Thread(target=greet, args=(made,))
+        created = socket.create_connection((host, int(port)), 20)
+        self._raw.append(created)
+        greeting = threading.Thread(target=greet, args=(created,))
         if is_greeted:
             greeting.start()
             self.until("the greeting", lambda: not greeting.is_alive())
-        return made
+        return created
 
     def close(self) -> None:
         for raw in self._raw:
@@ -99,9 +99,9 @@ class Shard:
 
 @pytest.fixture
 def shard() -> Iterator[Shard]:
-    made = Shard()
-    yield made
-    made.close()
+    created = Shard()
+    yield created
+    created.close()
 
 
 def test_an_address_in_use_is_refused(shard: Shard) -> None:

@@ -28,10 +28,10 @@ def test_a_follower_applies_after_many_frames_or_the_next_heartbeat() -> None:
         sent = client.produce(log_id, batch(b"1"))
         cluster.settle()
         assert client.outcome(sent)[0] == number
-        lags |= {one.replica.commit_index - one.applied for one in followers}
+        lags |= {follower.replica.commit_index - follower.applied for follower in followers}
     assert max(lags) == FOLLOWER_APPLIES_FRAMES - 1
     cluster.tick(RAFT_HEARTBEAT_TICKS)
-    assert [one.high_watermark for one in followers] == [number + 1] * 2
+    assert [follower.high_watermark for follower in followers] == [number + 1] * 2
 
 
 def pause_ms(cluster: Cluster, host: Host) -> int:

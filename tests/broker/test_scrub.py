@@ -60,7 +60,7 @@ def test_damage_that_no_client_reads_is_found_and_repaired(role: str) -> None:
     assert Client(cluster, cluster.elect(log_id)).read(log_id) == values
 
 
-def test_scrubbing_reads_one_small_piece_at_a_time() -> None:
+def test_scrubbing_reads_one_small_chunk_at_a_time() -> None:
     cluster = Cluster(1)
     filled(cluster, replicas=1)
     (host,) = cluster.alive

@@ -283,7 +283,7 @@ def fill_producers(cluster: Cluster, log_id: int, count: int) -> None:
     cluster.tick(3)
 
 
-def test_a_sender_repeats_a_piece_and_refuses_to_skip_one() -> None:
+def test_a_sender_repeats_a_chunk_and_refuses_to_skip_one() -> None:
     cluster = Cluster(1)
     log_id = cluster.topic(replicas=1).partitions[0].log_id
     fill_producers(cluster, log_id, 2 * SLICE_PRODUCERS + 1)
@@ -299,7 +299,7 @@ def test_a_sender_repeats_a_piece_and_refuses_to_skip_one() -> None:
     server = host.alive.snapshot_server
     number = server._count
     for chunk_number in (0, 1, 2, 4, 99):
-        with pytest.raises(NotReady, match="Another piece"):
+        with pytest.raises(NotReady, match="Another chunk"):
             server.handle(Asked(), CopySnapshot(log_id, number, chunk_number, False))
     cluster.tick(250)
     with pytest.raises(NotReady, match="forgotten"):
@@ -398,7 +398,7 @@ def test_a_follower_behind_the_log_gets_a_snapshot_despite_faults(seed: int) -> 
     assert answer == 599, "it knows producers from the snapshot alone"
 
 
-def test_a_snapshot_piece_that_was_damaged_in_transit_is_refused(
+def test_a_snapshot_chunk_that_was_damaged_in_transit_is_refused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = Cluster(limits=replace(SMALL, segment_bytes=16 * KIB))

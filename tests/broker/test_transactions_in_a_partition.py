@@ -190,7 +190,7 @@ def test_many_aborted_ranges_are_returned_in_parts() -> None:
     while offset < log.end:
         ranges, known_to = log.table.aborted_from(offset, RecordOffset(log.end))
         assert known_to > offset
-        found |= {one for one in ranges if one.first < known_to}
+        found |= {aborted_range for aborted_range in ranges if aborted_range.first < known_to}
         offset = known_to
     assert len(found) == 2 * ABORTED_PER_FETCH_MAX + 10
 
@@ -206,7 +206,7 @@ def test_a_fetch_names_all_aborted_transactions_that_include_its_offset() -> Non
     for offset in producers[-3:]:
         ranges, known_to = log.table.aborted_from(RecordOffset(offset), RecordOffset(log.end))
         assert known_to > offset
-        assert {one.producer for one in ranges} >= set(producers[:known_to])
+        assert {aborted_range.producer for aborted_range in ranges} >= set(producers[:known_to])
 
 
 def test_any_history_agrees_with_a_slow_model_also_after_a_snapshot() -> None:
@@ -249,7 +249,8 @@ def test_any_history_agrees_with_a_slow_model_also_after_a_snapshot() -> None:
             hidden = {
                 offset
                 for offset, (producer, _) in enumerate(twin)
-                for one in ranges
-                if one.producer == producer and one.first <= offset <= one.last
+                for aborted_range in ranges
+                if aborted_range.producer == producer
+                and aborted_range.first <= offset <= aborted_range.last
             }
             assert hidden == {n for n, (_, state) in enumerate(twin) if state == "aborted"}, seed

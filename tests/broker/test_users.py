@@ -61,7 +61,7 @@ def test_a_full_table_takes_no_more_users_and_fits_into_a_snapshot():
     assert loader.table.users == table.users
 
 
-def test_expired_tokens_make_room_and_the_others_outlive_a_snapshot():
+def test_expired_tokens_make_space_and_the_others_outlive_a_snapshot():
     table = MetadataTable()
     table.apply(1, SetUser(ANN))
     with pytest.raises(UnsupportedVersion):

@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def workers() -> Iterator[Workers]:
-    made = Workers("read")
-    yield made
-    made.close()
+    pool = Workers("read")
+    yield pool
+    pool.close()
 
 
 def drain(workers: Workers) -> None:

@@ -102,9 +102,9 @@ def test_the_addresses_of_a_broker_are_stored_once_the_cluster_is_finalized() ->
 
 
 def test_defaults_are_one_partition_and_three_replicas() -> None:
-    made = create(table_of(5))
-    assert len(made.info.partitions) == 1
-    assert made.info.replication_factor == 3
+    command = create(table_of(5))
+    assert len(command.info.partitions) == 1
+    assert command.info.replication_factor == 3
 
 
 @pytest.mark.parametrize(("nodes", "factor"), [(1, 1), (2, 2), (3, 3), (4, 3)])
@@ -124,15 +124,15 @@ def test_nodes_that_are_still_starting_count_for_the_default_factor() -> None:
 
 
 def test_leaders_and_replicas_are_spread_evenly() -> None:
-    made = create(table_of(3), partitions=6, replicas=3)
-    leaders = Counter(placed.replicas[0].node for placed in made.info.partitions)
+    command = create(table_of(3), partitions=6, replicas=3)
+    leaders = Counter(placed.replicas[0].node for placed in command.info.partitions)
     assert leaders == {1: 2, 2: 2, 3: 2}
-    assert all(len(set(placed.replicas)) == 3 for placed in made.info.partitions)
+    assert all(len(set(placed.replicas)) == 3 for placed in command.info.partitions)
 
 
 def test_replicas_of_factor_two_are_spread_over_three_nodes() -> None:
-    made = create(table_of(3), partitions=9, replicas=2)
-    held = Counter(member.node for placed in made.info.partitions for member in placed.replicas)
+    command = create(table_of(3), partitions=9, replicas=2)
+    held = Counter(member.node for placed in command.info.partitions for member in placed.replicas)
     assert held == {1: 6, 2: 6, 3: 6}
 
 
@@ -141,10 +141,10 @@ def test_a_node_that_is_down_gets_replicas_only_if_there_are_too_few_others() ->
     table, down = table_of(3), {NodeId(2)}
 
     def nodes_of(placed: Iterable[PartitionInfo]) -> list[set[int]]:
-        return [{member.node for member in one.replicas} for one in placed]
+        return [{member.node for member in partition.replicas} for partition in placed]
 
-    made = create(table, partitions=4, replicas=2, down=down)
-    assert nodes_of(made.info.partitions) == [{1, 3}] * 4
+    command = create(table, partitions=4, replicas=2, down=down)
+    assert nodes_of(command.info.partitions) == [{1, 3}] * 4
     whole = create(table, "whole", partitions=4, replicas=3, down=down)
     assert all(placed.replicas[0].node != 2 for placed in whole.info.partitions)
     table.apply(LogIndex(10), whole)
@@ -394,11 +394,13 @@ def test_internal_topics_get_three_replicas_once_there_are_three_nodes() -> None
 
 
 @pytest.mark.parametrize("initial_size", [0, 1, 3])
-def test_internal_topics_get_three_replicas_for_any_number_of_founders(initial_size: int) -> None:
+def test_internal_topics_get_three_replicas_for_any_number_of_initial_members(
+    initial_size: int,
+) -> None:
     """A controller on a node that joined later does not know the number of initial members."""
-    made = controller.internal_topic(table_of(3), GROUPS_TOPIC, initial_size)
-    assert made is not None
-    assert {len(placed.replicas) for placed in made.info.partitions} == {3}
+    command = controller.internal_topic(table_of(3), GROUPS_TOPIC, initial_size)
+    assert command is not None
+    assert {len(placed.replicas) for placed in command.info.partitions} == {3}
 
 
 def test_registering_an_unchanged_node_again_needs_no_command() -> None:
@@ -467,9 +469,9 @@ def test_a_malformed_metadata_command_is_corrupt(value: bytes) -> None:
 
 def test_a_command_that_contradicts_the_table_is_a_broken_invariant() -> None:
     table = table_of(1)
-    made = create(table)
-    table.apply(LogIndex(10), made)
+    command = create(table)
+    table.apply(LogIndex(10), command)
     with pytest.raises(InvariantBroken):
-        table.apply(LogIndex(11), made)
+        table.apply(LogIndex(11), command)
     with pytest.raises(InvariantBroken):
         table.apply(LogIndex(10), DeleteTopic("orders"))

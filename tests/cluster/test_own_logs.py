@@ -65,7 +65,7 @@ def test_a_topic_with_seven_replicas_gives_the_own_logs_seven():
     assert len(members(table, 1)) == settled(table)[GROUPS_TOPIC] == 7
 
 
-def test_founders_keep_their_votes_until_they_have_registered():
+def test_initial_members_keep_their_votes_until_they_have_registered():
     assert members(finalized(1), 1, 2, 3) == [1, 2, 3]
 
 
@@ -106,7 +106,7 @@ def test_the_topics_of_processors_are_as_durable_as_the_most_durable_topic():
     assert settled(table) == {"app.changelog": 5, "game.progress": 3, "orders": 5}
 
 
-def test_an_own_topic_is_created_on_fewer_nodes_than_there_were_founders():
+def test_an_own_topic_is_created_on_fewer_nodes_than_there_were_initial_members():
     table = do(finalized(3), RemoveNode(1), RemoveNode(2))
     assert controller.internal_topic(table, GROUPS_TOPIC, 3).info.replication_factor == 1
 

@@ -166,7 +166,7 @@ def test_an_address_that_does_not_answer_is_unreachable_after_a_while() -> None:
         link.close()
 
 
-def test_a_node_that_needs_keys_is_told_from_one_that_ends() -> None:
+def test_a_node_that_needs_keys_is_distinguished_from_one_that_ends() -> None:
     context = zmq.Context()
     router = context.socket(zmq.ROUTER)
     router.set(zmq.CURVE_SERVER, 1)
@@ -360,7 +360,7 @@ def test_nothing_is_left_to_write_after_an_empty_part(pair: tuple[Owner, Owner])
     assert not one.link.wants_to_write
 
 
-def test_a_few_messages_with_many_parts_leave_room_for_others(pair: tuple[Owner, Owner]) -> None:
+def test_a_few_messages_with_many_parts_leave_space_for_others(pair: tuple[Owner, Owner]) -> None:
     """An answer has a part for each partition, and no answer may be dropped because of it."""
     one, two = pair
     sent = fill(one.link)

@@ -83,10 +83,10 @@ def test_requests_are_answered_with_an_error_while_the_view_has_no_process(tmp_p
 
 HALF_AN_ANSWER = """
 import os, socket, sys
-from aegis_cluster.network.packet_channel import PacketLine
+from aegis_cluster.network.packet_channel import PacketChannel
 
 handle = socket.socket(fileno=int(sys.argv[2]))
-line = PacketLine(handle)
+line = PacketChannel(handle)
 handle.setblocking(True)
 print("listens", flush=True)
 while packets := line.receive():

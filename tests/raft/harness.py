@@ -92,10 +92,10 @@ class Disk:
         self.base = base
 
     def copy(self) -> Disk:
-        made = Disk(self.base)
-        made.__dict__.update(self.__dict__)
-        made.entries = list(self.entries)
-        return made
+        duplicate = Disk(self.base)
+        duplicate.__dict__.update(self.__dict__)
+        duplicate.entries = list(self.entries)
+        return duplicate
 
 
 class Host:

@@ -135,11 +135,13 @@ class PowerCuts(Machine):
             for shard in range(self.shards):
                 found |= open_store(disk, shard, limits=self.limits)[1]
             assert found.keys() == self.logs.keys()
-            for log_id, one in found.items():
-                self.check_log(self.logs[log_id], one)
+            for log_id, recovered in found.items():
+                self.check_log(self.logs[log_id], recovered)
                 running = self.store_of(log_id).logs.get(log_id).log
-                assert one.log.last_index >= running.durable_index, "it shows more than is durable"
-                assert one.log.first_index <= running.first_index, "its first frames are lost"
+                assert recovered.log.last_index >= running.durable_index, (
+                    "it shows more than is durable"
+                )
+                assert recovered.log.first_index <= running.first_index, "its first frames are lost"
 
     def end(self, store, current):
         self.paths["synced by a later round"] += current.covers > 0

@@ -205,7 +205,7 @@ def job_of(
 
 def one_pass(store: ShardStore, job: CompactionJob) -> RecordOffset:
     """Compact as a shard does: write new files, then put them in place one by one."""
-    segments = {one.base_index: one for one in store.logs.get(LOG_ID).log.segments}
+    segments = {segment.base_index: segment for segment in store.logs.get(LOG_ID).log.segments}
     assert decode_job(encode(job)) == job
     result = store.compactions.run(job)
     assert decode_result(encode(result)) == result
@@ -269,7 +269,7 @@ def test_compaction_keeps_the_records_that_a_reader_needs_at_their_offsets(seed:
     disk, store, writer = written(seed)
     log = store.logs.get(LOG_ID).log
     before, old_markers, end = visible(log, writer.aborted), markers(log), log.end
-    old_bytes = sum(one.end for one in log.segments)
+    old_bytes = sum(segment.end for segment in log.segments)
     records_max = writer.rng.choice([5, 1_000])
     clean_to = RecordOffset(0)
     for _ in range(40):
@@ -287,7 +287,7 @@ def test_compaction_keeps_the_records_that_a_reader_needs_at_their_offsets(seed:
     )
     assert markers(log) == old_markers
     assert log.end == end
-    assert sum(one.end for one in log.segments) < old_bytes
+    assert sum(segment.end for segment in log.segments) < old_bytes
     # Expired tombstones are removed, and older values do not reappear.
     one_pass(store, job_of(log, tombstones_to=10_000))
     check_kept(before, visible(log, writer.aborted), all_tombstones=False)
@@ -375,7 +375,10 @@ def test_inspection_reports_describe_compacted_segments(tmp_path: Path) -> None:
         if segment.sealed:
             assert (report.index["state"], report.index["sealed"]) == ("ok", True)
         assert report.frame_list is not None
-        assert sum(one.get("rewritten", False) for one in report.frame_list) == report.rewritten
+        assert (
+            sum(segment.get("rewritten", False) for segment in report.frame_list)
+            == report.rewritten
+        )
         seen += report.records
     assert seen == len(visible(log, set())) + len(markers(log)) < log.end_offset
 
@@ -461,7 +464,7 @@ def test_a_dropped_or_already_replaced_segment_is_not_replaced() -> None:
     disk, store, _ = written(2)
     log = store.logs.get(LOG_ID).log
     job = job_of(log)
-    segments = {one.base_index: one for one in log.segments}
+    segments = {segment.base_index: segment for segment in log.segments}
     result = store.compactions.run(job)
     first, second = result.rewritten[:2]
     store.drop_before(LOG_ID, second.header.base_index)
@@ -555,7 +558,7 @@ def test_a_pass_looks_at_the_keys_of_each_batch_once(monkeypatch) -> None:
     assert sorted(visible(writer.log, set())) == list(range(1_000, 2_000))
 
 
-def test_a_large_table_is_compacted_on_a_disk_without_room_for_its_keys_or_a_copy() -> None:
+def test_a_large_table_is_compacted_on_a_disk_without_space_for_its_keys_or_a_copy() -> None:
     disk, store, writer = keyed(1_000, keys=1_000)
     clean_to = one_pass(store, job_of(writer.log))
     more_keyed(writer, range(0, 1_000, 20), keys=1_000)  # these change every old segment

@@ -70,8 +70,8 @@ def test_a_lost_layout_file_is_restored_from_the_shard_directories(how: str, now
     seen: dict[LogId, list[bytes]] = {}
     for shard in range(now):
         _, found = open_store(disk, shard)
-        assert all(one.hard_state == (7, VOTERS[0]) for one in found.values())
-        seen |= {log_id: read_all(one.log) for log_id, one in found.items()}
+        assert all(recovered.hard_state == (7, VOTERS[0]) for recovered in found.values())
+        seen |= {log_id: read_all(recovered.log) for log_id, recovered in found.items()}
     assert seen == frames
 
 

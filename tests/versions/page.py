@@ -24,16 +24,16 @@ def tables() -> str:
     """Return both tables. The additions come first, because they matter for an upgrade."""
     additions = [
         (
-            one.where,
-            one.what,
-            versions.name_of(one.since),
-            "at once: older releases ignore it" if one.is_passed_over else "after `finalize`",
+            entry.where,
+            entry.what,
+            versions.name_of(entry.since),
+            "at once: older releases ignore it" if entry.is_passed_over else "after `finalize`",
         )
-        for one in versions.ADDITIONS
+        for entry in versions.ADDITIONS
     ]
     formats = [
-        (one.name, _span(one.oldest, one.newest), str(one.newest), _since(one))
-        for one in versions.FORMATS
+        (entry.name, _span(entry.oldest, entry.newest), str(entry.newest), _since(entry))
+        for entry in versions.FORMATS
     ]
     return "\n".join(
         [
@@ -48,8 +48,8 @@ def _span(oldest: int, newest: int) -> str:
     return str(newest) if oldest == newest else f"{oldest} to {newest}"
 
 
-def _since(one: versions.Format) -> str:
-    return versions.name_of(one.since[one.newest])
+def _since(entry: versions.Format) -> str:
+    return versions.name_of(entry.since[entry.newest])
 
 
 def _table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:

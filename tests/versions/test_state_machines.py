@@ -50,9 +50,14 @@ def logs(old, tmp_path_factory):
     prepare_node_dir(RealDisk(), directory, 1)
     store = ShardStore(RealDisk(), directory, 0, clock_ms=lambda: 0)
     found = [
-        (one.entry.topic, one.log.read(one.log.first_index, one.log.last_index, READ_BYTES).data)
-        for one in store.recover()
-        if one.log.last_index
+        (
+            recovered.entry.topic,
+            recovered.log.read(
+                recovered.log.first_index, recovered.log.last_index, READ_BYTES
+            ).data,
+        )
+        for recovered in store.recover()
+        if recovered.log.last_index
     ]
     store.close()
     return found

@@ -82,8 +82,8 @@ SENT: list[tuple[Message, list[Any]]] = [
 
 def requests(kind: type = Request) -> list[type[Request[Any]]]:
     """Return all declared request classes."""
-    found = [one for below in kind.__subclasses__() for one in (below, *requests(below))]
-    return [one for one in found if hasattr(one, "api")]
+    found = [declared for below in kind.__subclasses__() for declared in (below, *requests(below))]
+    return [declared for declared in found if hasattr(declared, "api")]
 
 
 @pytest.mark.parametrize(("message", "fields"), SENT, ids=lambda one: type(one).__name__)
@@ -99,9 +99,9 @@ def test_an_append_of_release_0_3_lacks_only_the_last_fields() -> None:
 
 
 def test_every_request_has_its_own_api_and_a_reply_type() -> None:
-    apis = [one.api for one in requests()]
+    apis = [declared.api for declared in requests()]
     assert len(apis) == len(set(apis)) > 40
-    assert all(issubclass(one.reply(), Message) for one in requests())
+    assert all(issubclass(declared.reply(), Message) for declared in requests())
 
 
 def test_fields_that_a_newer_release_adds_are_ignored() -> None:

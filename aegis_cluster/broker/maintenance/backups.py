@@ -78,7 +78,7 @@ class _CapturedState:
             self.is_last = size < CHUNK_BYTES
             self.chunk = msgspec.msgpack.encode(parts)
         if number != self.number:
-            raise NotReady("Another piece of the state is due.", have=self.number, want=number)
+            raise NotReady("Another chunk of the state is due.", have=self.number, want=number)
 
 
 @dataclass(slots=True)

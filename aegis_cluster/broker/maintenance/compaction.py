@@ -42,7 +42,6 @@ from aegis_cluster.broker.maintenance.scavenging import (
 )
 from aegis_cluster.broker.replica.ages import age_from, age_of
 from aegis_cluster.broker.replica.check_rotation import CheckRotation
-from aegis_cluster.broker.replica.settled import Settled
 from aegis_cluster.errors import CorruptRecord, OffsetOutOfRange
 from aegis_cluster.ids import LogIndex, RecordOffset
 from aegis_cluster.limits import COMPACTION_MEMORY_BYTES, INDEX_INTERVAL_BYTES
@@ -59,6 +58,7 @@ from aegis_cluster.wire.kafka_configs import (
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.broker.replica.settled import Settled
     from aegis_cluster.ids import LogId
     from aegis_cluster.storage.compaction.job import Rewritten, SegmentSpec
     from aegis_cluster.storage.log.segment import Segment

@@ -100,7 +100,7 @@ class _Capture:
             self.following = next(self.chunks, None)
             self.number = number
         if number != self.number:
-            raise NotReady("Another piece of the snapshot is due.", have=self.number, want=number)
+            raise NotReady("Another chunk of the snapshot is due.", have=self.number, want=number)
         return self.chunk
 
 
@@ -236,12 +236,12 @@ class SnapshotCopy:
     def _take(self, reply: Reply) -> tuple[LogIndex, bool]:
         """Load the received chunk. Raises `Corruption`, `PeerViolation`."""
         answer = read(SnapshotChunk, reply.fields)
-        block = bytes(take_part(reply.parts, 0, "piece"))
+        block = bytes(take_part(reply.parts, 0, "chunk"))
         if self.package is None:
             self.package = decode_package(decode_slice(block, self.log_id, 0))
             self._capture = answer.capture
         elif answer.capture != self._capture:
-            raise PeerViolation("A piece of another snapshot came.", have=answer.capture)
+            raise PeerViolation("A chunk of another snapshot came.", have=answer.capture)
         else:
             data = decode_slice(block, self.log_id, self._slices)
             self._slices += 1

@@ -8,7 +8,7 @@ acknowledge them. The coordinator decides which consumer may handle which messag
   replica. `ranges`, `parking`: parts of that state.
 - `queues`: the order in which messages are delivered. `dispatcher`: the current locks and their
   deadlines, which each coordinator keeps in memory. `settling`: handles acknowledgements.
-- `task_dispatcher`, `turns`, `lines`, `allowance`: the same with priorities and limits.
+- `task_dispatcher`, `turns`, `packed_queue`, `allowance`: the same with priorities and limits.
   `key_ids`: keeps the limits of keys with the same hash apart.
 - `repairs`: replays, dismissals and purges, which `replaying` and `purging` decide.
 - `tasks`: the states and results of tasks.

@@ -40,7 +40,6 @@ from aegis_cluster.broker.subscriptions.consumers import Consumers, QueueConsume
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher, Lock
 from aegis_cluster.broker.subscriptions.readers import Batches, PartitionReaders, WaitingReport
 from aegis_cluster.broker.subscriptions.settling import add_runs, settle
-from aegis_cluster.broker.subscriptions.subscription import Subscription
 from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
 from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
 from aegis_cluster.broker.subscriptions.tasks import succession
@@ -63,6 +62,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.subscriptions.commands import Key, SubscriptionCommand
+    from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.broker.subscriptions.tasks.effects import Effects
     from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
 

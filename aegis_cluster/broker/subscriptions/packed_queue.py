@@ -1,4 +1,4 @@
-"""A line of waiting messages that takes about two bytes for each, and none for a run of them."""
+"""A queue of waiting messages that takes about two bytes for each, and none for a run of them."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ it, the open messages with their delivery counts, and the parked messages.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from heapq import nlargest
 from itertools import chain, islice
@@ -16,18 +16,15 @@ from aegis_cluster.broker.subscriptions.commands import (
     TRACKED,
     AttemptFailure,
     Handed,
-    Key,
     Return,
 )
 from aegis_cluster.broker.subscriptions.parking import Parking
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.errors import invariant
-from aegis_cluster.ids import LogId, ProducerId
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import SpilledMessage
-
-    TransactionEnded = Callable[[Key, ProducerId, int, bool], None]
+    from aegis_cluster.ids import LogId
 
 
 class Delivery(NamedTuple):
@@ -54,7 +51,7 @@ FIRST: Final = Delivery(1)
 
 
 class SpillSet(NamedTuple):
-    """The spilled messages of one log; see `spilling`.
+    """The *spill set*, which counts the spilled messages of one log; see `spilling`.
 
     name: the subscription's token when the first one was spilled.
     lowest: none has a lower offset.

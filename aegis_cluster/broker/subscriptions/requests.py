@@ -1,4 +1,4 @@
-"""Handles requests about persistent subscriptions, which `wire.messages.subscriptions` declares."""
+"""Handles requests about persistent subscriptions, from consumers and from operators."""
 
 from __future__ import annotations
 

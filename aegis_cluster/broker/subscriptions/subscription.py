@@ -7,7 +7,7 @@ marker is in the log of `__subscriptions`.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -41,14 +41,11 @@ from aegis_cluster.broker.subscriptions.key_ids import KeyIds
 from aegis_cluster.broker.subscriptions.parking import Parked
 from aegis_cluster.broker.subscriptions.progress import Delivery, LogProgress, Sent, SpillSet
 from aegis_cluster.broker.subscriptions.ranges import Ranges
-from aegis_cluster.ids import LogId, ProducerId
 from aegis_cluster.limits import SUBSCRIPTION_SESSIONS_KEPT
-from aegis_cluster.wire.messages.subscriptions import Period
 
 if TYPE_CHECKING:
-    from aegis_cluster.wire.messages.subscriptions import Letter
-
-    TransactionEnded = Callable[[Key, ProducerId, int, bool], None]
+    from aegis_cluster.ids import LogId, ProducerId
+    from aegis_cluster.wire.messages.subscriptions import Letter, Period
 
 
 class Settled(NamedTuple):

@@ -31,7 +31,7 @@ class Schedule(Command, frozen=True, tag="at"):
     message's topic. All records of a batch are for the same topic.
 
     log: the first log of that topic, as the client knows it; so that a node that does not know the
-        topic yet can tell.
+        topic yet can know.
     delay_ms: the least time that it waits.
     at_ms: the time of day that was asked for, from which the client has computed the delay.
     timestamp_ms: None: the time at which it arrives.

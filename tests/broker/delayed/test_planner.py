@@ -34,8 +34,8 @@ LIMITS = {
 
 @pytest.fixture
 def timetable():
-    with closing((made := Timetable(None)).file):
-        yield made
+    with closing((timetable := Timetable(None)).file):
+        yield timetable
 
 
 class Play:
@@ -240,7 +240,7 @@ def test_a_message_that_has_changed_in_the_file_is_not_sent(timetable, change):
         timetable.get(0)
 
 
-def test_a_piece_that_fails_leaves_nothing(timetable):
+def test_a_chunk_that_fails_leaves_nothing(timetable):
     log = log_of(1, 2)
     log.add(b"no note")
     with pytest.raises(DecodeError):

@@ -104,7 +104,7 @@ def test_the_time_is_noted_every_ten_seconds_and_after_a_jump(steady_ms, wall_ms
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_shipment_is_appended_unless_a_search_of_the_log_finds_it_or_a_later_one(seed):
+def test_a_batch_is_appended_unless_a_search_of_the_log_finds_it_or_a_later_one(seed):
     rng, arrivals, log, committed = random.Random(seed), Arrivals(), [], 0
     partition, exchange = Mock(), Mock()
 

@@ -191,7 +191,7 @@ def test_the_log_shrinks_although_its_first_message_still_waits(site, monkeypatc
 # ---- outbox batches
 
 
-def test_a_shipment_without_a_reply_arrives_once_and_holds_up_no_other(
+def test_a_batch_without_a_reply_arrives_once_and_holds_up_no_other(
     site, rounds, monkeypatch, caplog
 ):
     site.do(lambda engine: engine.create_topic("other"))
@@ -222,7 +222,7 @@ def test_a_topic_may_replace_the_timestamp_by_the_time_of_arrival():
     assert batch_header(partition.append.call_args.args[0]).max_timestamp == 77
 
 
-def test_a_shipment_that_is_under_way_is_not_sent_again(site, rounds):
+def test_a_batch_that_is_under_way_is_not_sent_again(site, rounds):
     site.scheduler._shipper = shipper = Mock()
     for tries in (1, 2):
         for _ in range(2):
@@ -234,7 +234,7 @@ def test_a_shipment_that_is_under_way_is_not_sent_again(site, rounds):
         shipper.send.call_args.args[2](errors.RequestTimeout("No reply."))
 
 
-def test_a_deleted_topic_takes_its_messages_and_its_shipment_along(site, monkeypatch, caplog):
+def test_a_deleted_topic_takes_its_messages_and_its_batch_along(site, monkeypatch, caplog):
     monkeypatch.setattr(planning, "ROUND_MESSAGES", 1)
     lose_replies(site, monkeypatch, lambda _: True)
     for delay in (0, 100):
@@ -305,7 +305,7 @@ def test_long_delays_of_a_queue_wait_here_unseen_and_return_once(lost, monkeypat
 
 
 @nodes(3)
-def test_followers_read_their_logs_in_a_few_pieces_and_keep_none_in_memory(site):
+def test_followers_read_their_logs_in_a_few_chunks_and_keep_none_in_memory(site):
     follower = next(each for each in site.followers if not each.partition.leads)
     follower.timetable.follow = follow = Mock(wraps=follower.timetable.follow)
     for number in range(20):

@@ -41,7 +41,7 @@ class Log:
             self.state_machine.appended(
                 decision.numbered, index=index, offset=offset, time_ms=index, producer=by
             )
-            count = sum(one.count for one in decision.numbered)
+            count = sum(numbered.count for numbered in decision.numbered)
             self.frames.append((offset, encode_annotation(decision.numbered), count, by, None))
             self.end += count
         return decision
@@ -114,7 +114,7 @@ def test_an_aborted_append_uses_up_no_version_and_no_id() -> None:
     log.mark(ONE, committed=False)
     log.commit()
     placed = log.append(Append("a", 0, ids(2))).numbered
-    assert [(one.first, one.last) for one in placed] == [(1, 1)]
+    assert [(numbered.first, numbered.last) for numbered in placed] == [(1, 1)]
 
 
 def test_conditions_are_checked_when_events_are_prepared() -> None:

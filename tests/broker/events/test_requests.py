@@ -297,8 +297,8 @@ def test_events_that_were_being_indexed_when_the_index_was_dropped_are_indexed_a
         work, done = jobs.popleft()
         done(work())
     store.cluster.settle()
-    replies = [one for one in store.client.replies if one.correlation in numbers]
-    assert [sum(count for _, count, _ in one.fields[4]) for one in replies] == [5, 5]
+    replies = [answer for answer in store.client.replies if answer.correlation in numbers]
+    assert [sum(count for _, count, _ in answer.fields[4]) for answer in replies] == [5, 5]
     assert caplog.text.count("is rebuilt") == 1
 
 
@@ -343,7 +343,7 @@ def test_without_a_reader_many_appends_are_indexed_together(
     assert len(added) <= 2
 
 
-def test_a_long_backlog_is_indexed_with_a_piece_in_every_tick(
+def test_a_long_backlog_is_indexed_with_a_chunk_in_every_tick(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(indexer, "INDEX_BYTES", 1)
@@ -370,8 +370,8 @@ def test_reads_are_refused_when_too_many_wait_for_a_damaged_index(
     fields = [store.log_id, "a", None, None, False, 1 << 20]
     numbers = [store.client.send(Api.EVENT_READ, fields) for _ in range(2)]
     store.cluster.until(lambda: all(map(store.client.reply, numbers)), "answers")
-    replies = [one for one in store.client.replies if one.correlation in numbers]
-    answered, refused = sorted(replies, key=lambda one: one.code)
+    replies = [answer for answer in store.client.replies if answer.correlation in numbers]
+    answered, refused = sorted(replies, key=lambda answer: answer.code)
     assert answered.code == 0
     assert isinstance(error_from_reply(refused.code, refused.fields), Throttled)
     assert store.client.host.alive.clients.reading_bytes == 0

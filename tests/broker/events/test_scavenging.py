@@ -158,7 +158,7 @@ def test_removed_events_leave_neither_frames_nor_entries_of_the_index() -> None:
     host.store.compactions.roll(log_id)
     cluster.until(lambda: has_scavenged(store, host), "it scavenges")
     cluster.settle()
-    assert sum(one.end for one in host.partition(log_id).log.segments) < 2_000
+    assert sum(segment.end for segment in host.partition(log_id).log.segments) < 2_000
     assert rows(host) == 6, "two of `short`, one of `kept`, and three settings"
     for _ in range(2):  # with the index that was there, and with a new one
         assert store.read("short")[1] == shown

@@ -111,73 +111,76 @@ class Reader:
 
 
 def test_one_member_gets_everything() -> None:
-    one = Coordinator()
-    assert one.hear(beat_of("a", SeenState(0, NOTHING))) == (2, frozenset(_all()))
+    coordinator = Coordinator()
+    assert coordinator.hear(beat_of("a", SeenState(0, NOTHING))) == (2, frozenset(_all()))
 
 
 def test_a_partition_moves_only_after_its_old_reader_has_given_it_up() -> None:
-    one = Coordinator()
-    version, everything = one.hear(beat_of("a", SeenState(0, NOTHING)))
-    assert one.hear(beat_of("b", SeenState(0, NOTHING)))[1] == NOTHING
-    version, kept = one.hear(beat_of("a", SeenState(version, everything)))
+    coordinator = Coordinator()
+    version, everything = coordinator.hear(beat_of("a", SeenState(0, NOTHING)))
+    assert coordinator.hear(beat_of("b", SeenState(0, NOTHING)))[1] == NOTHING
+    version, kept = coordinator.hear(beat_of("a", SeenState(version, everything)))
     assert len(kept) == 3
-    seen_b = SeenState(one.group.members["b"].version, NOTHING)
-    assert one.hear(beat_of("b", seen_b))[1] == NOTHING
+    seen_b = SeenState(coordinator.group.members["b"].version, NOTHING)
+    assert coordinator.hear(beat_of("b", seen_b))[1] == NOTHING
     # It has seen the new assignment, but still reads everything.
-    assert one.hear(beat_of("a", SeenState(version, everything)))[1] == kept
-    assert one.hear(beat_of("b", seen_b))[1] == NOTHING
-    one.hear(beat_of("a", SeenState(version, kept)))
-    assert one.hear(beat_of("b", seen_b))[1] == everything - kept
-    assert one.group.is_settled or one.group.members["b"].epoch == one.group.epoch
+    assert coordinator.hear(beat_of("a", SeenState(version, everything)))[1] == kept
+    assert coordinator.hear(beat_of("b", seen_b))[1] == NOTHING
+    coordinator.hear(beat_of("a", SeenState(version, kept)))
+    assert coordinator.hear(beat_of("b", seen_b))[1] == everything - kept
+    assert (
+        coordinator.group.is_settled
+        or coordinator.group.members["b"].epoch == coordinator.group.epoch
+    )
 
 
 def test_a_late_heartbeat_from_before_an_assignment_gives_nothing_up() -> None:
-    one = Coordinator()
-    old_version, everything = one.hear(beat_of("a", SeenState(0, NOTHING)))
-    one.hear(beat_of("b", SeenState(0, NOTHING)))
-    one.hear(beat_of("a", SeenState(old_version, everything)))
+    coordinator = Coordinator()
+    old_version, everything = coordinator.hear(beat_of("a", SeenState(0, NOTHING)))
+    coordinator.hear(beat_of("b", SeenState(0, NOTHING)))
+    coordinator.hear(beat_of("a", SeenState(old_version, everything)))
     # A heartbeat that was sent before "a" had any partition arrives late.
-    one.hear(beat_of("a", SeenState(old_version - 1, NOTHING)))
-    seen_b = SeenState(one.group.members["b"].version, NOTHING)
-    assert one.hear(beat_of("b", seen_b))[1] == NOTHING
+    coordinator.hear(beat_of("a", SeenState(old_version - 1, NOTHING)))
+    seen_b = SeenState(coordinator.group.members["b"].version, NOTHING)
+    assert coordinator.hear(beat_of("b", seen_b))[1] == NOTHING
 
 
 def test_another_process_cannot_take_the_name_of_a_living_member() -> None:
-    one = Coordinator(alive={"a"})
-    one.hear(beat_of("a", SeenState(0, NOTHING)))
+    coordinator = Coordinator(alive={"a"})
+    coordinator.hear(beat_of("a", SeenState(0, NOTHING)))
     with pytest.raises(MemberInUse):
-        one.hear(beat_of("a", SeenState(0, NOTHING), session="other"))
+        coordinator.hear(beat_of("a", SeenState(0, NOTHING), session="other"))
     with pytest.raises(MemberFenced):
-        one.hear(beat_of("a", SeenState(7, NOTHING), session="other"))
+        coordinator.hear(beat_of("a", SeenState(7, NOTHING), session="other"))
 
 
 def test_a_restarted_member_takes_over_the_partitions_of_its_dead_process() -> None:
-    one = Coordinator()
-    _, everything = one.hear(beat_of("a", SeenState(0, NOTHING)))
-    epoch = one.group.epoch
-    assert one.hear(beat_of("a", SeenState(0, NOTHING), session="next"))[1] == everything
-    assert one.group.epoch == epoch
+    coordinator = Coordinator()
+    _, everything = coordinator.hear(beat_of("a", SeenState(0, NOTHING)))
+    epoch = coordinator.group.epoch
+    assert coordinator.hear(beat_of("a", SeenState(0, NOTHING), session="next"))[1] == everything
+    assert coordinator.group.epoch == epoch
     with pytest.raises(MemberFenced):
-        decisions.check_commit(one.group, commit_of("a", "s", epoch, everything))
+        decisions.check_commit(coordinator.group, commit_of("a", "s", epoch, everything))
 
 
 def test_commits_are_fenced() -> None:
-    one = Coordinator()
-    _, everything = one.hear(beat_of("a", SeenState(0, NOTHING)))
-    epoch = one.group.members["a"].epoch
-    decisions.check_commit(one.group, commit_of("a", "s", epoch, everything))
+    coordinator = Coordinator()
+    _, everything = coordinator.hear(beat_of("a", SeenState(0, NOTHING)))
+    epoch = coordinator.group.members["a"].epoch
+    decisions.check_commit(coordinator.group, commit_of("a", "s", epoch, everything))
     with pytest.raises(MemberFenced) as stale:
-        decisions.check_commit(one.group, commit_of("a", "s", epoch - 1, everything))
+        decisions.check_commit(coordinator.group, commit_of("a", "s", epoch - 1, everything))
     assert stale.value.details["stale"]
     with pytest.raises(MemberFenced):
-        decisions.check_commit(one.group, commit_of("b", "s", epoch, everything))
+        decisions.check_commit(coordinator.group, commit_of("b", "s", epoch, everything))
     with pytest.raises(MemberFenced):
         decisions.check_commit(
-            one.group, commit_of("a", "s", epoch, {TopicPartition("orders", 99)})
+            coordinator.group, commit_of("a", "s", epoch, {TopicPartition("orders", 99)})
         )
-    one.drop("a")
+    coordinator.drop("a")
     with pytest.raises(MemberFenced):
-        decisions.check_commit(one.group, commit_of("a", "s", epoch, everything))
+        decisions.check_commit(coordinator.group, commit_of("a", "s", epoch, everything))
 
 
 def test_a_late_commit_does_not_move_the_position_back() -> None:
@@ -212,94 +215,101 @@ def test_a_reset_position_outlives_an_open_transaction() -> None:
         "a new reader need not wait for the transaction"
     )
     table.end_transaction(ProducerId(7), 3, 0, committed=True)
-    assert {place: one.offset for place, one in table.positions("g").items()} == {
+    assert {place: coordinator.offset for place, coordinator in table.positions("g").items()} == {
         here: 2,
         there: 10,
     }
 
 
 def test_added_partitions_are_assigned_and_deleted_topics_are_revoked() -> None:
-    one = Coordinator()
-    one.hear(beat_of("a", SeenState(0, NOTHING)))
-    one.topics = {"orders": 8}
-    one.carry_out(decisions.topics_changed(one.group, one.known, {}))
-    member = one.group.members["a"]
-    assert len(one.hear(beat_of("a", SeenState(member.version, member.assigned)))[1]) == 8
-    assert one.group.is_later(TopicPartition("orders", 6))
-    assert not one.group.is_later(TopicPartition("orders", 5))
-    one.topics = {}
-    one.carry_out(decisions.topics_changed(one.group, one.known, {}))
-    member = one.group.members["a"]
-    assert one.hear(beat_of("a", SeenState(member.version, member.assigned)))[1] == NOTHING
+    coordinator = Coordinator()
+    coordinator.hear(beat_of("a", SeenState(0, NOTHING)))
+    coordinator.topics = {"orders": 8}
+    coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
+    member = coordinator.group.members["a"]
+    assert len(coordinator.hear(beat_of("a", SeenState(member.version, member.assigned)))[1]) == 8
+    assert coordinator.group.is_later(TopicPartition("orders", 6))
+    assert not coordinator.group.is_later(TopicPartition("orders", 5))
+    coordinator.topics = {}
+    coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
+    member = coordinator.group.members["a"]
+    assert coordinator.hear(beat_of("a", SeenState(member.version, member.assigned)))[1] == NOTHING
 
 
 def test_a_subscribed_topic_existed_before_this_node_learned_of_it() -> None:
     """Otherwise a group that starts at the latest record would start at the first one, because
     another node learned of the topic sooner."""
-    one = Coordinator(topics={})
-    one.hear(beat_of("a", SeenState(0, NOTHING)))
-    one.topics = {"orders": 1}
-    one.carry_out(decisions.topics_changed(one.group, one.known, {}))
-    assert one.group.partitions == {"orders": 1}
-    assert not one.group.is_later(TopicPartition("orders", 0))
-    one.topics = {"orders": 2}
-    one.carry_out(decisions.topics_changed(one.group, one.known, {}))
-    assert one.group.is_later(TopicPartition("orders", 1))
+    coordinator = Coordinator(topics={})
+    coordinator.hear(beat_of("a", SeenState(0, NOTHING)))
+    coordinator.topics = {"orders": 1}
+    coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
+    assert coordinator.group.partitions == {"orders": 1}
+    assert not coordinator.group.is_later(TopicPartition("orders", 0))
+    coordinator.topics = {"orders": 2}
+    coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
+    assert coordinator.group.is_later(TopicPartition("orders", 1))
 
 
 def test_a_node_with_old_metadata_takes_no_topic_from_members() -> None:
     """Members keep topics and partitions that the node does not know yet, and recreated topics."""
-    one = Coordinator(topics={"orders": 6, "late": 2, "anew": 2}, logs={"late": 50, "anew": 60})
+    coordinator = Coordinator(
+        topics={"orders": 6, "late": 2, "anew": 2}, logs={"late": 50, "anew": 60}
+    )
     names = ("orders", "late", "anew")
-    one.hear(beat_of("a", SeenState(0, NOTHING), topics=names))
-    before = one.group.copy()
-    one.topics, one.logs, one.next_log = {"orders": 4, "anew": 3}, {}, 40
-    assert not decisions.topics_changed(one.group, one.known, {}).commands
-    member = one.group.members["a"]
-    one.hear(beat_of("a", SeenState(member.version, member.assigned), topics=names))
-    assert one.group == before
-    one.next_log = 100
-    one.carry_out(decisions.topics_changed(one.group, one.known, {}))
-    assert "late" not in one.group.partitions, "the node knows now that the topic was deleted"
+    coordinator.hear(beat_of("a", SeenState(0, NOTHING), topics=names))
+    before = coordinator.group.copy()
+    coordinator.topics, coordinator.logs, coordinator.next_log = {"orders": 4, "anew": 3}, {}, 40
+    assert not decisions.topics_changed(coordinator.group, coordinator.known, {}).commands
+    member = coordinator.group.members["a"]
+    coordinator.hear(beat_of("a", SeenState(member.version, member.assigned), topics=names))
+    assert coordinator.group == before
+    coordinator.next_log = 100
+    coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
+    assert "late" not in coordinator.group.partitions, (
+        "the node knows now that the topic was deleted"
+    )
 
 
 def test_a_recreated_topic_is_revoked_and_assigned_again() -> None:
     """This holds even if the partition count is the same and no other member wants them."""
-    one = Coordinator(topics={"orders": 2, "other": 1})
+    coordinator = Coordinator(topics={"orders": 2, "other": 1})
     names = ("orders", "other")
-    version, everything = one.hear(beat_of("a", SeenState(0, NOTHING), topics=names))
-    one.logs["orders"] = 50
-    one.carry_out(decisions.topics_changed(one.group, one.known, {}))
+    version, everything = coordinator.hear(beat_of("a", SeenState(0, NOTHING), topics=names))
+    coordinator.logs["orders"] = 50
+    coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
     old, other = TopicPartition("orders", 0), TopicPartition("other", 0)
-    version, kept = one.hear(beat_of("a", SeenState(version, everything), topics=names))
+    version, kept = coordinator.hear(beat_of("a", SeenState(version, everything), topics=names))
     assert kept == {other}
-    assert one.hear(beat_of("a", SeenState(version, everything), topics=names)) == (version, kept)
-    assert one.hear(beat_of("a", SeenState(version, kept), topics=names))[1] == everything
-    assert one.group.has_left(old, LogId(1))
-    assert not one.group.has_left(old, LogId(50))
-    assert one.group.is_later(old), "a recreated topic is read from its beginning"
+    assert coordinator.hear(beat_of("a", SeenState(version, everything), topics=names)) == (
+        version,
+        kept,
+    )
+    assert coordinator.hear(beat_of("a", SeenState(version, kept), topics=names))[1] == everything
+    assert coordinator.group.has_left(old, LogId(1))
+    assert not coordinator.group.has_left(old, LogId(50))
+    assert coordinator.group.is_later(old), "a recreated topic is read from its beginning"
 
 
 def test_a_pattern_follows_new_topics_from_their_beginning() -> None:
-    one = Coordinator(topics={"orders.eu": 1})
-    one.hear(beat_of("a", SeenState(0, NOTHING), topics=("orders.*",)))
-    one.topics = {"orders.eu": 1, "orders.us": 1, "invoices": 1}
-    one.carry_out(decisions.topics_changed(one.group, one.known, {}))
-    assert set(one.group.partitions) == {"orders.eu", "orders.us"}
-    assert one.group.is_later(TopicPartition("orders.us", 0))
-    assert not one.group.is_later(TopicPartition("orders.eu", 0))
+    coordinator = Coordinator(topics={"orders.eu": 1})
+    coordinator.hear(beat_of("a", SeenState(0, NOTHING), topics=("orders.*",)))
+    coordinator.topics = {"orders.eu": 1, "orders.us": 1, "invoices": 1}
+    coordinator.carry_out(decisions.topics_changed(coordinator.group, coordinator.known, {}))
+    assert set(coordinator.group.partitions) == {"orders.eu", "orders.us"}
+    assert coordinator.group.is_later(TopicPartition("orders.us", 0))
+    assert not coordinator.group.is_later(TopicPartition("orders.eu", 0))
 
 
 def test_a_rolling_restart_moves_few_partitions() -> None:
-    one = Coordinator(topics={"orders": 40})
+    coordinator = Coordinator(topics={"orders": 40})
     readers = {f"m{n:02}": Reader(f"m{n:02}", "s0") for n in range(20)}
-    _talk_until_settled(one, readers)
+    _talk_until_settled(coordinator, readers)
     moved = 0
     for name in sorted(readers):
         before = {n: r.owned for n, r in readers.items()}
-        one.drop(name)
+        coordinator.drop(name)
         readers[name] = Reader(name, "s1")
-        _talk_until_settled(one, readers)
+        _talk_until_settled(coordinator, readers)
         moved += sum(len(readers[n].owned - before[n]) for n in readers if n != name)
         moved += len(readers[name].owned)
     # Each restart moves at least four partitions: two away from the member and two to it.
@@ -310,7 +320,7 @@ def test_a_rolling_restart_moves_few_partitions() -> None:
 def test_a_partition_never_has_two_readers(seed: int) -> None:
     """The same seed plays the same conversation."""
     rng = random.Random(seed)
-    one = Coordinator(topics={"orders": rng.randint(1, 9)})
+    coordinator = Coordinator(topics={"orders": rng.randint(1, 9)})
     readers: dict[str, Reader] = {}
     late: list[Beat] = []
     for step in range(300):
@@ -321,49 +331,49 @@ def test_a_partition_never_has_two_readers(seed: int) -> None:
                 readers[name] = Reader(name, f"{name}{step}")
             case "die" if reader is not None and rng.random() < 0.3:
                 del readers[name]
-                one.drop(name)
+                coordinator.drop(name)
             case "beat" | "lost" as kind if reader is not None:
                 said = reader.says()
                 late.append(said)
-                answer = one.hear(said)
+                answer = coordinator.hear(said)
                 if kind == "beat":
                     reader.hears(*answer)
             case "late" if late:
-                _hear_late(one, rng.choice(late))
+                _hear_late(coordinator, rng.choice(late))
             case "take" if reader is not None:
                 reader.takes()
         read = [place for reader in readers.values() for place in reader.owned]
         assert len(read) == len(set(read)), (
             f"two members read one partition; seed {seed}, step {step}"
         )
-    _talk_until_settled(one, readers)
+    _talk_until_settled(coordinator, readers)
 
 
-def _hear_late(one: Coordinator, said: Beat) -> None:
+def _hear_late(coordinator: Coordinator, said: Beat) -> None:
     """Plays a heartbeat that arrives late; its reply is lost."""
-    known = one.group.members.get(said.member)
+    known = coordinator.group.members.get(said.member)
     if said.version == 0 and (known is None or known.session != said.session):
         return  # it would join again after its death, until its session expires
     try:
-        one.hear(said)
+        coordinator.hear(said)
     except MemberFenced:
         return
 
 
-def _talk_until_settled(one: Coordinator, readers: dict[str, Reader]) -> None:
+def _talk_until_settled(coordinator: Coordinator, readers: dict[str, Reader]) -> None:
     for _ in range(20):
         for _, reader in sorted(readers.items()):
-            reader.hears(*one.hear(reader.says()))
+            reader.hears(*coordinator.hear(reader.says()))
             reader.takes()
-        if one.group.is_settled:
+        if coordinator.group.is_settled:
             break
-    assert one.group.is_settled
+    assert coordinator.group.is_settled
     copy = GroupTable()
-    for chunk in one.table.slices():
+    for chunk in coordinator.table.slices():
         copy.add(chunk)
-    assert list(copy.slices()) == list(one.table.slices())
+    assert list(copy.slices()) == list(coordinator.table.slices())
     read = {place for reader in readers.values() for place in reader.owned}
-    assert not readers or len(read) == one.topics["orders"]
+    assert not readers or len(read) == coordinator.topics["orders"]
 
 
 def _all() -> list[TopicPartition]:

@@ -116,4 +116,6 @@ def test_members_and_notes_survive_the_log_and_snapshots():
     copy = restarted(table)
     copy.end_transaction(9, 0, 0, committed=True)
     assert copy.get("g").hosted == ("a", 1, at_epoch(1).heading, {"m": at_epoch(1).put[0]})
-    assert [one.note for one in restarted(copy).positions("g").values()] == [(3, "nöte")] * 2
+    assert [position.note for position in restarted(copy).positions("g").values()] == [
+        (3, "nöte")
+    ] * 2

@@ -65,8 +65,8 @@ def test_a_snapshot_holds_the_positions_at_its_capture() -> None:
     copy = GroupTable()
     for chunk in captured:
         copy.add(chunk)
-    assert [one.offset for one in copy.positions("g").values()] == [1]
-    assert [one.offset for one in restarted(table).positions("g").values()] == [2]
+    assert [position.offset for position in copy.positions("g").values()] == [1]
+    assert [position.offset for position in restarted(table).positions("g").values()] == [2]
 
 
 def test_the_shortcuts_make_what_the_classes_make() -> None:

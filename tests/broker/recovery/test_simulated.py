@@ -31,7 +31,7 @@ def test_a_hanging_transaction_ends_soon_without_links_to_its_coordinator():
 
 @pytest.mark.release
 @pytest.mark.simulation
-def test_the_offsets_of_readers_outlast_a_crash_of_the_only_survivor():
+def test_the_offsets_of_readers_survive_a_crash_of_the_only_survivor():
     assert run_seed(3259) == []
 
 

@@ -30,13 +30,13 @@ def report(model):
     return exchange
 
 
-def test_a_report_waits_until_there_is_room(full):
+def test_a_report_waits_until_there_is_space(full):
     exchange = report(full)
     full.poll("a", want=1)
     assert exchange.answer[0] == 4
 
 
-def test_a_report_without_room_is_answered_in_time(full):
+def test_a_report_without_space_is_answered_in_time(full):
     exchange = report(full)
     full.pass_time(live.CAPACITY_WAIT_MS)
     assert exchange.answer[:3] == [2, True, False]
@@ -49,7 +49,7 @@ def test_a_report_that_waits_is_referred_to_the_next_coordinator(full):
 
 
 @pytest.mark.parametrize("is_right", [True, False])
-def test_a_poll_with_the_digest_is_not_told_its_partitions_again(is_right):
+def test_a_poll_with_the_digest_is_not_notified_its_partitions_again(is_right):
     model = filled(count=0)
     reading, *_, digest = model.poll("a", want=0).answer[:7]
     assert reading == [0]

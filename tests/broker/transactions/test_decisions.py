@@ -65,10 +65,10 @@ class Coordinator:
     def begin(self, token: str = "", known: Identity | None = None) -> Identity:
         token = token or f"token-{next(self._tokens)}"
         while True:
-            one = self.table.transactions.get("x")
+            transaction = self.table.transactions.get("x")
             try:
                 request = BeginProducer("x", TIMEOUT_MS, "here", token, known)
-                commands = decisions.begin(one, request, self.fresh_id)
+                commands = decisions.begin(transaction, request, self.fresh_id)
             except decisions.Unfinished:
                 self.finish()
                 continue
@@ -77,12 +77,14 @@ class Coordinator:
                 return self.one.identity
 
     def join(self, identity: Identity, *participants: Participant) -> None:
-        one = self.table.transactions.get("x")
-        self._apply(decisions.join("x", one, identity, participants))
+        transaction = self.table.transactions.get("x")
+        self._apply(decisions.join("x", transaction, identity, participants))
 
     def end(self, identity: Identity, *, committed: bool = True) -> EndedTransaction:
-        one = self.table.transactions.get("x")
-        commands, outcome = decisions.end("x", one, identity, self.fresh_id, committed=committed)
+        transaction = self.table.transactions.get("x")
+        commands, outcome = decisions.end(
+            "x", transaction, identity, self.fresh_id, committed=committed
+        )
         self._apply(commands)
         found = outcome or self.one.outcome_of(identity)
         assert found is not None
@@ -93,154 +95,158 @@ class Coordinator:
 
     def wait(self, ms: int) -> None:
         self.now_ms += ms
-        one = self.one
-        begun_ms = one.since_ms if one.phase is Phase.OPEN else one.touched_ms
-        self._apply(decisions.time_passed(one, self.now_ms - begun_ms, self.fresh_id))
+        transaction = self.one
+        begun_ms = (
+            transaction.since_ms if transaction.phase is Phase.OPEN else transaction.touched_ms
+        )
+        self._apply(decisions.time_passed(transaction, self.now_ms - begun_ms, self.fresh_id))
 
 
 def test_every_transaction_has_its_own_epoch() -> None:
-    it = Coordinator()
-    identity = it.begin()
+    coordinator = Coordinator()
+    identity = coordinator.begin()
     for number in range(3):
         assert identity == (100, number)
-        it.join(identity, ONE)
-        it.join(identity, ONE, TWO)
-        assert set(it.one.participants) == {ONE, TWO}
-        assert it.end(identity).committed
-        assert it.phase() is Phase.COMMITTING
-        it.finish()
-        assert not it.one.participants
-        identity = it.one.identity
+        coordinator.join(identity, ONE)
+        coordinator.join(identity, ONE, TWO)
+        assert set(coordinator.one.participants) == {ONE, TWO}
+        assert coordinator.end(identity).committed
+        assert coordinator.phase() is Phase.COMMITTING
+        coordinator.finish()
+        assert not coordinator.one.participants
+        identity = coordinator.one.identity
 
 
 def test_a_decision_stands_whatever_is_asked_later() -> None:
-    it = Coordinator()
-    identity = it.begin()
-    it.join(identity, ONE)
-    assert it.end(identity, committed=True).committed
-    assert it.end(identity, committed=False).committed
-    it.finish()
-    assert it.end(identity, committed=False).committed
-    second = it.begin()
-    assert it.end(identity, committed=False).committed, "a replaced producer gets the same answer"
-    it.join(second, ONE)
-    assert not it.end(second, committed=False).committed
-    assert not it.end(second, committed=True).committed
+    coordinator = Coordinator()
+    identity = coordinator.begin()
+    coordinator.join(identity, ONE)
+    assert coordinator.end(identity, committed=True).committed
+    assert coordinator.end(identity, committed=False).committed
+    coordinator.finish()
+    assert coordinator.end(identity, committed=False).committed
+    second = coordinator.begin()
+    assert coordinator.end(identity, committed=False).committed, (
+        "a replaced producer gets the same answer"
+    )
+    coordinator.join(second, ONE)
+    assert not coordinator.end(second, committed=False).committed
+    assert not coordinator.end(second, committed=True).committed
 
 
 def test_a_successor_aborts_the_transaction_and_fences_the_old_producer() -> None:
-    it = Coordinator()
-    old = it.begin()
-    it.join(old, ONE)
-    new = it.begin()
+    coordinator = Coordinator()
+    old = coordinator.begin()
+    coordinator.join(old, ONE)
+    new = coordinator.begin()
     assert new.epoch > old.epoch + 1, "the marker uses the epoch in between"
-    assert it.end(old).reason == decisions.BY_SUCCESSOR
+    assert coordinator.end(old).reason == decisions.BY_SUCCESSOR
     for identity in (old, Identity(old.producer, old.epoch + 1)):
         with pytest.raises(ProducerFenced):
-            it.join(identity, ONE)
+            coordinator.join(identity, ONE)
     with pytest.raises(ProducerFenced):
-        it.end(Identity(old.producer, old.epoch + 1))
-    it.join(new, ONE)
+        coordinator.end(Identity(old.producer, old.epoch + 1))
+    coordinator.join(new, ONE)
 
 
 def test_a_repeated_take_over_takes_nothing_over() -> None:
-    it = Coordinator()
-    first = it.begin("one")
-    assert it.begin("one") == first
-    it.join(first, ONE)
+    coordinator = Coordinator()
+    first = coordinator.begin("one")
+    assert coordinator.begin("one") == first
+    coordinator.join(first, ONE)
     with pytest.raises(ProducerFenced):
-        it.begin("one")
-    assert it.phase() is Phase.OPEN
-    second = it.begin("two")
+        coordinator.begin("one")
+    assert coordinator.phase() is Phase.OPEN
+    second = coordinator.begin("two")
     with pytest.raises(ProducerFenced):
-        it.begin("one")
-    it.join(second, ONE)
+        coordinator.begin("one")
+    coordinator.join(second, ONE)
 
 
 def test_a_continuing_producer_takes_nothing_back_from_its_successor() -> None:
-    it = Coordinator()
-    first = it.begin()
-    it.join(first, ONE)
-    second = it.begin(known=first)
-    assert it.end(first).reason == decisions.BY_PRODUCER
-    it.join(second, ONE)
-    it.end(second)
-    third = it.begin(known=second)
-    it.begin()
+    coordinator = Coordinator()
+    first = coordinator.begin()
+    coordinator.join(first, ONE)
+    second = coordinator.begin(known=first)
+    assert coordinator.end(first).reason == decisions.BY_PRODUCER
+    coordinator.join(second, ONE)
+    coordinator.end(second)
+    third = coordinator.begin(known=second)
+    coordinator.begin()
     for lost in (first, second, third):
         with pytest.raises(ProducerFenced):
-            it.begin(known=lost)
+            coordinator.begin(known=lost)
 
 
 def test_a_timeout_aborts_only_open_transactions() -> None:
-    it = Coordinator()
-    identity = it.begin()
-    it.wait(TIMEOUT_MS)
-    assert it.phase() is Phase.IDLE
-    it.join(identity, ONE)
-    it.wait(TIMEOUT_MS - 1)
-    it.join(identity, TWO)
-    assert it.phase() is Phase.OPEN
-    it.wait(1)
-    assert it.phase() is Phase.ABORTING
+    coordinator = Coordinator()
+    identity = coordinator.begin()
+    coordinator.wait(TIMEOUT_MS)
+    assert coordinator.phase() is Phase.IDLE
+    coordinator.join(identity, ONE)
+    coordinator.wait(TIMEOUT_MS - 1)
+    coordinator.join(identity, TWO)
+    assert coordinator.phase() is Phase.OPEN
+    coordinator.wait(1)
+    assert coordinator.phase() is Phase.ABORTING
     with pytest.raises(TransactionAborted):
-        it.join(identity, ONE)
-    outcome = it.end(identity)
+        coordinator.join(identity, ONE)
+    outcome = coordinator.end(identity)
     assert (outcome.committed, outcome.reason) == (False, decisions.BY_TIME)
-    it.finish()
-    it.wait(TRANSACTIONAL_ID_EXPIRY_MS)
-    assert it.table.transactions == {}
+    coordinator.finish()
+    coordinator.wait(TRANSACTIONAL_ID_EXPIRY_MS)
+    assert coordinator.table.transactions == {}
     with pytest.raises(ProducerFenced):
-        it.join(identity, ONE)
+        coordinator.join(identity, ONE)
 
 
 def test_an_operator_can_abort_only_open_transactions() -> None:
-    it = Coordinator()
+    coordinator = Coordinator()
     with pytest.raises(NoOpenTransaction):
-        decisions.abort(None, "x", NOBODY, it.fresh_id)
-    identity = it.begin()
+        decisions.abort(None, "x", NOBODY, coordinator.fresh_id)
+    identity = coordinator.begin()
     with pytest.raises(NoOpenTransaction):
-        decisions.abort(it.one, "x", identity, it.fresh_id)
-    it.join(identity, ONE)
+        decisions.abort(coordinator.one, "x", identity, coordinator.fresh_id)
+    coordinator.join(identity, ONE)
     with pytest.raises(NoOpenTransaction):
-        decisions.abort(it.one, "x", NOBODY, it.fresh_id)
-    assert len(decisions.abort(it.one, "x", identity, it.fresh_id)) == 1
+        decisions.abort(coordinator.one, "x", NOBODY, coordinator.fresh_id)
+    assert len(decisions.abort(coordinator.one, "x", identity, coordinator.fresh_id)) == 1
 
 
 def test_ending_an_empty_transaction_uses_up_its_epoch() -> None:
-    it = Coordinator()
-    identity = it.begin()
-    assert not it.end(identity, committed=False).committed
-    assert it.phase() is Phase.IDLE
+    coordinator = Coordinator()
+    identity = coordinator.begin()
+    assert not coordinator.end(identity, committed=False).committed
+    assert coordinator.phase() is Phase.IDLE
     with pytest.raises(TransactionAborted):
-        it.join(identity, ONE)  # a late request opens no transaction
+        coordinator.join(identity, ONE)  # a late request opens no transaction
 
 
 def test_a_producer_gets_a_new_id_after_the_last_epoch() -> None:
-    it = Coordinator()
-    near = Identity(it.fresh_id(), decisions.LAST_EPOCH - OUTCOMES_KEPT)
-    it.table.apply(Begin("x", *near, TIMEOUT_MS, "here", "token"), it.now_ms)
+    coordinator = Coordinator()
+    near = Identity(coordinator.fresh_id(), decisions.LAST_EPOCH - OUTCOMES_KEPT)
+    coordinator.table.apply(Begin("x", *near, TIMEOUT_MS, "here", "token"), coordinator.now_ms)
     for _ in range(OUTCOMES_KEPT):
-        it.end(it.one.identity)
-    last = it.one.identity
+        coordinator.end(coordinator.one.identity)
+    last = coordinator.one.identity
     assert last == (100, decisions.LAST_EPOCH)
-    it.join(last, ONE)
-    it.end(last)
-    it.finish()
-    assert it.one.identity == (101, 0)
-    assert len(it.one.outcomes) == OUTCOMES_KEPT
+    coordinator.join(last, ONE)
+    coordinator.end(last)
+    coordinator.finish()
+    assert coordinator.one.identity == (101, 0)
+    assert len(coordinator.one.outcomes) == OUTCOMES_KEPT
 
 
 def test_a_snapshot_of_the_table_holds_all_transactions() -> None:
-    it = Coordinator()
-    identity = it.begin()
-    it.end(identity, committed=False)
-    it.join(it.one.identity, ONE, TWO)
-    it.end(it.one.identity)
+    coordinator = Coordinator()
+    identity = coordinator.begin()
+    coordinator.end(identity, committed=False)
+    coordinator.join(coordinator.one.identity, ONE, TWO)
+    coordinator.end(coordinator.one.identity)
     copy = TransactionTable()
-    for chunk in it.table.slices():
+    for chunk in coordinator.table.slices():
         copy.add(chunk)
-    assert copy.transactions == it.table.transactions
+    assert copy.transactions == coordinator.table.transactions
 
 
 # --- positions of a group within transactions ---------------------------------------------------

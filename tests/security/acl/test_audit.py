@@ -18,7 +18,7 @@ from aegis_cluster.wire.messages.quotas import Direction, Entity, QuotaChange
 from tests.security.acl.world import allow, everything, keyed
 
 
-def test_a_flood_is_bounded_and_counted_and_leaves_room_for_acts_and_other_users():
+def test_a_flood_is_bounded_and_counted_and_leaves_space_for_acts_and_other_users():
     trail, entries, per_second = audit_trail.AuditQueue(), [], Counter()
     for now_ms in range(0, 60_000, 50):
         for number in range(100 if now_ms < 5_000 else 0):

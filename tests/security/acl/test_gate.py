@@ -26,9 +26,9 @@ from tests.security.acl.world import allow, everything, keyed
 
 @pytest.fixture
 def cluster():
-    with keyed(nodes=1) as made:
-        made.topics("mine", "theirs", partitions=1)
-        yield made
+    with keyed(nodes=1) as cluster:
+        cluster.topics("mine", "theirs", partitions=1)
+        yield cluster
 
 
 def publish(topic, **options):
@@ -314,7 +314,7 @@ def test_the_operator_repairs_a_cluster_whose_last_administrators_key_was_withdr
     assert cluster.shards[0].damaged == []
 
 
-def test_a_withdrawn_right_ends_even_before_the_gate_is_told_of_the_change(monkeypatch):
+def test_a_withdrawn_right_ends_even_before_the_gate_is_notified_of_the_change(monkeypatch):
     right = Parts.register
 
     def register(parts, **hooks):

@@ -75,7 +75,7 @@ def test_each_job_runs_with_its_presets_under_a_tight_quota(live):
 @pytest.mark.release
 @pytest.mark.parametrize("direction", ["write", "read"])
 @pytest.mark.parametrize("restarts", [False, True])
-def test_no_job_fails_while_a_quota_outlasts_its_timeouts(live, direction, restarts):
+def test_no_job_fails_while_a_quota_exceeds_its_timeouts(live, direction, restarts):
     def throttle(app):
         if restarts:
             events.new_machine(app, None)

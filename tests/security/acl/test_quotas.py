@@ -47,9 +47,9 @@ def test_the_most_specific_quota_counts_and_each_user_has_its_own_default():
 
 @pytest.fixture
 def cluster(quiet):
-    with keyed(shards=2) as made:
-        made.topics("work", "out", partitions=3)
-        yield made
+    with keyed(shards=2) as cluster:
+        cluster.topics("work", "out", partitions=3)
+        yield cluster
 
 
 def limit(cluster, direction, rate=RATE):
