@@ -53,7 +53,7 @@ class ConsumerIndex:
             if engine.cluster.now() >= deadline:
                 raise Unavailable(f"Nothing was changed. {found.unknown}")
             await pauses.wait()
-        return cls(engine, [_known(engine, row) for row in found.facts])
+        return cls(engine, [_known(engine, row) for row in found.observed])
 
     def where(self, matches: Callable[[KnownConsumer], bool]) -> list[KnownConsumer]:
         return [consumer for consumer in self._known if matches(consumer)]

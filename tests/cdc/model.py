@@ -209,7 +209,7 @@ def exactly(row: Mapping[str, Any]) -> dict[str, tuple[type, Any]]:
     return {name: (type(value), value) for name, value in row.items()}
 
 
-def folded(changes: list[ChangeEvent]) -> dict[str, list[dict[str, tuple[type, Any]]]]:
+def replayed_tables(changes: list[ChangeEvent]) -> dict[str, list[dict[str, tuple[type, Any]]]]:
     """Replay the changes and return the rows by table; fail if a change is there twice."""
     tables: dict[tuple[str, int], dict[str, dict[str, Any]]] = {}
     seen: set[Any] = set()

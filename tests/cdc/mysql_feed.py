@@ -10,7 +10,7 @@ import pytest
 from aegis_cluster.cdc import MySQLSource
 from aegis_cluster.cdc.mysql.settings import log_end
 from chaos.cdc.feed_tables import FeedTables, counted, difference
-from tests.cdc.model import Runner, exactly, tables_of
+from tests.cdc.model import Runner, exactly, replayed_tables
 from tests.cdc.mysql_servers import captured
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ def without_waste(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def rows_of(server: MySQLServer, table: str) -> list[Any]:
-    """Return the rows in the form of `tables_of`."""
+    """Return the rows in the form of `replayed_tables`."""
     connection = server.connect()
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT * FROM {table}")
@@ -92,10 +92,10 @@ class Feed:
         return feed_tables.problems + difference(feed_tables.tables(), counted(rows, {}))
 
     def rows(self, table: str) -> list[Any]:
-        return tables_of(self.runner.feed.changes()).get(table, [])
+        return replayed_tables(self.runner.feed.changes()).get(table, [])
 
 
-def reported(changes: list[ChangeEvent]) -> list[tuple[str, Any]]:
+def kinds_and_keys(changes: list[ChangeEvent]) -> list[tuple[str, Any]]:
     """Return the type and the key of each change."""
     return [
         (type(message).__name__, message.key and tuple(message.key.values())) for message in changes

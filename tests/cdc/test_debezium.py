@@ -201,7 +201,7 @@ def test_debezium_schemas_and_truncates_include_tables_without_a_key(
         ]
         assert found[2].payload["payload"]["op"] == "d"
         assert {message.key for message in notes} == {None}
-        assert sorted((message.partition, message.payload["payload"]["op"]) for message in notes) == [
+        assert sorted((note.partition, note.payload["payload"]["op"]) for note in notes) == [
             (0, "r"), (0, "t"), (1, "t"),
         ]  # fmt: skip
 

@@ -20,8 +20,8 @@ from aegis_cluster import Offset, StreamingEngine, SubscribeConfig, TopicConfig
 from aegis_cluster.cdc import CDCConfig, CDCEngine, Insert, MySQLSource, SQLiteTarget
 from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
 from chaos.servers.mariadb_server import MariaDBServer
-from tests.cdc.model import exactly, folded, sent
-from tests.cdc.mysql_feed import Feed, reported, rows_of, without_waste  # noqa: F401 - a fixture
+from tests.cdc.model import exactly, replayed_tables, sent
+from tests.cdc.mysql_feed import Feed, kinds_and_keys, rows_of, without_waste  # noqa: F401 - a fixture
 from tests.cdc.mysql_servers import SERVERS, catch_up, forget, replicate, with_gtids
 from tests.tiers import does_not_apply
 from tests.waiting import wait_until
@@ -102,7 +102,7 @@ def test_a_database_is_captured_without_gap_or_repeat(tmp_path: Path, shared: My
             async with CDCEngine(engine, MySQLSource(shared.url)) as cdc:
                 shared.run("INSERT INTO users VALUES (5000, 'last', 0.10)")
                 changes = await changes_until(cdc, {"id": 5000})
-        assert folded(changes)["users"] == rows_of(shared, "users")
+        assert replayed_tables(changes)["users"] == rows_of(shared, "users")
         assert any(change.is_snapshot for change in changes)
 
     asyncio.run(asyncio.wait_for(play(), 60))
@@ -213,15 +213,15 @@ def test_changed_tables_and_prepared_transactions_are_captured(shared: MySQLServ
     async def play() -> None:
         shared.run("CREATE TABLE t (id INT PRIMARY KEY, x INT)", "INSERT INTO t VALUES (1, 1)")
         async with Feed(shared) as feed:
-            assert reported(await feed.news()) == [("Insert", (1,))]
+            assert kinds_and_keys(await feed.news()) == [("Insert", (1,))]
             shared.run("/* why */ TRUNCATE TABLE `t`", "INSERT INTO t VALUES (2, 2)")
-            assert reported(await feed.news()) == [("Truncate", None), ("Insert", (2,))]
+            assert kinds_and_keys(await feed.news()) == [("Truncate", None), ("Insert", (2,))]
             shared.run("ALTER TABLE t ADD COLUMN more INT DEFAULT 7")
             (read,) = await feed.news()
             assert isinstance(read, Insert)
             assert read.new_row == {"id": 2, "x": 2, "more": 7}
             shared.run("ALTER TABLE t DROP PRIMARY KEY, ADD PRIMARY KEY (x)")
-            assert reported(await feed.news()) == [("Truncate", None), ("Insert", (2,))]
+            assert kinds_and_keys(await feed.news()) == [("Truncate", None), ("Insert", (2,))]
             shared.run("RENAME TABLE t TO other")
             gone, _, read = await feed.news()
             assert (gone.source.table, read.source.table) == ("t", "other")
@@ -230,9 +230,9 @@ def test_changed_tables_and_prepared_transactions_are_captured(shared: MySQLServ
             assert not await feed.news()
             await feed.crash()
             shared.run("INSERT INTO other VALUES (4, 4, 4)", "XA COMMIT 'a'")
-            assert reported(await feed.news()) == [("Insert", (4,)), ("Insert", (3,))]
+            assert kinds_and_keys(await feed.news()) == [("Insert", (4,)), ("Insert", (3,))]
             shared.run("DROP TABLE other")
-            assert reported(await feed.news()) == [("Truncate", None)]
+            assert kinds_and_keys(await feed.news()) == [("Truncate", None)]
             assert not feed.rows("other")
 
     asyncio.run(play())
@@ -247,7 +247,7 @@ def test_transactions_are_whole_and_in_order(shared: MySQLServer) -> None:
                        "INSERT INTO t VALUES (9, 9)", "ROLLBACK TO s", "UPDATE t SET id = 5 WHERE"
                        " id = 2", "COMMIT", "BEGIN", "DELETE FROM t", "ROLLBACK")  # fmt: skip
             found = await feed.news()
-            assert reported(found) == [
+            assert kinds_and_keys(found) == [
                 ("Insert", (1,)), ("Insert", (2,)), ("Delete", (2,)), ("Insert", (5,))
             ]  # fmt: skip
             assert [change.is_last for change in found] == [False, False, False, True]
@@ -331,7 +331,7 @@ def test_changes_missing_from_the_log_stop_the_feed_or_cause_a_snapshot(
             await goes_on.news()
             assert goes_on.rows("t") == rows_of(shared, "t")
             shared.run("INSERT INTO t VALUES (3, 3, 3)")
-            assert reported(await goes_on.news()) == [("Insert", (3,))]
+            assert kinds_and_keys(await goes_on.news()) == [("Insert", (3,))]
 
     asyncio.run(play())
 
@@ -409,7 +409,7 @@ def test_a_mysql_feed_continues_on_a_replica(kind: Any, monkeypatch: pytest.Monk
             assert len(feed.runner.feed.changes()) == 3 + 16 + 1
             await feed.crash()
             replica.run("INSERT INTO t VALUES (5)")
-            assert reported(await feed.news()) == [("Insert", (5,))]
+            assert kinds_and_keys(await feed.news()) == [("Insert", (5,))]
             assert feed.rows("t") == rows_of(replica, "t")
             await feed.crash()
             # The replica gives GTIDs that the feed has already seen to other transactions.
@@ -436,7 +436,7 @@ def test_a_mysql_feed_has_whole_transactions_and_can_be_mirrored(
                        "INSERT INTO t VALUES (4, 'd', 4)", "COMMIT")  # fmt: skip
             async with cdc.subscribe("t", CDCConfig(snapshot=False)) as changes:
                 found = await anext(changes.transactions())
-                assert reported(list(found)) == [
+                assert kinds_and_keys(list(found)) == [
                     ("Delete", (1,)), ("Insert", (3,)), ("Delete", (2,)), ("Insert", (4,))
                 ]  # fmt: skip
             async with cdc.apply_to(SQLiteTarget(copy)) as mirror:
@@ -484,10 +484,10 @@ def test_a_table_added_to_the_selection_gets_a_snapshot(shared: MySQLServer) -> 
                 f"CREATE TABLE {table} (id INT PRIMARY KEY)", f"INSERT INTO {table} VALUES (1)"
             )
         async with Feed(shared, tables=["a"]) as feed:
-            assert reported(await feed.news()) == [("Insert", (1,))]
+            assert kinds_and_keys(await feed.news()) == [("Insert", (1,))]
             await feed.crash()
             feed.options["tables"] = None
-            assert reported(await feed.news()) == [("Truncate", None), ("Insert", (1,))]
+            assert kinds_and_keys(await feed.news()) == [("Truncate", None), ("Insert", (1,))]
             await feed.crash()
             assert not await feed.news()
             assert feed.rows("a") == feed.rows("b") == rows_of(shared, "b")
@@ -537,7 +537,7 @@ def test_compressed_transactions_partial_json_and_tagged_gtids_are_read(
             found = await feed.news()
             assert [len(found), found[-1].is_last, found[-2].is_last] == [98, True, False]
             shared.run("INSERT INTO t VALUES (200, NULL, NULL, NULL)")
-            assert reported(await feed.news()) == [("Insert", (200,))]
+            assert kinds_and_keys(await feed.news()) == [("Insert", (200,))]
             if shared.run("SELECT VERSION()")[0][0].startswith("9"):
                 shared.run("SET gtid_next = 'AUTOMATIC:mine'", "DELETE FROM t WHERE id = 200")
                 (delete,) = await feed.news()

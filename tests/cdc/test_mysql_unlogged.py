@@ -17,7 +17,7 @@ from aegis_cluster.cdc.mysql.connection import Address, connect
 from aegis_cluster.cdc.mysql.stream import ChangeStream
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from chaos.servers.mariadb_server import MariaDBServer, mariadb
-from tests.cdc.mysql_feed import Feed, reported, without_waste  # noqa: F401 - a fixture
+from tests.cdc.mysql_feed import Feed, kinds_and_keys, without_waste  # noqa: F401 - a fixture
 from tests.cdc.mysql_servers import SAMPLED_SERVERS, forget
 from tests.needs import needs_mariadb
 from tests.tiers import does_not_apply
@@ -90,7 +90,7 @@ def test_xa_transactions_arrive_however_they_began_and_end(server: MySQLServer) 
             await second.crash()
             server.run("XA COMMIT 'o'", "XA COMMIT 't'")
             server.run(*xa("x", "INSERT INTO u VALUES (3, 3)"), "XA COMMIT 'x' ONE PHASE")
-            assert reported(await only_u.news()) == [("Insert", (3,))]
+            assert kinds_and_keys(await only_u.news()) == [("Insert", (3,))]
             await only_u.crash()
             await second.news()
             assert not second.differences("t", "u")
@@ -112,7 +112,7 @@ def test_children_of_cascading_keys_get_their_changes_without_a_truncate(
             server.run("UPDATE t SET v = 'x'")
             assert len(await feed.news()) == 2
             server.run("DELETE FROM other.p WHERE id = 1", "UPDATE t SET id = 7 WHERE id = 2")
-            changes = [(c.source.table, *reported([c])[0]) for c in await feed.news()]
+            changes = [(c.source.table, *kinds_and_keys([c])[0]) for c in await feed.news()]
             assert sorted(change for change in changes if change[0] != "t") == [
                 ("a", "Delete", (1,)), ("b", "Update", (1,)), ("c", "Update", (2,))
             ]  # fmt: skip
@@ -164,7 +164,7 @@ def test_heartbeats_that_piled_up_before_a_change_are_no_sign_of_a_new_log(serve
             for _ in range(3):
                 reader._watched_at -= 1_000  # so each heartbeat leads to a check
                 await feed.runner.source._run(reader._step)
-            assert reported(await feed.news()) == [("Insert", (3,))]
+            assert kinds_and_keys(await feed.news()) == [("Insert", (3,))]
 
     asyncio.run(play())
 
@@ -337,7 +337,7 @@ def test_a_feed_of_release_2_has_its_wrong_keys_mended_once(
             await feed.runner.feed.append(
                 0, (first, second + 1), None, 0, mark=msgspec.msgpack.encode(mark)
             )
-            assert reported(await feed.news()) == [
+            assert kinds_and_keys(await feed.news()) == [
                 ("Truncate", None),
                 ("Insert", (1,)),
                 ("Insert", (2,)),
@@ -570,7 +570,7 @@ def test_rolled_back_rows_are_never_delivered(
                 "ROLLBACK TO `s X`", "INSERT INTO t VALUES (6, 6)", "COMMIT",
                 "BEGIN", "INSERT INTO t VALUES (7, 7)", keep(2), "ROLLBACK",
             )  # fmt: skip
-            assert reported(await feed.news()) == [("Insert", (3,)), ("Insert", (6,))]
+            assert kinds_and_keys(await feed.news()) == [("Insert", (3,)), ("Insert", (6,))]
 
     asyncio.run(play())
 
@@ -646,7 +646,7 @@ def test_names_and_filters_are_those_of_the_server() -> None:
         async with Feed(server, url=server.url.replace("shop", "Shop"), tables="ORDERS") as feed:
             await feed.news()
             server.run("TRUNCATE SHOP.Orders", "INSERT INTO Orders VALUES (3, 3)")
-            assert reported(await feed.news()) == [("Truncate", None), ("Insert", (3,))]
+            assert kinds_and_keys(await feed.news()) == [("Truncate", None), ("Insert", (3,))]
             assert "binlog_ignore_db" in feed.warnings
         async with Feed(server, url=server.url.replace("shop", "quiet")) as feed:
             with pytest.raises(SourceError, match="does not log the database quiet"):

@@ -31,7 +31,7 @@ from aegis_cluster.cdc import (
 )
 from aegis_cluster.cdc.postgres.connection import connect
 from aegis_cluster.testing.postgres_server import postgres
-from tests.cdc.model import folded, sent
+from tests.cdc.model import replayed_tables, sent
 from tests.needs import needs_postgres
 from tests.waiting import wait_until
 
@@ -106,7 +106,7 @@ async def read_until(cdc: CDCEngine, want: Wanted) -> list[ChangeEvent]:
             changes.append(change)
             if len(changes) % 100 and not want.is_last(change):
                 continue
-            if folded(changes).get("users", []) == await asyncio.to_thread(want.rows):
+            if replayed_tables(changes).get("users", []) == await asyncio.to_thread(want.rows):
                 return changes
     raise AssertionError("the subscription ended")
 

@@ -14,7 +14,7 @@ import pytest
 
 from aegis_cluster.cdc import PostgresSource, SourceError, SourceUnavailable
 from aegis_cluster.testing.postgres_server import PostgresServer, postgres
-from tests.cdc.model import Runner, folded
+from tests.cdc.model import Runner, replayed_tables
 from tests.needs import needs_postgres
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class Shop:
 
     def rows(self) -> list[Any]:
         """Return the ids of `t` according to the feed."""
-        return [row["id"][1] for row in folded(self.runner.feed.changes()).get("t", [])]
+        return [row["id"][1] for row in replayed_tables(self.runner.feed.changes()).get("t", [])]
 
     async def until(self, is_so: Callable[[], object]) -> None:
         while not is_so():
@@ -341,7 +341,7 @@ def test_a_recreated_column_has_its_current_values(
         shop.ask("UPDATE t SET v = 'old'")
 
         def has(value: object) -> bool:
-            (row,) = folded(shop.runner.feed.changes()).get("t", [{}])
+            (row,) = replayed_tables(shop.runner.feed.changes()).get("t", [{}])
             return row.get("v", (None, ""))[1] == value
 
         await shop.until(lambda: has("old"))
@@ -408,10 +408,10 @@ def test_a_publication_of_all_tables_captures_only_tables_with_a_key(
             "CREATE TABLE later (n int); INSERT INTO later VALUES (1); INSERT INTO log VALUES (1)"
         )
         shop.ask("CREATE TABLE more (id int PRIMARY KEY); INSERT INTO more VALUES (1)")
-        await shop.until(lambda: "more" in folded(shop.runner.feed.changes()))
+        await shop.until(lambda: "more" in replayed_tables(shop.runner.feed.changes()))
         shop.ask("INSERT INTO log VALUES (2); INSERT INTO t VALUES (2)")
         await shop.equal()
-        assert set(folded(shop.runner.feed.changes())) == {"t", "more"}
+        assert set(replayed_tables(shop.runner.feed.changes())) == {"t", "more"}
         await shop.runner.die()
 
     with shop() as found:

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from aegis_cluster.cdc import SQLiteSource
-from tests.cdc.model import Runner, folded
+from tests.cdc.model import Runner, replayed_tables
 
 
 def captured(shop, connection, *steps, **options):
@@ -61,7 +61,7 @@ LOWER = """CREATE UNIQUE INDEX "i (" ON t (lower(v) || ',)' /* , */ DESC, length
 )
 def test_the_feed_equals_the_table_with_no_more_changes_than_needed(shop, connection, steps, count):
     changes, _ = captured(shop, connection, *steps, exclude="users")
-    rows = sorted((row["id"][1], row["v"][1]) for row in folded(changes)["t"])
+    rows = sorted((row["id"][1], row["v"][1]) for row in replayed_tables(changes)["t"])
     assert rows == connection.execute("SELECT id, v FROM t ORDER BY id").fetchall()
     assert len(changes) == count
 
@@ -80,7 +80,7 @@ def test_a_table_is_read_when_it_is_no_longer_excluded(shop, connection):
         for tables in (["t"], ["t", "users"]):
             await runner.drain()
             await runner.die()
-            assert sorted(folded(runner.feed.changes())) == tables
+            assert sorted(replayed_tables(runner.feed.changes())) == tables
             options["exclude"] = ()
 
     connection.executescript(ROWS + "INSERT INTO orders VALUES (1, 1, 1)")

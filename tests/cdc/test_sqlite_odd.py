@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster.cdc import SourceError, SQLiteSource
-from tests.cdc.model import Runner, folded
+from tests.cdc.model import Runner, replayed_tables
 
 if TYPE_CHECKING:
     import sqlite3
@@ -33,7 +33,7 @@ def drained(shop: Path, **options: Any) -> Any:
         runner = Runner(lambda: SQLiteSource(shop, **options), 1, random.Random(1), crashes=0)
         await runner.drain()
         await runner.die()
-        return folded(runner.feed.changes())
+        return replayed_tables(runner.feed.changes())
 
     return asyncio.run(work())
 
@@ -76,14 +76,14 @@ def test_a_table_is_left_out_while_it_cannot_be_captured(
         runner = Runner(lambda: SQLiteSource(shop), 1, random.Random(1), crashes=0)
         writer.execute("INSERT INTO orders VALUES (1, 1, 1.5)")
         await runner.drain()
-        assert [*folded(runner.feed.changes())] == ["orders", "users"]
+        assert [*replayed_tables(runner.feed.changes())] == ["orders", "users"]
         writer.execute("ALTER TABLE orders ADD COLUMN g AS (my_function(id))")
         await runner.drain()
-        assert [*folded(runner.feed.changes())] == ["users"]
+        assert [*replayed_tables(runner.feed.changes())] == ["users"]
         writer.execute("ALTER TABLE orders DROP COLUMN g")
         await runner.drain()
         await runner.die()
-        assert [*folded(runner.feed.changes())] == ["orders", "users"]
+        assert [*replayed_tables(runner.feed.changes())] == ["orders", "users"]
 
     asyncio.run(work())
 
@@ -103,7 +103,7 @@ def test_keys_that_are_not_utf_8_are_captured(shop: Path, connection: sqlite3.Co
             await runner.step()
         await runner.drain()
         await runner.die()
-        found = folded(runner.feed.changes())["odd"]
+        found = replayed_tables(runner.feed.changes())["odd"]
         assert {row["k"][1] for row in found} == {f"\udcff{number}" for number in range(120)}
 
     asyncio.run(work())
@@ -158,7 +158,7 @@ def test_tables_may_swap_their_names(shop: Path, writer: sqlite3.Connection) -> 
         )
         await runner.drain()
         await runner.die()
-        return folded(runner.feed.changes())
+        return replayed_tables(runner.feed.changes())
 
     ids = {name: [row["id"][1] for row in rows] for name, rows in asyncio.run(work()).items()}
     assert ids == {"orders": [1, 2], "users": [7]}

@@ -18,7 +18,7 @@ from aegis_cluster.cdc import SQLiteSource
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.sqlite.schema import user_tables
 from chaos.cdc.databases import read_tables
-from tests.cdc.model import Copier, Runner, exactly, tables_of
+from tests.cdc.model import Copier, Runner, exactly, replayed_tables
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -187,7 +187,7 @@ async def play(path: Path, seed: int, *, triggers: float = 0) -> None:
         await runner.drain()
         await runner.die()
         changes, tables = runner.feed.changes(), writers.rows()
-        assert tables_of(changes) == tables, f"SEED {seed}"
+        assert replayed_tables(changes) == tables, f"SEED {seed}"
         copier.drain()
         uncertain = twins(changes) if len(runner.feed.tables) > 1 else set()
         copy = rows_of(path.with_name("copy.db"), tables)

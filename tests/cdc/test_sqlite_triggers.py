@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster.cdc import SQLiteSource, Truncate
-from tests.cdc.model import Runner, exactly, folded
+from tests.cdc.model import Runner, exactly, replayed_tables
 
 if TYPE_CHECKING:
     import sqlite3
@@ -64,13 +64,13 @@ def test_a_trigger_created_during_the_capture_keeps_the_order_of_changes(
             connection.execute("DELETE FROM _aegis_cdc_state WHERE key = 'ordered'")
             connection.execute("DELETE FROM _aegis_cdc_log")
         await runner.drain()
-        assert folded(runner.feed.changes()).get("users") == rows(connection)
+        assert replayed_tables(runner.feed.changes()).get("users") == rows(connection)
         voided = [one for one in runner.feed.changes() if isinstance(one, Truncate)]
         assert bool(voided) == (when != "quiet")
         connection.executescript("DELETE FROM users WHERE id > 2;" + WRITES)
         await runner.drain()
         await runner.die()
-        assert folded(runner.feed.changes()).get("users") == rows(connection)
+        assert replayed_tables(runner.feed.changes()).get("users") == rows(connection)
 
     asyncio.run(work())
 

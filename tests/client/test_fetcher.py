@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from aegis_cluster.client.message import Offset
-from aegis_cluster.client.read import fetcher as fetcher_module
+from aegis_cluster.client.read import fetched_frames
 from aegis_cluster.client.read.fetcher import BUFFER_BYTES_MAX, Fetcher
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.engine import StreamingEngine
@@ -33,7 +33,7 @@ def test_compressed_batches_are_decoded_as_they_are_read(monkeypatch: pytest.Mon
         decoded.append(len(batch))
         return decode_lazily(batch)
 
-    monkeypatch.setattr(fetcher_module, "decode_lazily", counting)
+    monkeypatch.setattr(fetched_frames, "decode_lazily", counting)
 
     async def test() -> None:
         async with fake_node(topic_info()) as node:

@@ -17,7 +17,7 @@ import msgspec
 
 from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.cdc.consistency import COMPLETE
-from aegis_cluster.cdc.postgres.snapshot import Seen
+from aegis_cluster.cdc.postgres.snapshot import XidSnapshot
 from aegis_cluster.cdc.source import SourceBatch
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.host import system
@@ -178,7 +178,7 @@ class Holds:
         if not cutoff.snapshot:
             last = self._source.last_position(cutoff.file, cutoff.offset)
             return [change.position[0] > last for change in changes]
-        seen = Seen.parse(cutoff.snapshot)
+        seen = XidSnapshot.parse(cutoff.snapshot)
         by_commit = {change.position[0]: change for change in reversed(changes)}
         is_later = {}
         for commit, change in by_commit.items():

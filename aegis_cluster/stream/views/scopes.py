@@ -230,10 +230,10 @@ class Reader:
             both = [*left, *right]
             optional = {"LEFT": right, "RIGHT": left, "FULL": both}.get(table["join_type"], [])
             nullable = {item for item in both if item.is_nullable}
-            own = table["condition"], *_using(table, left, right)
+            join_conditions = table["condition"], *_using(table, left, right)
             if table["join_type"] != "FULL":
                 conditions.extend(
-                    (condition, optional or both, both, nullable) for condition in own
+                    (condition, optional or both, both, nullable) for condition in join_conditions
                 )
             if table.pop(_UNMATCHED, False):
                 self._missing += left
