@@ -20,7 +20,7 @@ from tests.waiting import wait_until
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [PlainSockets, ZeroMQSockets])
-def test_a_client_too_many_is_notified_why_and_served_when_another_has_left(kind, caplog):
+def test_a_client_too_many_learns_why_and_served_when_another_has_left(kind, caplog):
     disk = SimulatedDisk()
     disk.open_files_max = SPARE
     count = Descriptors(disk, lambda: 0, lambda: 0)

@@ -87,7 +87,7 @@ def test_partitions_beyond_the_limit_come_first_next_time(client, logs):
     assert session.ask({logs[1]: 0}, bytes_max=1) == (logs[2:], logs[1:2])
 
 
-def test_a_new_start_of_the_log_is_notified(client, logs):
+def test_a_new_start_of_the_log_is_reported(client, logs):
     write(client, logs[0])
     session = Session(client)
     session.ask({logs[0]: 1})

@@ -90,7 +90,7 @@ def test_a_link_is_swapped_under_a_server_whose_connections_go_on(tmp_path, pair
 
 
 @pytest.mark.parametrize("fault", ["key", "half", "chain", "first line", "empty", "missing"])
-def test_bad_files_are_notified_once_and_the_earlier_ones_stay(tmp_path, pairs, fault, caplog):
+def test_bad_files_are_logged_once_and_the_earlier_ones_stay(tmp_path, pairs, fault, caplog):
     server, (certificate, key) = live(tmp_path), pairs[0]
     old, new = certificate.read_text(), pairs[1][0].read_text()
     texts = {"half": new[:200], "chain": new + old[:200], "first line": new + old[:9], "empty": ""}
@@ -145,7 +145,7 @@ def expire(certificate, key):
 
 
 @pytest.mark.parametrize("is_mutual", [False, True])
-def test_an_expired_certificate_replaces_no_other_and_is_notified_at_a_start(
+def test_an_expired_certificate_replaces_no_other_and_is_logged_at_a_start(
     tmp_path, pairs, is_mutual, caplog
 ):
     clients = str(pairs[2][0]) if is_mutual else ""

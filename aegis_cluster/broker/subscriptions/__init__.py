@@ -4,8 +4,8 @@ The state of each subscription is kept in one partition of the internal topic `_
 whose leader coordinates it. Consumers report which messages the topic has, poll for messages and
 acknowledge them. The coordinator decides which consumer may handle which message, and for how long.
 
-- `commands`: the records of the log. `table`: the state that they build up, the same on every
-  replica. `ranges`, `parking`: parts of that state.
+- `commands`: the records of the log. `table`, `subscription`, `progress`: the state that they build
+  up, the same on every replica. `ranges`, `parking`: parts of that state.
 - `queues`: the order in which messages are delivered. `dispatcher`: the current locks and their
   deadlines, which each coordinator keeps in memory. `settling`: handles acknowledgements.
 - `task_dispatcher`, `turns`, `packed_queue`, `allowance`: the same with priorities and limits.
@@ -13,7 +13,7 @@ acknowledge them. The coordinator decides which consumer may handle which messag
 - `repairs`: replays, dismissals and purges, which `replaying` and `purging` decide.
 - `tasks`: the states and results of tasks.
 - `losses`: counts what retention has removed too early. `offers`: the polls of gateways.
-- `shelving`: moves messages with long delays to disk.
+- `spilling`: moves messages with long delays to disk.
 - `live`: loads subscriptions, and serves their consumers. `consumers`: whether they are alive.
 - `coordinator`: creates, resets and deletes subscriptions. `requests`: checks and routes requests.
 

@@ -49,7 +49,7 @@ def test_a_report_that_waits_is_referred_to_the_next_coordinator(full):
 
 
 @pytest.mark.parametrize("is_right", [True, False])
-def test_a_poll_with_the_digest_is_not_notified_its_partitions_again(is_right):
+def test_a_poll_with_the_digest_does_not_get_its_partitions_again(is_right):
     model = filled(count=0)
     reading, *_, digest = model.poll("a", want=0).answer[:7]
     assert reading == [0]

@@ -172,7 +172,7 @@ def test_the_last_administrator_stays_but_can_be_replaced():
     assert acls.change_rules(table, allow("bob", "all", "cluster"), ADMIN, LOGINS)
 
 
-def test_a_cluster_without_keys_enforces_only_if_it_is_notified_what_that_means():
+def test_a_cluster_without_keys_enforces_only_if_that_is_confirmed():
     table = applied(MetadataTable(), Finalize(versions.NEWEST))
     with pytest.raises(Refused, match="no keys"):
         acls.set_mode(table, Mode.ENFORCE, None)
