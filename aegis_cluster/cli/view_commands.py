@@ -145,7 +145,8 @@ def _as_json(name: str, freshness: Freshness) -> dict[str, Any]:
 
 def _as_row(view: dict[str, Any]) -> tuple[str, ...]:
     commits = [
-        f"{it['lsn']} of {feed}, at {it['timestamp']}" for feed, it in view["commits"].items()
+        f"{commit['lsn']} of {feed}, at {commit['timestamp']}"
+        for feed, commit in view["commits"].items()
     ]
     shown = "; ".join(commits) if view["is_loaded"] else "none: it is loading"
     shown += "; computed by its source" * view["is_computed"]

@@ -17,7 +17,7 @@ class Known(NamedTuple):
     """after: a pattern for the end of the events so far, with spaces between them. symptom: a
     pattern for the whole symptom."""
 
-    fact: str
+    description: str
     features: tuple[str, ...]
     after: str
     symptom: str

@@ -200,8 +200,8 @@ class Run:
         for producer in self._producers:
             until(
                 producer.name,
-                lambda watched=producer: len(watched.acknowledged_since(now)) == PARTITIONS,
-            )  # type: ignore[misc]
+                lambda watched=producer: len(watched.acknowledged_since(now)) == PARTITIONS,  # type: ignore[misc]
+            )
 
     def _step(self, step: Callable[[], None]) -> None:
         begun = time.monotonic()

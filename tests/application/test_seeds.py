@@ -87,7 +87,7 @@ def plans_that_may_show(known):
     "name",
     [
         pytest.param(
-            name, marks=pytest.mark.xfail(reason=known.fact, raises=StillThere, strict=True)
+            name, marks=pytest.mark.xfail(reason=known.description, raises=StillThere, strict=True)
         )
         for name, known in KNOWN.items()
     ],

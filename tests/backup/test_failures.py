@@ -195,7 +195,7 @@ def test_a_restore_that_is_killed_again_and_again_reads_each_chunk_once(monkeypa
 
 
 @pytest.mark.slow
-def test_the_backups_of_two_clusters_are_told_apart(tmp_path, monkeypatch, capsys):
+def test_the_backups_of_two_clusters_are_distinguished(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     made = []
     for name in ("production", "staging", "production"):

@@ -303,7 +303,7 @@ def test_a_page_of_another_origin_can_neither_read_nor_change(page, cluster, eng
     assert len(engine.history("orders", 10)) == 3
 
 
-def test_aegis_ui_needs_its_link_and_the_page_tells_when_it_has_ended(page, cluster):
+def test_aegis_ui_needs_its_link_and_the_page_shows_when_it_has_ended(page, cluster):
     arguments = ("--no-browser", "--port", "0", "--bootstrap", cluster.bootstrap)
     with cluster.start("ui", *arguments) as server:
         try:

@@ -75,7 +75,9 @@ def test_some_seed_finds_the_planted_mistake(
 
 @pytest.mark.release
 @pytest.mark.timeout(600)
-def test_an_unknown_end_that_is_told_as_an_abort_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unknown_end_that_is_reported_as_an_abort_is_found(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Clients give up sooner than usual here, because few outages last long enough."""
     monkeypatch.setattr(mover, "CALL_S", 0.2)
 

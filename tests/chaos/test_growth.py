@@ -39,7 +39,7 @@ def test_three_nodes_become_five_and_three_others():
 
 @pytest.mark.release
 @pytest.mark.simulation
-def test_five_founders_bear_the_loss_of_two():
+def test_five_initial_members_bear_the_loss_of_two():
     report = run_seed(1, ("lose_two",), initial_members=5)
     assert report.verdict is Verdict.OK, report.problems
 

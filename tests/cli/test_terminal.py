@@ -277,7 +277,7 @@ class TestOnAnEngine:
             out, err = at_terminal(command)
             assert (out, " no " in err) == ("", True), command
 
-    def test_a_failure_of_users_code_is_told_once_with_its_place(self, capsys, caplog):
+    def test_a_failure_of_users_code_is_reported_once_with_its_place(self, capsys, caplog):
         for command in ("run terminal_shop:make", "describe terminal_shop:broken"):
             assert run(["stream", *command.split()]) == 1
             said = capsys.readouterr().err + caplog.text

@@ -164,7 +164,7 @@ def test_an_unknown_outcome_has_its_own_status_and_the_repeat_settles_it():
 
 
 @pytest.mark.simulation
-def test_a_reader_has_an_id_at_once_follows_new_partitions_and_is_told_of_a_gap():
+def test_a_reader_has_an_id_at_once_follows_new_partitions_and_learns_of_a_gap():
     async def test(site, client):
         await site.engine.publish("t", "old")
         async with aclosing(client.follow(MESSAGES)) as blocks:
@@ -255,7 +255,7 @@ def test_a_reader_ends_with_its_login_or_its_right(status):
     visit(test)
 
 
-def test_readers_and_engines_are_limited_and_leave_room_when_they_go(monkeypatch):
+def test_readers_and_engines_are_limited_and_leave_capacity_when_they_go(monkeypatch):
     monkeypatch.setattr(following, "READERS_OF_A_USER_MAX", 1)
     monkeypatch.setattr(engines, "ENGINES_MAX", 1)
 

@@ -49,7 +49,7 @@ def get(url: str, context: ssl.SSLContext | None = None) -> tuple[int, str]:
 
 
 @pytest.mark.release
-def test_all_doors_have_the_same_schemas_and_tell_when_the_majority_is_lost(tmp_path):
+def test_all_doors_have_the_same_schemas_and_report_when_the_majority_is_lost(tmp_path):
     with gateway_nodes(tmp_path, HTTP, nodes=3) as cluster:
         urls = [f"http://{address}" for address in cluster.addresses]
         ids = {}

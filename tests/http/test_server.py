@@ -32,7 +32,7 @@ def test_a_connection_without_a_whole_request_is_closed(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_idle_connections_make_room_for_a_probe(tmp_path, monkeypatch):
+def test_idle_connections_give_way_to_a_probe(tmp_path, monkeypatch):
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 3)
 
     async def run() -> None:

@@ -207,7 +207,7 @@ def test_the_history_keeps_an_hour_in_few_samples_with_every_message():
     assert 2_990_000 <= history.samples[-1].time_ms <= 3_000_000
 
 
-def test_visitors_leave_room_for_the_dashboard(monkeypatch):
+def test_visitors_leave_capacity_for_the_dashboard(monkeypatch):
     monkeypatch.setattr(following, "READERS_MAX", 1)
     monkeypatch.setattr(engines, "ENGINES_MAX", 1)
 

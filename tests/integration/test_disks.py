@@ -301,7 +301,7 @@ def test_a_node_starts_on_a_disk_that_was_filled_while_it_was_stopped(tmp_path: 
 
 @pytest.mark.release
 @needs_root
-def test_a_node_with_a_full_disk_falls_behind_and_recovers_when_there_is_room(
+def test_a_node_with_a_full_disk_falls_behind_and_recovers_when_there_is_space(
     tmp_path: Path,
 ) -> None:
     small = tmp_path / "data" / "node-2"

@@ -51,12 +51,12 @@ class Load(threading.Thread):
         while not self._is_ending:
             while len(self._producer) < 200:
                 key = b"%d" % (self.sent % 10)
-                self._producer.produce("load", b"%d" % self.sent, key, on_delivery=self._told)
+                self._producer.produce("load", b"%d" % self.sent, key, on_delivery=self._advertised)
                 self.sent += 1
             self._producer.poll(0.1)
         self._producer.flush(100)
 
-    def _told(self, error, _message) -> None:
+    def _advertised(self, error, _message) -> None:
         with self._news:
             self.errors += [error] if error else []
             self.acknowledged += not error
@@ -118,7 +118,7 @@ def leaders_of(wire, topic):
             return leaders
 
 
-def test_leaders_are_told_truly_and_a_node_without_a_gateway_has_a_stand_in(tmp_path):
+def test_leaders_are_reported_truly_and_a_node_without_a_gateway_has_a_stand_in(tmp_path):
     nodes = GatewayNodes(tmp_path, KAFKA, 3)
     nodes.set_shards(2)
     third = tmp_path / "nodes" / "node-3.toml"

@@ -101,12 +101,12 @@ def test_each_listener_has_its_own_brokers_leaders_and_coordinators(tmp_path):
         with Wire(nodes.addresses[0]) as first, Wire(inner) as second:
             first.ask(create("orders", partitions=6))
             for wire, host, count in ((first, "127.0.0.8", 3), (second, "127.0.0.9", 2)):
-                check_what_is_told(wire, {node: (host, node) for node in range(1, count + 1)})
+                check_advertised(wire, {node: (host, node) for node in range(1, count + 1)})
     finally:
         nodes.down()
 
 
-def check_what_is_told(wire, addresses):
+def check_advertised(wire, addresses):
     def leaders(answer):
         (topic,) = (topic for topic in answer.topics if topic.name == "orders")
         return {(partition.error_code, partition.leader_id) for partition in topic.partitions}

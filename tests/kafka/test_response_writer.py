@@ -44,7 +44,7 @@ async def connected():
         await sender.lost.wait()
 
 
-def test_pieces_arrive_in_order_at_a_slow_reader():
+def test_chunks_arrive_in_order_at_a_slow_reader():
     random = Random(1)
     sizes = (0, 1, 50, 5_000)
     responses = [

@@ -165,15 +165,15 @@ def test_scaling_restarts_no_pod_and_no_version_is_where_nothing_may_change():
 
 
 def test_only_an_installation_founds_a_cluster_and_it_waits_for_no_pod():
-    def founders(*arguments):
+    def init_jobs(*arguments):
         return [
             it for it in of_kind(rendered(*arguments), "Job") if "init" in it["metadata"]["name"]
         ]
 
-    (job,) = founders("")
+    (job,) = init_jobs("")
     assert "annotations" not in job["metadata"]
-    assert founders("", "--is-upgrade") == founders("init=false") == []
-    assert founders("init=true", "--is-upgrade")
+    assert init_jobs("", "--is-upgrade") == init_jobs("init=false") == []
+    assert init_jobs("init=true", "--is-upgrade")
 
 
 @pytest.mark.parametrize("release", ["x" * 53, "1.2", "true"])

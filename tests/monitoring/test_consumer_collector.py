@@ -78,7 +78,7 @@ def end(cluster, task):
 
 
 @pytest.mark.parametrize("cluster", [{"nodes": 3}], indirect=True)
-def test_a_dead_projection_outlasts_all_nodes_until_it_is_forgotten(cluster, tmp_path):
+def test_a_dead_projection_survives_all_nodes_until_it_is_forgotten(cluster, tmp_path):
     append(cluster)
     task = cluster.start("app", projecting(tmp_path))
     cluster.sleep(reports.STORE_MS / 1000 + 7)

@@ -127,7 +127,7 @@ def test_an_idle_consumer_is_stored_hourly_and_outlives_its_coordinator():
     assert known.to_store(SUBJECT).times[0] > stored[-1].times[0]
 
 
-def test_the_readers_of_one_topic_cannot_take_all_room(monkeypatch):
+def test_the_readers_of_one_topic_cannot_take_all_capacity(monkeypatch):
     monkeypatch.setattr(reports, "REPORTS_OF_ANCHOR_MAX", 1)
     known = Reports({}, Time(), clients_are_gone=False)
     known.hear("a", SUBJECT, Report(), None)

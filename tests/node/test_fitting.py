@@ -99,7 +99,7 @@ def test_shards_and_buffers_follow_the_container_or_the_setting(
     assert node.memory_share * shards * sizing.SHARD_BUFFERS_BYTES < (limit or 1e9) * MIB
 
 
-def test_in_a_small_node_one_client_still_leaves_room_for_others():
+def test_in_a_small_node_one_client_still_leaves_capacity_for_others():
     small = IN_FLIGHT.times(sizing.SHARE_MIN)
     assert MIB < small.client_max <= small.all_max / 2 < IN_FLIGHT.all_max / 16
 
@@ -112,7 +112,9 @@ def test_doctor_warns_of_too_little_memory(tmp_path):
     assert "little_memory" in [check.code for check in checks]
 
 
-def test_a_kill_for_memory_needs_attention_for_an_hour_and_is_told_for_a_day(tmp_path, monkeypatch):
+def test_a_kill_for_memory_needs_attention_for_an_hour_and_is_reported_for_a_day(
+    tmp_path, monkeypatch
+):
     def seen():
         diagnostics = machine_diagnostics(tmp_path)
         nodes = [{"name": "a", "deaths": diagnostics["deaths"]}]

@@ -19,7 +19,7 @@ def files(tmp_path: Path) -> list[Path]:
     return [node.file for node in ensure_nodes(tmp_path, Wanted(nodes=3))]
 
 
-def test_the_founders_are_the_same_in_any_order_of_the_files(files: list[Path]) -> None:
+def test_the_initial_members_are_the_same_in_any_order_of_the_files(files: list[Path]) -> None:
     formatted = format_files(files[::-1], None)
     assert [config.name for config, _ in formatted] == ["node-1", "node-2", "node-3"]
     assert [identity.node for _, identity in formatted] == [1, 2, 3]
@@ -27,7 +27,7 @@ def test_the_founders_are_the_same_in_any_order_of_the_files(files: list[Path]) 
     assert format_files(files, None) == formatted
 
 
-def test_formatting_needs_the_files_of_all_founders(files: list[Path]) -> None:
+def test_formatting_needs_the_files_of_all_initial_members(files: list[Path]) -> None:
     with pytest.raises(ConfigError, match=r"no file for 127\.0\.0\.1:7300"):
         format_files(files[:2], None)
     assert not (files[0].parents[1] / "data").exists()

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).parents[2]
 ANY_PORT = HostPort("127.0.0.1", 0)
-TOLD = GatewayArguments(node=NodeId(1), nodes=("tcp://127.0.0.1:7101",))
+GATEWAY_ARGUMENTS = GatewayArguments(node=NodeId(1), nodes=("tcp://127.0.0.1:7101",))
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -40,7 +40,7 @@ def fake_gateway(
     lines: list[str], given_up: list[str] | None = None, listens_at: HostPort = ANY_PORT
 ) -> Iterator[GatewayProcess]:
     program = Gateway("kafka", "tests.node.fake_gateway", listens_at)
-    process = GatewayProcess(program, TOLD, notify=lines.append)
+    process = GatewayProcess(program, GATEWAY_ARGUMENTS, notify=lines.append)
     process.start(lines.append if given_up is None else given_up.append)
     try:
         yield process
@@ -142,6 +142,8 @@ def test_a_node_warns_of_what_its_login_does_not_protect(tmp_path):
     assert "Set `kafka_users = true`" in warnings("http_users = true")
     assert "no authentication" not in warnings("http_users = true\nkafka_users = true")
     (key := tmp_path / "tls.key").touch()
-    for mode, is_told in ((0o644, True), (0o600, False)):
+    for mode, is_reported in ((0o644, True), (0o600, False)):
         key.chmod(mode)
-        assert ("chmod" in warnings('[node.tls]\ncertificate = "c"\nkey = "tls.key"')) == is_told
+        assert (
+            "chmod" in warnings('[node.tls]\ncertificate = "c"\nkey = "tls.key"')
+        ) == is_reported

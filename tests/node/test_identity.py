@@ -92,7 +92,7 @@ def check_founded(identities: list[Identity]) -> None:
         ] == own
 
 
-def test_empty_directories_become_founders(tmp_path: Path) -> None:
+def test_empty_directories_become_initial_members(tmp_path: Path) -> None:
     disk, configs = RealDisk(), configs_in(tmp_path)
     identities = format_nodes(disk, configs, plan_in(tmp_path))
     check_founded(identities)
@@ -111,7 +111,7 @@ def test_formatting_twice_changes_nothing(tmp_path: Path) -> None:
     assert format_nodes(disk, configs, plan_in(tmp_path)) == first
 
 
-def test_a_wiped_directory_becomes_a_new_member_and_not_a_founder(tmp_path: Path) -> None:
+def test_a_wiped_directory_becomes_a_new_member_and_not_an_initial_member(tmp_path: Path) -> None:
     disk, configs = RealDisk(), configs_in(tmp_path)
     first = format_nodes(disk, configs, plan_in(tmp_path))
     remove_tree(disk, str(configs[1].data))

@@ -48,7 +48,7 @@ class Cluster(LocalCluster):
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.told: list[str] = []
+        self.reported: list[str] = []
         self.serving = True
         self.taken: dict[int, int] = {}
         """Ports that another program has taken, by the base port of the node that needs them."""
@@ -58,7 +58,7 @@ class Cluster(LocalCluster):
         super().__init__(
             directory,
             probe=self.probe,
-            notify=self.told.append,
+            notify=self.reported.append,
             command=lambda file: [
                 sys.executable, "-m", "tests.node.fake_node", "--config", str(file)
             ],
@@ -109,8 +109,8 @@ def test_up_writes_node_files_formats_and_starts_nodes_and_waits_for_them(cluste
     assert cluster.running() == ALL
     identities = [read_identity(RealDisk(), str(node.config.data)) for node in nodes]
     assert all(identity and len(identity.initial_members) == 3 for identity in identities)
-    assert cluster.told[:3] == [f"starting {name}" for name in ALL]
-    assert cluster.told[3:] == [f"{name} serves" for name in ALL]
+    assert cluster.reported[:3] == [f"starting {name}" for name in ALL]
+    assert cluster.reported[3:] == [f"{name} serves" for name in ALL]
 
 
 def test_up_refuses_an_answer_from_another_cluster_and_ends_its_nodes(cluster: Cluster) -> None:
@@ -144,7 +144,7 @@ def test_up_writes_and_starts_nothing_if_its_ports_are_taken(
     assert ("Another cluster answers at tcp://127.0.0.1:7201" in str(refused.value)) == answers
     assert ("Port 7202, which node-2 needs" in str(refused.value)) != answers
     assert list(cluster.directory.iterdir()) == []
-    assert cluster.told == []
+    assert cluster.reported == []
     cluster._probe = cluster.probe
     cluster.up(Wanted(nodes=1, base_port=8000))  # the error message proposes this port
 
@@ -153,10 +153,10 @@ def test_up_starts_nothing_if_the_ports_of_a_stopped_node_are_taken(cluster: Clu
     cluster.up(Wanted(nodes=2))
     cluster.down()
     cluster.taken = {7200: 7201}
-    cluster.told.clear()
+    cluster.reported.clear()
     with pytest.raises(Unavailable, match="Port 7201, which node-2 needs"):
         cluster.up(Wanted())
-    assert cluster.told == []
+    assert cluster.reported == []
     assert cluster.running() == []
 
 
@@ -202,10 +202,10 @@ def test_up_starts_only_nodes_that_do_not_run(cluster: Cluster) -> None:
     before = cluster.pids()
     cluster.kill("node-2")
     assert cluster.running() == ["node-1", "node-3"]
-    cluster.told.clear()
+    cluster.reported.clear()
     cluster.up(Wanted())
     after = cluster.pids()
-    assert cluster.told[0] == "starting node-2"
+    assert cluster.reported[0] == "starting node-2"
     assert [after[0], after[2]] == [before[0], before[2]]
     assert after[1] != before[1]
 
@@ -273,9 +273,9 @@ def test_up_restarts_nodes_for_a_gateway_in_turn_and_for_keys_at_once(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def steps(wanted: Wanted) -> list[str]:
-        cluster.told.clear()
+        cluster.reported.clear()
         cluster.up(wanted)
-        return [step for step in cluster.told if "serves" not in step]
+        return [step for step in cluster.reported if "serves" not in step]
 
     taken = {9093}
     monkeypatch.setattr(control, "is_taken", lambda _, port: port in taken)
@@ -284,7 +284,7 @@ def test_up_restarts_nodes_for_a_gateway_in_turn_and_for_keys_at_once(
     cluster.kill("node-3")
     with pytest.raises(Unavailable, match="Port 9093, which node-2 needs for `kafka`"):
         steps(Wanted(kafka=True))
-    assert cluster.told == []
+    assert cluster.reported == []
     taken.clear()
     assert steps(Wanted(kafka=True)) == [
         "added kafka to nodes/node-3.toml", "starting node-3",
@@ -344,7 +344,7 @@ def test_up_reports_a_running_node_that_ends_meanwhile(cluster: Cluster) -> None
     cluster._probe = probe  # it is called once node-3 has been started
     with pytest.raises(Unavailable, match="node-1 has ended"):
         cluster.up(Wanted())
-    assert cluster.told.count("starting node-3") == 2
+    assert cluster.reported.count("starting node-3") == 2
 
 
 def test_down_kills_a_node_that_ignores_signals(cluster: Cluster, monkeypatch) -> None:
@@ -352,7 +352,7 @@ def test_down_kills_a_node_that_ignores_signals(cluster: Cluster, monkeypatch) -
     cluster.set_mode("node-1", "stubborn")
     cluster.up(Wanted(nodes=1))
     cluster.down()
-    assert "node-1 does not exit; it is killed" in cluster.told
+    assert "node-1 does not exit; it is killed" in cluster.reported
     assert cluster.running() == []
 
 
@@ -368,7 +368,7 @@ def test_a_second_command_is_refused_while_one_is_at_work(cluster: Cluster) -> N
 
     thread = threading.Thread(target=up)
     thread.start()
-    wait_until(lambda: "starting node-3" in cluster.told, "the first command is at work")
+    wait_until(lambda: "starting node-3" in cluster.reported, "the first command is at work")
     with pytest.raises(NotReady, match="another command is at work on the nodes in"):
         cluster.down()
     cluster.serving = True

@@ -39,7 +39,7 @@ def test_only_a_server_that_has_ended_is_started_again(tmp_path):
         assert found.pid("a") != before["a"]
 
 
-def test_the_output_of_a_server_that_has_ended_is_told(tmp_path):
+def test_the_output_of_a_server_that_has_ended_is_reported(tmp_path):
     with servers.running(tmp_path, {"a": [sys.executable, "-c", "exit('no disk')"]}) as found:
         assert wait_for_end([psutil.Process(found.pid("a"))], 60_000) == []
         with pytest.raises(Unavailable, match=r"a has ended with code 1:\nno disk"):

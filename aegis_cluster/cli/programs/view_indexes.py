@@ -43,7 +43,7 @@ async def create_indexes(
 
 
 def _create(address: Address, view: KeptView) -> bool:
-    """Returns False if the table is not there yet."""
+    """Create the indexes of a view. Returns False if the table is not there yet."""
     for number, index in enumerate(view.indexes, 1):
         name = quoted(index.name or f"{view.name[:50]}_index_{number}")
         rest = _USUAL_METHOD.sub("", index.rest)

@@ -153,12 +153,12 @@ class ViewsProgram(Program):
 
 def _is_same_database(source: str, into: str) -> bool:
     """Whether the addresses show that. Through a pooler, they do not."""
-    one, other = Address.of(source), Address.of(into)
-    if one is None or other is None:
+    first, other = Address.of(source), Address.of(into)
+    if first is None or other is None:
         return False
-    if one.is_postgres or other.is_postgres:
-        return name_of(one) == name_of(other) and "search_path" not in into
-    return os.path.realpath(one.place) == os.path.realpath(other.place)
+    if first.is_postgres or other.is_postgres:
+        return name_of(first) == name_of(other) and "search_path" not in into
+    return os.path.realpath(first.place) == os.path.realpath(other.place)
 
 
 class ShownViews(ShownProcessor):

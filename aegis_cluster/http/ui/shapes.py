@@ -3,6 +3,7 @@
 A field `unknown` says what is missing, and why. A lag beside it is a lower bound.
 """
 
+from datetime import datetime
 from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType

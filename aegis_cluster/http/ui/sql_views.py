@@ -13,30 +13,30 @@ from aegis_cluster.http.ui.parameters import page, wanted
 from aegis_cluster.stream.views.freshness import MaterializedView, definition_of, view_names
 
 if TYPE_CHECKING:
-    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.ui.watch import Watch
 
 
-async def listed(_watch: Watch, call: Call) -> shapes.SqlViews:
+async def listed(_watch: Watch, call: HttpCall) -> shapes.SqlViews:
     names = [name for name in await view_names(call.engine) if wanted(call) in name.casefold()]
     return shapes.SqlViews(len(names), await together(partial(_listed, call), page(call, names)))
 
 
-async def _listed(call: Call, name: str) -> shapes.SqlViewRow:
+async def _listed(call: HttpCall, name: str) -> shapes.SqlViewRow:
     try:
         return await _row(call, name)
     except AegisError as error:  # its sources may be hidden from this user
         return shapes.SqlViewRow(name, unknown=str(error))
 
 
-async def describe(_watch: Watch, call: Call) -> shapes.SqlView:
+async def describe(_watch: Watch, call: HttpCall) -> shapes.SqlView:
     name = in_path(call.request, "view")
     application, bare_name, query = await definition_of(call.engine, name)
     row = await _listed(call, f"{application}.{bare_name}")
     return shapes.SqlView(row, application, bare_name, query)
 
 
-async def _row(call: Call, name: str) -> shapes.SqlViewRow:
+async def _row(call: HttpCall, name: str) -> shapes.SqlViewRow:
     freshness = await MaterializedView(call.engine, name).freshness()
     commits = [
         shapes.ShownCommit(feed, str(commit.position.lsn), commit.timestamp)

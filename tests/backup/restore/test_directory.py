@@ -80,7 +80,7 @@ def test_wrong_directories_and_options_are_refused(orders):
     assert not list(orders.new.glob("*"))
 
 
-def test_a_disk_without_room_is_refused_before_anything_is_written(orders, monkeypatch):
+def test_a_disk_without_space_is_refused_before_anything_is_written(orders, monkeypatch):
     monkeypatch.setattr(RealDisk, "free_bytes", lambda *_: 10)
     assert "the disk has 10." in orders.restore_embedded(code=1)
     assert not list(orders.new.iterdir())

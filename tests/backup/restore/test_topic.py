@@ -23,7 +23,7 @@ from chaos.backups.memory_archive import MemoryArchive
 from chaos.restore.shop import records
 
 
-def facts(read):
+def contents(read):
     return [(r.offset, r.key, r.payload, r.headers, r.timestamp) for r in read]
 
 
@@ -56,13 +56,13 @@ def test_only_committed_records_from_the_start_of_the_log_come_and_keep_their_of
                         await (await transaction.send("orders", message))
                         assert {"committed": True}[payload]
             await engine.publish("orders", "plain")
-            wanted = facts(await records(engine, "orders"))
+            wanted = contents(await records(engine, "orders"))
             async with producer.transaction() as transaction:
                 await (await transaction.send("orders", "open"))
                 end = (await engine.offsets("orders"))[0].high_watermark
                 restore = await restorer(engine)
         assert [await restore(), await restore()] == [4, 4]
-        assert facts(await records(engine, "again")) == wanted
+        assert contents(await records(engine, "again")) == wanted
         offsets = (await engine.offsets("again"))[0]
         assert (offsets.log_start, offsets.high_watermark) == (3, end)
         await engine.publish("again", "new")

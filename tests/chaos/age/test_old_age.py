@@ -25,7 +25,7 @@ def reports():
 
 
 @pytest.mark.release
-def test_months_pass_with_every_trouble_and_without_a_new_fault(reports):
+def test_months_pass_with_every_outage_and_without_a_new_fault(reports):
     for report in reports:
         assert report.problems == []
         assert report.verdict is Verdict.OK

@@ -44,7 +44,7 @@ PING = frame(b"\x04PING", command=True)
 
 
 @pytest.mark.parametrize("step", [1, 7, 64, 10_000])
-def test_the_tape_finds_repeatable_requests_in_pieces_of_any_size(step: int) -> None:
+def test_the_tape_finds_repeatable_requests_in_chunks_of_any_size(step: int) -> None:
     produce, join = request(Api.PRODUCE, [], 1, "x"), request(Api.TRANSACTION_JOIN, "x")
     dull = [request(Api.FETCH, 0, []), request(Api.PRODUCE, [], 1, None)]
     sent = [message(hello()), *map(message, dull), PING, message(produce)]

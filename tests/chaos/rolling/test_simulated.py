@@ -49,7 +49,7 @@ def test_a_simulated_upgrade_ends_with_the_expected_releases(start, end, monkeyp
     assert sum("it gets the program of" in act for act in report.acts) > 2
 
 
-def test_a_release_that_folds_the_same_log_differently_is_detected(monkeypatch) -> None:
+def test_a_release_that_applies_the_same_log_differently_is_detected(monkeypatch) -> None:
     """The test changes the effect of a batch in today's program without a new format version."""
     apply = ProducerTable.apply
 

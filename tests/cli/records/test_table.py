@@ -134,6 +134,6 @@ def test_given_columns_take_the_place_of_the_header() -> None:
         rows(b"a1;5\n", "csv", columns=["id"])
 
 
-def test_spaces_around_names_are_removed_unless_they_tell_names_apart() -> None:
+def test_spaces_around_names_are_removed_unless_they_distinguish_names() -> None:
     assert values(b"id ,name\t\n1 ,x\n", "csv") == [{"id": "1 ", "name": "x"}]
     assert values(b"id ,id\n1,2\n", "csv") == [{"id ": "1", "id": "2"}]

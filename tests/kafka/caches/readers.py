@@ -32,7 +32,7 @@ class Reader:
         self.node = self.chance.choice(model.nodes)
         self.wire = model.broker.login(user, model.world.kafka.split(",")[self.node - 1])
         self.version, self.isolation_level = self.chance.choice(self.versions), 0
-        self.wait_ms, self.wanted, self.told = 0, {}, {}
+        self.wait_ms, self.wanted, self.received = 0, {}, {}
         self._served_from = {}
 
     def read(self):
@@ -46,7 +46,7 @@ class Reader:
             for key in self.wanted:
                 row = rows.get(key)
                 if row is not None:
-                    self.told[key] = row
+                    self.received[key] = row
                 if (is_whole or is_news(row)) and not self._is_held_back(key[0], began, row):
                     self._check(key, row)
 
@@ -123,7 +123,7 @@ class Reader:
         )
         if code:
             return
-        end, reported, got = log.end(self.isolation_level), self.told[key], {}
+        end, reported, got = log.end(self.isolation_level), self.received[key], {}
         assert (reported.last_stable_offset, reported.high_watermark) == (end, log.end()), where
         assert reported.log_start_offset == (log.start if self.version >= 5 else -1), where
         assert not row or (row.aborted_transactions is None) == (not self.isolation_level), where

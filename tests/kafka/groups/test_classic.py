@@ -117,7 +117,7 @@ class World:
         self.rng, self.now_ms, self.names = rng, 0, 0
         self.group = ClassicGroup(Heading(), (), 0)
         self.processes = [Process(instance) for instance in (None, None, None, "s", "t")]
-        self.told: defaultdict[int, set[str]] = defaultdict(set)
+        self.received: defaultdict[int, set[str]] = defaultdict(set)
         self.dead: list[Process] = []
 
     def act(self, one: Process) -> None:
@@ -150,12 +150,12 @@ class World:
                 one.does = "join"
                 one.name = one.name if answer.code in (22, 27) else ""
             elif isinstance(answer, m.JoinGroupResponse):
-                assert answer.generation_id >= max(self.told, default=0)
+                assert answer.generation_id >= max(self.received, default=0)
                 one.name, one.generation, one.does = answer.member_id, answer.generation_id, "sync"
                 one.leads = tuple(row.member_id for row in answer.members)
             elif isinstance(answer, m.SyncGroupResponse) and answer.assignment:
-                self.told[one.generation].add(one.instance or one.name)
-                assert (len(self.told[one.generation]), one.generation) == (1, self.group.epoch)
+                self.received[one.generation].add(one.instance or one.name)
+                assert (len(self.received[one.generation]), one.generation) == (1, self.group.epoch)
 
     def pass_time(self, ms: int) -> None:
         self.now_ms += ms
@@ -209,4 +209,4 @@ def test_work_has_one_owner_in_each_generation_and_the_group_settles(seed):
     assert set(world.group.members) == {one.name for one in world.processes}
     assert all(map(world.may_commit, world.processes))
     assert not any(map(world.may_commit, world.dead))
-    assert len(world.told[world.group.epoch]) == 1
+    assert len(world.received[world.group.epoch]) == 1

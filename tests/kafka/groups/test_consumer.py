@@ -35,7 +35,7 @@ class Process:
     assignor: str | None = None
     epoch: int = 0
     owned: frozenset = frozenset()
-    told: frozenset = frozenset()
+    received: frozenset = frozenset()
     reported: frozenset | None = None
 
     def request(self) -> m.ConsumerGroupHeartbeatRequest:
@@ -55,7 +55,7 @@ class Process:
             answer = group.heartbeat(request, Client("c", "h"), topics, now_ms)
         except Refusal as refusal:
             self.epoch, self.reported = 0, None
-            self.owned = self.told = frozenset()
+            self.owned = self.received = frozenset()
             return refusal.code
         if is_lost:
             self.reported = None
@@ -63,15 +63,15 @@ class Process:
         self.epoch = answer.member_epoch
         if answer.assignment is not None:
             rows = answer.assignment.topic_partitions
-            self.told = frozenset((row.topic_id, at) for row in rows for at in row.partitions)
+            self.received = frozenset((row.topic_id, at) for row in rows for at in row.partitions)
         return 0
 
 
 def settle(group, processes, topics=TOPICS, now_ms: int = 0) -> None:
     for one in processes * 4:
-        one.owned |= one.told
+        one.owned |= one.received
         one.beat(group, topics, now_ms)
-        one.owned = one.told
+        one.owned = one.received
 
 
 def test_the_range_assignor_gives_a_member_the_same_partitions_of_each_topic():
@@ -86,9 +86,9 @@ def test_a_member_that_keeps_a_revoked_partition_is_removed_after_its_rebalance_
     for now_ms in (0, 1, 30_000, REBALANCE_MS):
         group.tick(now_ms)
         assert slow.beat(group, now_ms=now_ms) == other.beat(group, now_ms=now_ms) == 0
-        assert not other.told
+        assert not other.received
     group.tick(REBALANCE_MS + 1)
-    assert (other.beat(group), len(other.told)) == (0, 12)
+    assert (other.beat(group), len(other.received)) == (0, 12)
     assert slow.beat(group) == ErrorCode.UNKNOWN_MEMBER_ID
 
 
@@ -135,13 +135,15 @@ def test_no_partition_has_two_readers_and_all_get_one(seed):
         elif luck < 0.15:
             group.tick(now_ms := now_ms + rng.choice([100, 15_000]))
         elif luck < 0.5:
-            one.owned = one.told
-        elif one.owned >= one.told or luck < 0.6:
-            one.owned |= one.told  # it takes partitions at once, and gives them up at its own pace
+            one.owned = one.received
+        elif one.owned >= one.received or luck < 0.6:
+            one.owned |= (
+                one.received
+            )  # it takes partitions at once, and gives them up at its own pace
             code = one.beat(group, topics, now_ms, is_lost=rng.random() < 0.2)
             assert code != ErrorCode.FENCED_MEMBER_EPOCH
         members = [one for one in processes if one.name in group.members]
-        readers = Counter(place for one in members for place in one.owned | one.told)
+        readers = Counter(place for one in members for place in one.owned | one.received)
         assert max(readers.values(), default=1) == 1
     for _ in range(4):
         group.tick(now_ms := now_ms + 20_000)

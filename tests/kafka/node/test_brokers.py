@@ -44,17 +44,17 @@ def break_view(monkeypatch):
     return asked
 
 
-async def told_by(host):
+async def advertised_by(host):
     with conversation(host) as talk:
         return await (await talk.dial()).ask("metadata", MetadataRequest(None))
 
 
 async def brokers_of(host):
-    return {broker.node_id: broker.host for broker in (await told_by(host)).brokers}
+    return {broker.node_id: broker.host for broker in (await advertised_by(host)).brokers}
 
 
 async def leaders_of(host):
-    (topic,) = (topic for topic in (await told_by(host)).topics if topic.name == "orders")
+    (topic,) = (topic for topic in (await advertised_by(host)).topics if topic.name == "orders")
     return [partition.leader_id for partition in topic.partitions]
 
 
@@ -193,10 +193,10 @@ def test_a_broker_stays_one_while_its_gateway_starts_again_and_while_it_pauses_b
         world.run(main())
 
 
-def test_librdkafka_is_told_of_a_cut_off_broker_until_it_has_forgotten_its_coordinators(
+def test_librdkafka_hears_of_a_cut_off_broker_until_it_has_forgotten_its_coordinators(
     monkeypatch,
 ):
-    async def told_to_librdkafka():
+    async def advertised_to_librdkafka():
         with conversation("node-1") as talk:
             line = await talk.dial()
             await line.ask("versions", ApiVersionsRequest("librdkafka", "2.15.0"))
@@ -204,16 +204,16 @@ def test_librdkafka_is_told_of_a_cut_off_broker_until_it_has_forgotten_its_coord
         return [broker.node_id for broker in reported.brokers]
 
     async def main():
-        assert await told_to_librdkafka() == [1, 2, 3]
+        assert await advertised_to_librdkafka() == [1, 2, 3]
         world.network.cut([(1, 3), (2, 3), (3, 1), (3, 2)], break_after_us=1)
         await asyncio.sleep(NOTICED_S)
         assert [*await brokers_of("node-1")] == [1, 2]
-        assert await told_to_librdkafka() == [1, 2, 3]
+        assert await advertised_to_librdkafka() == [1, 2, 3]
         await asyncio.sleep(brokers.REMEMBERED_S)
-        assert await told_to_librdkafka() == [1, 2]
+        assert await advertised_to_librdkafka() == [1, 2]
         world.network.mend()
         await asyncio.sleep(NOTICED_S)
-        assert await told_to_librdkafka() == [1, 2, 3]
+        assert await advertised_to_librdkafka() == [1, 2, 3]
 
     monkeypatch.setattr(brokers, "REMEMBERED_S", 10)
     with simulated(1) as world:

@@ -24,7 +24,7 @@ def milliseconds(time: datetime) -> int:
 
 @pytest.mark.processes
 @pytest.mark.slow
-def test_both_kinds_of_clients_are_told_the_time_that_they_read_and_can_look_up(kafka):
+def test_both_kinds_of_clients_get_the_time_that_they_read_and_can_look_up(kafka):
     with Wire(kafka.bootstrap_servers) as wire:
         assert wire.ask(create("stamped", configs=STAMPED)).topics[0].error_code == 0
         wire.ask(create("plain"))

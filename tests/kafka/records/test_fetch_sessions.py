@@ -51,24 +51,24 @@ class Consumer:
         return self.wire.ask(request, self.version)
 
 
-def told(response):
+def received(response):
     topics = [*response.responses, *response.responses_by_id]
     rows = [row for topic in topics for row in topic.partitions]
     return {row.partition_index: row.error_code or values_in(row.records) for row in rows}
 
 
 @pytest.mark.parametrize("version", [7, 11, 12])
-def test_a_session_is_told_only_what_has_changed(wire, version):
+def test_a_session_gets_only_what_has_changed(wire, version):
     consumer = Consumer(wire, fetch("t", 0, 0, 0), version)
     assert consumer.id > 0
-    assert told(consumer.first) == {0: [], 1: [], 2: []}
-    assert told(consumer.ask()) == {}
+    assert received(consumer.first) == {0: [], 1: [], 2: []}
+    assert received(consumer.ask()) == {}
     wire.ask(produce("t", batch(b"a"), 1))
-    assert told(consumer.ask()) == {1: [b"a"]}
-    assert told(consumer.ask()) == {1: [b"a"]}  # until the consumer has moved on
-    assert told(consumer.ask(fetch("t", 1, first=1))) == {}
-    assert told(consumer.ask(fetch("t", 0, 0, first=3))) == {3: [], 4: 3}
-    assert told(consumer.ask()) == {4: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION}
+    assert received(consumer.ask()) == {1: [b"a"]}
+    assert received(consumer.ask()) == {1: [b"a"]}  # until the consumer has moved on
+    assert received(consumer.ask(fetch("t", 1, first=1))) == {}
+    assert received(consumer.ask(fetch("t", 0, 0, first=3))) == {3: [], 4: 3}
+    assert received(consumer.ask()) == {4: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION}
 
 
 def test_a_repeated_error_is_delayed_but_not_beyond_the_wait(broker, wire, monkeypatch):
@@ -76,7 +76,7 @@ def test_a_repeated_error_is_delayed_but_not_beyond_the_wait(broker, wire, monke
     request = fetch("t", 0, first=4, min_bytes=1, max_wait_ms=300)
     for seconds in (0, 0.3):
         begun = broker.world.now
-        assert told(wire.ask(request, 11)) == {4: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION}
+        assert received(wire.ask(request, 11)) == {4: ErrorCode.UNKNOWN_TOPIC_OR_PARTITION}
         assert broker.world.now - begun == pytest.approx(seconds, abs=0.05)
 
 
@@ -87,7 +87,7 @@ def test_forgotten_partitions_are_not_read_and_the_last_ends_the_session(wire):
     consumer = Consumer(wire, fetch("t", 0, 0))
     for partition in (0, 1):
         wire.ask(produce("t", batch(b"a"), partition))
-    assert told(consumer.ask(forget(0, 3))) == {1: [b"a"]}
+    assert received(consumer.ask(forget(0, 3))) == {1: [b"a"]}
     assert consumer.ask(forget(1)).session_id == 0
     assert consumer.ask().error_code == ErrorCode.FETCH_SESSION_ID_NOT_FOUND
 
@@ -100,7 +100,7 @@ def test_a_request_out_of_turn_is_refused_and_changes_nothing(wire):
     by_id = wire.ask(FetchRequest(session_id=consumer.id, session_epoch=1), 13)
     assert by_id.error_code == ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR
     answer = consumer.ask()
-    assert (answer.error_code, answer.session_id, told(answer)) == (0, consumer.id, {})
+    assert (answer.error_code, answer.session_id, received(answer)) == (0, consumer.id, {})
 
 
 @pytest.mark.parametrize("epoch", [0, -1])
@@ -108,11 +108,11 @@ def test_a_full_request_ends_its_session(broker, wire, epoch):
     consumer = Consumer(wire, fetch("t", 0))
     with broker.wire() as other:
         answer = other.ask(fetch("t", 0, 0, session_id=consumer.id, session_epoch=epoch))
-    assert (bool(answer.session_id), told(answer)) == (epoch == 0, {0: [], 1: []})
+    assert (bool(answer.session_id), received(answer)) == (epoch == 0, {0: [], 1: []})
     assert consumer.ask().error_code == ErrorCode.FETCH_SESSION_ID_NOT_FOUND
 
 
-def test_the_oldest_sessions_make_room_and_idle_ones_end(broker, wire, monkeypatch):
+def test_the_oldest_sessions_give_way_and_idle_ones_end(broker, wire, monkeypatch):
     size = fetch_sessions.OWN_PARTITIONS + 1
     monkeypatch.setattr(limits, "KAFKA_FETCH_PARTITIONS_MAX", 2 * size)
     first, second = Consumer(wire, fetch("t", 0)), Consumer(wire, fetch("t", 0))
@@ -131,7 +131,7 @@ def test_partitions_take_turns_if_not_all_records_fit(wire):
     consumer, offsets = Consumer(wire, fetch("t", 0, 0, 0, max_bytes=1)), [0, 0, 0]
     answer, order = consumer.first, []
     for _ in range(6):
-        (partition,) = [number for number, values in told(answer).items() if values]
+        (partition,) = [number for number, values in received(answer).items() if values]
         order.append(partition)
         offsets[partition] += 1
         answer = consumer.ask(fetch("t", offsets[partition], first=partition, max_bytes=1))
@@ -143,13 +143,13 @@ def test_a_session_by_ids_does_not_read_a_later_topic_of_the_name(wire):
     rows = fetch("t", 0, 0).topics[0].partitions
     consumer = Consumer(wire, FetchRequest(topics_by_id=[FetchById(topic_id, rows)]), 13)
     wire.ask(produce("t", batch(b"a"), 1))
-    assert told(consumer.ask()) == {1: [b"a"]}
+    assert received(consumer.ask()) == {1: [b"a"]}
     forgotten = [ForgottenTopic(topic_id=topic_id, partitions=[1])]
-    assert told(consumer.ask(FetchRequest(forgotten_topics_data=forgotten))) == {}
+    assert received(consumer.ask(FetchRequest(forgotten_topics_data=forgotten))) == {}
     wire.ask(DeleteTopicsRequest(topic_names=["t"], timeout_ms=5_000), 5)
     wire.ask(create("t", 4))
     wire.ask(produce("t", batch(b"later")))
-    assert told(consumer.ask()) == {0: ErrorCode.UNKNOWN_TOPIC_ID}
+    assert received(consumer.ask()) == {0: ErrorCode.UNKNOWN_TOPIC_ID}
 
 
 def test_another_isolation_level_applies_at_once(wire):
@@ -159,13 +159,13 @@ def test_another_isolation_level_applies_at_once(wire):
     assert fetched(consumer.ask(FetchRequest(isolation_level=1)))[0].aborted_transactions == []
 
 
-def test_librdkafka_is_told_the_changes_and_everything_now_and_then(broker, wire, monkeypatch):
+def test_librdkafka_gets_the_changes_and_everything_now_and_then(broker, wire, monkeypatch):
     def ask(*offsets):
         request = fetch("t", *offsets)
         rows = request.topics[0].partitions
         turns.append(len(turns) % len(rows))
         request.topics[0].partitions = rows[turns[-1] :] + rows[: turns[-1]]
-        return told(wire.ask(request, 12))
+        return received(wire.ask(request, 12))
 
     def decode(kind, *arguments, **options):
         decoded.append(kind)
@@ -188,8 +188,8 @@ def test_librdkafka_is_told_the_changes_and_everything_now_and_then(broker, wire
 def test_shards_hear_only_of_changes_even_without_a_session(wire, named):
     assert len(fetched(wire.ask(fetch("t", 0, 0, 0, 0)))) == 4
     wire.ask(produce("t", batch(b"a"), 2))
-    assert told(wire.ask(fetch("t", 0, 0, 0, 0))) == {0: [], 1: [], 2: [b"a"], 3: []}
-    assert told(wire.ask(fetch("t", 0, 0, 1, 0))) == {0: [], 1: [], 2: [], 3: []}
+    assert received(wire.ask(fetch("t", 0, 0, 0, 0))) == {0: [], 1: [], 2: [b"a"], 3: []}
+    assert received(wire.ask(fetch("t", 0, 0, 1, 0))) == {0: [], 1: [], 2: [], 3: []}
     assert named == [4, 0, 1]
 
 
@@ -199,6 +199,6 @@ def test_a_fetch_that_waits_for_more_bytes_reads_each_batch_once(broker, wire, n
     broker.call(asyncio.sleep, 2)
     with broker.wire() as writer:
         writer.ask(produce("t", batch(b"b")))
-    assert told(wire.receive(request)) == {0: [b"a", b"b"]}
+    assert received(wire.receive(request)) == {0: [b"a", b"b"]}
     assert sum(named) == 3
     assert len(named) <= 4

@@ -75,7 +75,7 @@ def test_successors_of_a_batch_that_met_no_link_fail_like_it(broker, wire, befor
     assert values(broker) == [b"%d" % number for number in range(before + 3)]
 
 
-def test_a_producer_that_has_given_up_a_batch_is_told_of_the_gap(broker, wire):
+def test_a_producer_that_has_given_up_a_batch_learns_of_the_gap(broker, wire):
     assert codes(wire, numbered(0)) == [0]
     fail_once(broker, wire, numbered(1))
     assert codes(wire, numbered(2)) + codes(wire, numbered(2)) == [AGAIN, GAP]

@@ -59,7 +59,7 @@ def only(fetch_response):
     return topic.partitions[0]
 
 
-def told(response) -> str:
+def received(response) -> str:
     return str(msgspec.to_builtins(response, builtin_types=(bytes,)))
 
 
@@ -108,7 +108,7 @@ def test_no_answer_names_another_topic(guarded, ids):
         assert "secret" in str(admin.ask(request)), request
 
 
-def test_a_refusal_does_not_tell_whether_a_topic_exists(guarded, ids):
+def test_a_refusal_does_not_reveal_whether_a_topic_exists(guarded, ids):
     ann = guarded.user("ann", "all topic own", "all group g", "all transactional_id x")
     begun = ann.ask(transactions.InitProducerIdRequest("x", 60_000))
     for make in (
@@ -126,7 +126,7 @@ def test_a_refusal_does_not_tell_whether_a_topic_exists(guarded, ids):
             "x", begun.producer_id, 0, [transactions.AddPartitionsToTxnTopic(name, [0])]
         ),
     ):
-        answers = {told(ann.ask(make(name))).replace(name, "") for name in ("secret", "absent")}
+        answers = {received(ann.ask(make(name))).replace(name, "") for name in ("secret", "absent")}
         assert len(answers) == 1, answers
     assert topics_of(guarded.admin) == {*ids}
     assert values_in(fetched(guarded.admin.ask(fetch("secret", 0)))[0].records) == [b"first"]
@@ -154,7 +154,7 @@ def sharer(wire, name, names):
     return member
 
 
-def test_a_share_group_tells_nothing_of_the_topics_of_its_other_members(guarded, ids):
+def test_a_share_group_reveals_nothing_of_the_topics_of_its_other_members(guarded, ids):
     guarded.wait_until(lambda: not set_configs(guarded.admin, auto_offset_reset="earliest"), "set")
     other = sharer(guarded.admin, "other", list(ids))
     assert len([one for row in rows_of(other.fetch()) for one in acquired_in(row)]) == 2

@@ -180,7 +180,7 @@ def test_each_case_gives_its_findings(case: str) -> None:
     assert all(one.do for one in found if one.blocks)
 
 
-def test_the_facts_of_a_group_combine_two_looks() -> None:
+def test_the_observations_of_a_group_combine_two_looks() -> None:
     """Movement is the difference between the looks; the status gives each partition's offsets as
     its leader reports them."""
 

@@ -127,5 +127,5 @@ def test_a_replica_is_in_sync_although_another_shard_of_its_node_is_down() -> No
 @pytest.mark.parametrize(
     "case", ["one node away", "no quorum", "a leader in a cluster without a majority"]
 )
-def test_only_a_local_cluster_is_told_to_run_cluster_up(case: str) -> None:
+def test_only_a_local_cluster_is_advised_to_run_cluster_up(case: str) -> None:
     assert "in a local cluster by `aegis cluster up`" in explain_partition(CASES[case][0])[-1].do

@@ -244,7 +244,7 @@ def test_acls_hold_for_credentials_and_for_gateways(machines):
 
 
 @pytest.mark.release
-def test_a_founder_that_never_started_is_decommissioned(machines):
+def test_an_initial_member_that_never_started_is_decommissioned(machines):
     peers = machines.peers.split(",")
     for number in (1, 2, 3):
         Path(f"{number}.toml").write_text(
