@@ -133,7 +133,7 @@ class Purchases(Feature):
     def _projection(self) -> Projection:
         statements = self.statements
 
-        class Facts(Projection):
+        class OrderRows(Projection):
             name, revision, event_types = self.name, self.shop.version, tuple(statements)
 
             def create(self, db: Any) -> None:
@@ -147,7 +147,7 @@ class Purchases(Feature):
                     statements[event.event_type], {"stream": event.aggregate_id, **event.data}
                 )
 
-        return Facts()
+        return OrderRows()
 
     async def run(self, engine: StreamingEngine) -> None:
         file = self.shop.directory / self.name
