@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.cli import stream_commands
+from aegis_cluster.cli import loading
 from aegis_cluster.cli.app import run
 from aegis_cluster.errors import ConfigError, ProcessingFailed
 from aegis_cluster.stream import (
@@ -238,7 +238,7 @@ def test_records_in_a_repartition_topic_are_not_left_behind(shop):
 
 def test_the_exit_code_of_plan_says_whether_a_start_would_be_refused(shop, monkeypatch, capsys):
     def plan(app, *options):
-        monkeypatch.setattr(stream_commands, "load_variable", lambda *_, **__: app)
+        monkeypatch.setattr(loading, "load_variable", lambda *_, **__: app)
         code = run(["stream", "plan", "shop:app", "--bootstrap", shop.bootstrap, *options])
         return code, capsys.readouterr().out
 
