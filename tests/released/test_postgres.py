@@ -19,7 +19,7 @@ from aegis_cluster import Offset, StreamingEngine, SubscribeConfig
 from aegis_cluster.cdc import CDCEngine, PostgresSource, PostgresTarget
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.rolling.programs import NotThere, Program, released
-from tests.cdc.model import folded
+from tests.cdc.model import replayed_tables
 from tests.needs import needs_postgres
 
 if TYPE_CHECKING:
@@ -111,7 +111,7 @@ def test_a_connector_continues_the_feed_of_a_release(
         changes = asyncio.run(read(tmp_path, server.dsn, ROWS + 1 + 6))
         cursor.execute("SELECT id, name FROM users ORDER BY id")
         rows = cursor.fetchall()
-    found = folded(changes)
+    found = replayed_tables(changes)
     assert sorted((row["id"][1], row["name"][1]) for row in found["users"]) == rows
     assert len(found["log"]) == 1
     read_once = Counter(
