@@ -163,7 +163,8 @@ async def verify(
 
     \b
     Example:
-      aegis view verify views.sql --source sqlite:shop.db --into sqlite:report.db --dialect source
+      aegis view verify views.sql --dialect source \\
+          --source sqlite:shop.db --into sqlite:report.db
     """
     from aegis_cluster.basics.text.hints import listed
     from aegis_cluster.cli.programs.views import feed_of

@@ -85,7 +85,8 @@ def run(
 
     \b
     Example:
-      aegis view run views.sql --dialect source --source sqlite:shop.db --into sqlite:report.db
+      aegis view run views.sql --dialect source \\
+          --source sqlite:shop.db --into sqlite:report.db
     """
     from aegis_cluster.cli.programs.views import ViewsProgram
 

@@ -156,7 +156,7 @@ class Follower(Service):
     running: FeedFollower
 
     def __init__(
-        self, capture: CDCEngine, name: str, make: Callable[[], FeedFollower], file: str
+        self, capture: CDCEngine, name: str, make: Callable[[], FeedFollower], file: str = "FILE"
     ) -> None:
         super().__init__(name)
         self._file = file

@@ -13,6 +13,7 @@ from aegis_cluster import Offset, SubscribeConfig, TopicConfig
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.cdc import CDCEngine, Insert
 from aegis_cluster.cdc.envelope import change_from
+from aegis_cluster.errors import TopicNotFound
 from chaos.cdc.feed_tables import FeedTables
 from chaos.cdc.generated.story import MARKS
 
@@ -142,6 +143,17 @@ class Capture:
 
     async def read(self) -> None:
         """Apply the changes that arrive within a moment."""
+        try:
+            await self._read()
+        except TopicNotFound:
+            if self.news or self.mark:  # a rejected first start may delete only an empty feed
+                raise
+            if self._subscriber is not None:
+                await self._subscriber.close()
+                self._subscriber = None
+            await asyncio.sleep(POLL_S)
+
+    async def _read(self) -> None:
         if self._subscriber is None:
             if self._cdc is None or self._cdc.state is None:  # the feed may not exist yet
                 await asyncio.sleep(POLL_S)
