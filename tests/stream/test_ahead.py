@@ -177,7 +177,10 @@ def test_warnings_about_late_and_future_records_are_rate_limited(
     def said(now: float, late: int = 0, ahead: int = 0) -> list[str]:
         caplog.clear()
         cycle: Any = SimpleNamespace(
-            dropped=Counter({"window-1": late}), ahead=Counter({"in/0": ahead}), counts=Counter()
+            dropped=Counter({"window-1": late}),
+            ahead=Counter({"in/0": ahead}),
+            counts=Counter(),
+            whole_keys=set(),
         )
         notices.add(cycle)
         notices.log_due(now)
