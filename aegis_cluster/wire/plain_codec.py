@@ -220,7 +220,16 @@ class RowQueue:
         extra: a fifth item for the row, or None.
         """
         row = usual_row(time.time_ns() // 1_000_000, value, key, headers)
-        return row is not None and self.add(row if extra is None else (*row, extra))
+        if row is None:
+            return False
+        if row[3] or extra is not None or row[1] is None or row[2] is None:
+            return self.add(row if extra is None else (*row, extra))
+        size = BUFFERED_RECORD_EXTRA_BYTES + len(row[1]) + len(row[2])  # spares two calls
+        if size > self.left or size > self.size_max:
+            return False
+        self.left -= size
+        self.items.append(row)
+        return True
 
     def add(self, row: Any) -> bool:
         """Add a row if it is within the limits."""
@@ -621,8 +630,9 @@ def iter_messages(
     )
     decode_key = decoders.key
     decode_payload = decoders.payload
-    for offset, time_ms, key, value, headers in islice(rows, start, None):
-        message: Any = object.__new__(kind)
+    new_instance = object.__new__
+    for offset, time_ms, key, value, headers in islice(rows, start, None) if start else rows:
+        message: Any = new_instance(kind)
         if headers or not key or not key.isascii():
             message._key = decode_key(key, headers)
         else:
