@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from aegis_cluster.node.local_cluster.node_files import Wanted, write_nodes
-from peers import certificates
 from tests.integration.cluster import RunningCluster
+from tools.benchmarks import certificates
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -15,7 +15,7 @@ import pytest
 
 ROOT = Path(__file__).parents[1]
 PACKAGE = "aegis_cluster"
-FOLDERS = (PACKAGE, "chaos", "peers")
+FOLDERS = (PACKAGE, "chaos", "tools/benchmarks")
 
 STANDARD_TERMS = {
     "census": "summary",

@@ -12,7 +12,7 @@ from aegis_cluster.config import HostPort
 from aegis_cluster.errors import Unavailable
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.kafka_probe import brokers_at
-from peers import install, kafka, servers
+from tools.benchmarks import install, kafka, servers
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from chaos.kafka.differences import DIFFERENCES, NOT_OFFERED
-from peers.page import with_parts
+from tools.benchmarks.page import with_parts
 
 PAGE: Final = Path(__file__).resolve().parents[2] / "docs" / "reference" / "kafka.md"
 

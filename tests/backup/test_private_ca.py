@@ -8,7 +8,7 @@ import pytest
 
 from aegis_cluster.backup.object_store import ObjectStore
 from aegis_cluster.errors import ConfigError, StorageFailed
-from peers.certificates import certify
+from tools.benchmarks.certificates import certify
 
 pytestmark = pytest.mark.slow
 

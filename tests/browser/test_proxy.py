@@ -12,7 +12,6 @@ from types import SimpleNamespace
 import pytest
 
 from aegis_cluster.sync import StreamingEngine
-from peers.certificates import certify
 from tests.browser.test_dashboard import faults_of, press, see
 from tests.gateway_nodes import gateway_nodes
 from tests.http.test_dashboard import begin_group
@@ -20,6 +19,7 @@ from tests.http.visitors import Site
 from tests.needs import AXE, NGINX, needs_browser
 from tests.ports import free_ports
 from tests.waiting import WAIT_MAX_S, wait_until
+from tools.benchmarks.certificates import certify
 
 pytestmark = needs_browser
 

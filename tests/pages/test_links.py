@@ -83,7 +83,7 @@ def test_every_page_can_be_reached_from_the_readme() -> None:
 
 
 def test_pages_named_in_messages_and_comments_exist() -> None:
-    folders = ("aegis_cluster", "chaos", "examples", "peers", "tools")
+    folders = ("aegis_cluster", "chaos", "examples", "tools")
     files = [
         ROOT / "pyproject.toml",
         *(one for name in folders for one in (ROOT / name).rglob("*")),

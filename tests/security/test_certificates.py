@@ -16,8 +16,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.security import certificates
 from aegis_cluster.security.certificates import RenewedContext, TlsFiles
-from peers.certificates import certify
 from tests.waiting import WAIT_MAX_S
+from tools.benchmarks.certificates import certify
 
 
 @pytest.fixture

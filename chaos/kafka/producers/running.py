@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 from aegis_cluster.testing.verdicts import checkers
 from aegis_cluster.testing.verdicts.history import History, Outcome, Write
-from peers import kafka
+from tools.benchmarks import kafka
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

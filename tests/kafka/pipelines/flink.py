@@ -3,7 +3,7 @@
 import sys
 
 from aegis_cluster.errors import ConfigError
-from peers import install
+from tools.benchmarks import install
 
 VERSION = "2.2.1"
 JARS = install.PLACE / f"flink-{VERSION}"

@@ -1,0 +1,277 @@
+"""Writes the figures into docs/reference/benchmarks.md and the README.
+
+The idea: each row is kept in benchmarks.json, and a page has parts that are made from it, each
+between `<!-- NAME -->` and `<!-- end of NAME -->`. `python -m tools.benchmarks.page` renews them.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import re
+import statistics
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.bench.report import markdown, number
+from chaos.rolling.programs import ROOT
+from tools.benchmarks.picture import BROKERS, PANELS, plot
+from tools.benchmarks.rows import MAIN, ROWS
+from tools.benchmarks.sides import BUILDS, GATEWAY, KAFKA, KEYS, NATS, OURS, SIDES, TLS, UNSYNCED
+from tools.benchmarks.system import RATE
+from tools.benchmarks.whole import median_of, values_of, whole
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from pathlib import Path
+
+    Rows = Mapping[str, Any]
+    """The result of each row that was measured."""
+
+RUN: Final = ROOT / "docs/reference/benchmarks.json"
+PAGES: Final = (
+    RUN.with_suffix(".md"),
+    ROOT / "docs/internals/design/benchmarks.md",
+    ROOT / "README.md",
+)
+HEADLINES: Final = {
+    "Writing": ("calls", OURS, KEYS),
+    "Writing with lz4": ("lz4_calls", OURS, KEYS),
+    "Reading": ("read", OURS, KEYS),
+    "Reading lz4 in a group": ("lz4_read", OURS, KEYS),
+    "Writing with confluent-kafka": ("calls", GATEWAY, ""),
+    "Reading with confluent-kafka": ("read", GATEWAY, ""),
+}
+"""By title: the row, our side, and our encrypted side if it has one."""
+LOAD: Final = PANELS | {("one_write", "p99"): "p99, µs"}
+CPU_ROWS: Final = ("calls", "read", "one_write")
+CPU_KINDS: Final = {
+    "client": "Client",
+    "brokers": "Three shards or brokers",
+    "gateways": "Three gateways",
+    "others": "Other processes",
+}
+FAULTS: Final = {
+    ("failover", "killed"): "`kill -9` of the leader, ms",
+    ("failover", "stopped"): "Graceful stop, ms",
+}
+
+
+def _right(table: list[str], first: int, last: int = 99) -> str:
+    """Join the lines of a table, with these columns set to the right."""
+    columns = range(table[1].count("---"))
+    rule = " | ".join("---:" if first <= column <= last else "---" for column in columns)
+    return "\n".join([table[0], f"| {rule} |", *table[2:]])
+
+
+def _listed(heads: tuple[str, ...], rows: Sequence[tuple[str, float, str]]) -> str:
+    """A table with a name, a figure and its unit in each row."""
+    wholes = ((name, *whole(value, unit)) for name, value, unit in rows)
+    return _right(markdown(heads, [(name, f"{n:,}", unit) for name, n, unit in wholes]), 1, 1)
+
+
+def _cell(value: int) -> str:
+    return f"{value:,}" if value else "–"
+
+
+def _medians(rows: Rows, columns: Mapping[tuple[str, str], str], sides: Iterable[str]) -> str:
+    values = {side: [median_of(rows, side, *column) for column in columns] for side in sides}
+    cells = [
+        (SIDES[side].title, *map(_cell, samples))
+        for side, samples in values.items()
+        if any(samples)
+    ]
+    return _right(markdown(("", *columns.values()), cells), first=1)
+
+
+def _headlines(rows: Rows) -> str:
+    """The README's table: records a second beside Kafka, and the same with encryption."""
+    cells = []
+    for title, (row, own, encrypted) in HEADLINES.items():
+        sides = (own, KAFKA, encrypted, encrypted and TLS)
+        cells.append((title, *(_cell(median_of(rows, side, row, RATE)) for side in sides)))
+    heads = (
+        "Records a second",
+        "Aegis Cluster",
+        "Kafka",
+        "Aegis Cluster with keys",
+        "Kafka with TLS",
+    )
+    return _right(markdown(heads, cells), first=1)
+
+
+def _cpu(rows: Rows) -> str:
+    """The CPU time of a record in each kind of process."""
+    cells = []
+    for row, side in itertools.product(CPU_ROWS, BROKERS):
+        times = [values_of(rows, side, row, f"{kind}_cpu_us") for kind in CPU_KINDS]
+        if any(times) and side not in (NATS, UNSYNCED):
+            shown = (number(statistics.median(us)) if us else "–" for us in times)
+            cells.append((f"`{row}`", SIDES[side].title, *shown))
+    return _right(markdown(("Row", "System", *CPU_KINDS.values()), cells), first=2)
+
+
+def ratio(our_values: Sequence[float], peer: Sequence[float]) -> str:
+    """The median and the range of the ratios within each round."""
+    if not our_values or not peer:
+        return "–"
+    ratios = [above / below for above, below in zip(our_values, peer, strict=True)]
+    median, least, most = (
+        number(figure) if figure >= 0.1 else f"{figure:.2g}"
+        for figure in (statistics.median(ratios), min(ratios), max(ratios))
+    )
+    return f"**{median}**" + (f" ({least}–{most})" if len(ratios) > 1 else "")
+
+
+def _lines(rows: Rows, names: Iterable[str]) -> list[dict[str, str]]:
+    """All cells that a table may show, for each line and peer with a ratio."""
+    lines = []
+    for name, line in ((row, row_line) for row in names for row_line in ROWS[row].lines):
+        divisor, goals = line.divisor or line.figure, "; ".join(map(str, line.goals))
+        for place, peer in enumerate(line.peers or ("",)):
+            pure, compiled = (
+                ratio(
+                    values_of(rows, build, name, line.figure),
+                    values_of(rows, peer or build, name, divisor),
+                )
+                for build in BUILDS[line.own]
+            )
+            cells = {
+                "Row": f"`{name}`",
+                "Measurement": line.title,
+                "Peer": " on ".join(filter(None, (line.program, peer and SIDES[peer].title))),
+                "Peer's median": _cell(median_of(rows, peer or line.own, name, divisor)),
+                "Plain ÷ peer": pure,
+                "Compiled ÷ peer": compiled,
+                "Goals": f"{'≥≤'[line.less_is_better]} {goals}" if goals and not place else "",
+            }
+            lines += [cells] if {pure, compiled} != {"–"} else []
+    return lines
+
+
+def _table(lines: Sequence[Mapping[str, str]], *without: str) -> str:
+    if not lines:
+        return ""
+    heads = tuple(head for head in lines[0] if head not in without)
+    cells = [tuple(line[head] for head in heads) for line in lines]
+    return _right(markdown(heads, cells), heads.index("Peer" if "Peer" in heads else heads[0]) + 1)
+
+
+def _scaling(rows: Rows) -> list[dict[str, str]]:
+    return [
+        {
+            "Measurement": f"`{name}`: {figure['title']}",
+            "Result": number(figure["value"]),
+            "Goals": ""
+            if figure["goal"] is None
+            else f"{'≥≤'[figure['less_is_better']]} {figure['goal']:g}",
+        }
+        for name, row in rows.items()
+        for figure in row.get("figures", ())
+    ]
+
+
+def _runs(rows: Rows, names: Iterable[str]) -> str:
+    """Where, when and with what these rows were measured."""
+    runs = defaultdict(list)
+    for name in (name for name in names if name in rows):
+        at = rows[name]["machine"]
+        runs[
+            f"Commit {at['commit']}, {at['at'][:10]}, {at['cores']} cores of an {at['processor']},"
+            f" Python {at['python']}"
+        ].append(name)
+    items = []
+    for run, run_rows in runs.items():
+        texts = (text for name in run_rows for text in rows[name].get("versions", ()))
+        versions = ", ".join(
+            dict.fromkeys(version for text in texts for version in text.split(", "))
+        )
+        items.append(f"- {run}: `{'`, `'.join(run_rows)}`.")
+        if versions:
+            items.append(f"    - {versions}.")
+    return "\n".join(items)
+
+
+def report(results: Mapping[str, Rows]) -> str:
+    """The rows of each durability with their goals, for developers."""
+    texts = []
+    for durability, rows in results.items():
+        texts += [f"Durability: {durability}", _runs(rows, rows), _table(_lines(rows, ROWS))]
+        texts += [_table(_scaling(rows))]
+        for name in (name for name in ROWS if name in rows):
+            turns = rows[name]["turns"]
+            columns = {
+                (name, column): f"{name}: {column}"
+                for samples in turns.values()
+                for column in samples[0]
+            }
+            texts.append(_medians(rows, columns, turns))
+    return "\n\n".join(filter(None, texts))
+
+
+def parts(rows: Rows) -> dict[str, str]:
+    """The text of each part, by its name."""
+    report, main = rows["scenarios"]["report"], _lines(rows, MAIN)
+    scenarios = [
+        (f"`{o['scenario']}`: {o['title']}", o["median"], o["unit"]) for o in report["figures"]
+    ]
+    limits = [(limit["title"], limit["value"], limit["unit"]) for limit in report["limits"]]
+    return {
+        "run": _runs(rows, ROWS),
+        "ratios": _table(main, "Goals"),
+        "further": _table(_lines(rows, (name for name in ROWS if name not in MAIN)), "Goals"),
+        "load": _medians(rows, LOAD, BROKERS),
+        "faults": _medians(rows, FAULTS, BROKERS),
+        "frozen": (
+            "If a leader of Aegis Cluster freezes (`SIGSTOP`), its connections stay open, and"
+            f" writes pause for {whole(rows['scenarios']['frozen_s'], 's')[0]:,} ms."
+        ),
+        "scaling": _table(_scaling(rows), "Goals"),
+        "scenarios": _listed(("scenario", "figure", "unit"), scenarios),
+        "limits": _listed(("limit", "figure", "unit"), limits),
+        "own_runs": _runs(rows, (name for name in rows if name not in ROWS)),
+        "figures": _headlines(rows),
+        "cpu": _cpu(rows),
+    }
+
+
+def with_parts(page: str, texts: Mapping[str, str]) -> str:
+    """Return a page with these texts in the parts of their names."""
+    for name, text in texts.items():
+        begin, end = f"<!-- {name} -->\n", f"<!-- end of {name} -->"
+        if begin in page:
+            page = f"{page.partition(begin)[0]}{begin}{text}\n\n{end}{page.partition(end)[2]}"
+    return page
+
+
+def kept() -> dict[str, Any]:
+    """The figures that the pages have."""
+    return dict(json.loads(RUN.read_text(encoding="utf-8")))
+
+
+def _dump(value: Rows, path: Path) -> None:
+    """Write JSON with a line for each turn."""
+    text = re.sub(r"(\.\d{6})\d+", r"\1", json.dumps(value, indent=1, ensure_ascii=False))
+    text = re.sub(r"\{[^{}]*\}", lambda inner: re.sub(r"\n *", " ", inner[0]), text)
+    path.write_text(text + "\n", encoding="utf-8")
+
+
+def write(rows: Rows) -> None:
+    """Keep these rows, and write the pages and the picture from them."""
+    _dump(rows, RUN)
+    texts = parts(kept())
+    for page in PAGES:
+        page.write_text(with_parts(page.read_text(encoding="utf-8"), texts), encoding="utf-8")
+    plot(rows, RUN.with_suffix(".png"))
+
+
+def write_report(results: Mapping[str, Rows], directory: Path) -> None:
+    """Write the rows of a run, by durability."""
+    directory.mkdir(parents=True, exist_ok=True)
+    _dump(results, directory / "peers.json")
+    (directory / "peers.md").write_text(report(results) + "\n", encoding="utf-8")
+    plot(next(iter(results.values())), directory / "peers.png")
+
+
+if __name__ == "__main__":
+    write(kept())

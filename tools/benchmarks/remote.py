@@ -1,0 +1,101 @@
+"""Starts a `player` with the build that its side needs, and sends it requests."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import sys
+import tempfile
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+from aegis_cluster.errors import ConfigError, Unavailable
+from aegis_cluster.host import children
+from aegis_cluster.host.process_tree import ProcessTree
+from chaos.rolling.programs import ROOT, NotThere, Program, released
+from tools.benchmarks.sides import COMPILED, RELEASED, SIDES
+
+STOP_S: Final = 60.0
+CLIENT, BROKERS, GATEWAYS, OTHERS = "client", "brokers", "gateways", "others"
+_KINDS: Final = {
+    "aegis_cluster.node.shard_main": BROKERS,
+    "kafka.Kafka": BROKERS,
+    "aegis_cluster.kafka": GATEWAYS,
+}
+"""By a word of a process's command line."""
+
+
+def program_of(build: str) -> Program:
+    """Raises `ConfigError` if that build of this project is not there."""
+    if build == RELEASED:
+        try:
+            return released(build)
+        except NotThere as error:
+            raise ConfigError(str(error).rstrip(".")) from None
+    if build == COMPILED and not os.environ.get("AEGIS_HAS_COMPILED"):
+        raise ConfigError("./tools/bench compiles it, with a C compiler and without --pure")
+    return Program(build, ROOT / "build" / "compiled" if build == COMPILED else ROOT)
+
+
+def _kind_of(process: psutil.Process) -> str:
+    words = process.cmdline()
+    return next((kind for word, kind in _KINDS.items() if word in words), OTHERS)
+
+
+class Remote:
+    """The player of a side. limit_s: for each request."""
+
+    def __init__(self, name: str, directory: Path, limit_s: float) -> None:
+        self._side, self._limit_s = SIDES[name], limit_s
+        self._program = program_of(self._side.build)
+        self._place = tempfile.TemporaryDirectory(prefix="aegis-peers-", dir=directory)
+        command = [sys.executable, "-P", "-m", "tools.benchmarks.player"]
+        self._process, self._tree = ProcessTree.new().start(
+            command, self._program.environment, cwd=self._place.name, bufsize=0
+        )
+
+    def start(self, *, synced: bool) -> None:
+        """Start the system. Raises `Unavailable`."""
+        options = {"synced": synced} | ({"encrypted": True} if self._side.is_encrypted else {})
+        package, is_compiled = self.ask("start", self._side.module, options)
+        wanted = self._program.source, self._side.build == COMPILED
+        if (Path(package).parent, is_compiled) != wanted:
+            raise Unavailable(f"It runs another build than its own, from {package}.")
+
+    def ask(self, *request: object) -> Any:
+        """Raises `Unavailable`."""
+        requests, answers, line = self._process.stdin, self._process.stdout, b""
+        assert requests is not None
+        assert answers is not None
+        with suppress(BrokenPipeError):
+            requests.write(json.dumps([self._limit_s, *request]).encode() + b"\n")
+            if select.select([answers], [], [], self._limit_s + STOP_S)[0]:
+                line = answers.readline()
+        if not line:
+            self._tree.kill()
+            raise Unavailable("Its process has ended, or does not answer.")
+        if "error" in (answer := json.loads(line)):
+            raise Unavailable(answer["error"])
+        return answer["result"]
+
+    def cpu_us(self) -> Counter[str]:
+        """The CPU time so far of the player, and of the processes that it has started, by kind."""
+        times = Counter[str]()
+        for process in self._tree.members():
+            with suppress(psutil.Error):
+                kind = CLIENT if process.pid == self._process.pid else _kind_of(process)
+                times[kind] += round(sum(process.cpu_times()[:4]) * 1e6)
+        return times
+
+    def close(self) -> None:
+        """End all its processes, and remove their files."""
+        with self._place, self._process:
+            self._process.terminate()
+            children.wait_or_kill(self._process, STOP_S)
+            self._tree.kill()
+            self._tree.close()

@@ -1,0 +1,65 @@
+"""The measurements without a peer: the pure build beside itself, at another size or under load."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.bench import machine
+from aegis_cluster.bench.failover import pause_leader
+from aegis_cluster.bench.figures import FSYNC, less_is_better
+from aegis_cluster.bench.run import BenchPlan, run
+from aegis_cluster.bench.scenarios import GROWTH
+from aegis_cluster.cli.connection import cluster_status
+from tools.benchmarks import asking, backlog, events, later, shards, task_lists
+from tools.benchmarks.later import Figure
+from tools.benchmarks.ours import nodes_in
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from tools.benchmarks.compare import How
+
+NAMES: Final = (
+    *(scenario.name for scenario in GROWTH),
+    "later",
+    "backlog",
+    "task_lists",
+    "sql_memory",
+    "event_costs",
+    "shards",
+)
+SCENARIOS: Final = (
+    "read_batches", "partitions", "exactly_once", "rebalance", "subscription",
+    "subscription_ordered", "scale", "cdc", "events", "stream",
+)  # fmt: skip
+"""Those of `aegis bench` that take a minute at most."""
+
+
+async def measure(name: str, place: Path, how: How) -> dict[str, Any]:
+    """Measure one of `NAMES`, or "scenarios", in an empty directory."""
+    seconds, rounds = 2 * how.seconds, how.rounds or 3
+    if name == "scenarios":
+        plan, limits = BenchPlan(seconds, 1, SCENARIOS, (FSYNC,)), machine.measure(place, 1.0)
+        report = await run(plan, limits, place, probe=cluster_status, notify=how.notify)
+        async with nodes_in(place) as stage:
+            frozen_s = sorted(await pause_leader(stage, 3))[1]
+        return {"report": report.to_json(), "frozen_s": frozen_s}
+    if name == "later":
+        figures = await later.figures(place, rounds, how.notify)
+    elif name == "backlog":
+        figures = await backlog.figures(place, how.notify)
+    elif name == "task_lists":
+        figures = await task_lists.figures(place, how.notify)
+    elif name == "sql_memory":
+        figures = await asking.memory(place)
+    elif name == "shards":
+        figures = await shards.figures(place, seconds, rounds)
+    elif name == "event_costs":
+        figures = await events.costs(place, seconds, rounds)
+    else:
+        plan = BenchPlan(seconds, 1, (name,), (FSYNC,))
+        figures = [
+            Figure(f"{f.title}, {f.unit}", f.median, f.must, less_is_better(f.unit), f.extra)
+            for f in (await run(plan, [], place, probe=cluster_status, notify=how.notify)).figures
+        ]
+    return {"figures": [figure._asdict() for figure in figures]}
