@@ -49,6 +49,20 @@ NODES = (
     "broker.api", "broker",
     "node.view", "node",
 )  # fmt: skip
+STREAM = (
+    # Plain values, from which a topology is made.
+    "stream.errors", "stream.common", "stream.event_time", "stream.windows", "stream.record",
+    "stream.keyed_state", "stream.aggregates", "stream.database", "stream.sinks.table_sink",
+    "stream.tables.specs", "stream.topology", "stream.settings", "stream.builder",
+    "stream.other_sources",
+    # The state of a task, to which the context of every step refers.
+    "stream.stores", "stream.tables.logged", "stream.tables.rebuild", "stream.tables.consistency",
+    "stream.views.workspace",
+    # Steps.
+    "stream.operators", "stream.tables", "stream.views", "stream.tables.shapes", "stream.sinks",
+    # Applications.
+    "stream.deployments", "stream.freshness", "stream.views.verify", "stream.runtime", "stream",
+)  # fmt: skip
 CLIENTS = (
     "client.tracing", "client.outputs", "client.user_functions", "client.fixed_arguments",
     "client.connection", "client.admin", "client.home_loop", "client.reporter",
@@ -63,7 +77,7 @@ CLIENTS = (
     "engine.embedded", "engine.shared_directory", "engine.calls", "engine.channel",
     "engine", "databases", "background.worker", "event",
     "background", "background.scheduling",
-    "monitoring.explain", "cdc", "stream", "monitoring", "removal",
+    "monitoring.explain", "cdc", *STREAM, "monitoring", "removal",
     "sync", "background.task_queue", "integrations", "http", "testing", "bench", "cli",
     "integrations.django.management",
 )  # fmt: skip
@@ -140,7 +154,7 @@ CORES = (
     "kafka/records/single_batch.py",
     "network/zmtp.py",
     "stream/aggregates.py",
-    "stream/runtime/columns.py",
+    "stream/common/columns.py",
     "stream/deployments/deployment.py",
     "stream/describe.py",
     "stream/deployments/fill_paths.py",
@@ -163,8 +177,7 @@ CORES = (
     "stream/runtime/stored_order.py",
     "stream/runtime/repartition.py",
     "stream/runtime/task.py",
-    "stream/runtime/time_sources.py",
-    "stream/runtime/watermarks.py",
+    "stream/sinks/write_table_step.py",
     "stream/topology.py",
     "basics/text/json_text.py",
     "http/metrics/cluster.py",
@@ -196,7 +209,7 @@ OUTSIDE_WORLD = {
 FORBIDDEN_MODULES = {"multiprocessing", "pickle", "marshal", "shelve", "yaml", "dill"}
 ALLOWED_MODULES = {
     "aegis_cluster/host/children.py": {"multiprocessing"},
-    "aegis_cluster/stream/runtime/pool.py": {"pickle"},
+    "aegis_cluster/stream/common/pool.py": {"pickle"},
 }
 """A pool only talks to processes that it has started, over pipes that no other process has."""
 FORBIDDEN_CALLS = {
@@ -539,6 +552,14 @@ def test_client_packages_do_not_import_the_layers_of_the_nodes(modules: list[Mod
     inner = (one for one in modules if one.dotted not in ENTRY_POINTS)
     clients = [one for one in inner if layer_of(one.dotted) in packages]
     assert offenders(clients, of_nodes) == {}
+
+
+def test_stream_processing_does_not_import_mirrors(modules: list[Module]) -> None:
+    def of_mirrors(module: Module) -> set[str]:
+        return {name for name in modules_imported(module.tree) if name.startswith("cdc.mirror")}
+
+    stream = [module for module in modules if module.dotted.startswith("stream")]
+    assert offenders(stream, of_mirrors) == {}, "what both use belongs in cdc.targets"
 
 
 def test_there_are_no_circular_imports(modules: list[Module]) -> None:

@@ -44,9 +44,9 @@ STANDARD_TERMS = {
 """The words that no name may contain, and the terms to use instead."""
 
 RELEASED_NAMES = {
-    "aegis_cluster/cdc/mirror/postgres.py": {"pieces"},
-    "aegis_cluster/cdc/mirror/sqlite.py": {"pieces"},
-    "aegis_cluster/cdc/mirror/target.py": {"pieces"},
+    "aegis_cluster/cdc/targets/postgres.py": {"pieces"},
+    "aegis_cluster/cdc/targets/sqlite.py": {"pieces"},
+    "aegis_cluster/cdc/targets/target.py": {"pieces"},
     "aegis_cluster/cdc/mysql/reader.py": {"room_after"},
     "aegis_cluster/cdc/postgres/reader.py": {"room_after"},
     "aegis_cluster/cdc/source_thread.py": {"room_after"},

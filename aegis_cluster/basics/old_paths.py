@@ -53,6 +53,7 @@ PACKAGES = {
     "cdc.postgres": "cdc.pgoutput cdc.postgres_rows=rows cdc.postgres_snapshot=snapshot"
     " cdc.postgres_stream=stream cdc.postgres_types=types",
     "cdc.sqlite": "cdc.sqlite_schema=schema",
+    "cdc.targets": "cdc.mirror.target cdc.mirror.postgres cdc.mirror.sqlite cdc.mirror.rows",
     "cli": "cli.start=positions",
     "cli.acl": "cli.acl.trail=audit_log",
     "cli.backup": "cli.backup_commands=commands cli.backup_progress=progress"
@@ -138,13 +139,21 @@ PACKAGES = {
     " broker.rights.implied acl=__init__ acl.advice acl.authorizer acl.feed_topics acl.grants"
     " acl.implied acl.model acl.open_listeners acl.rules acl.sets acl.table",
     "storage.recovery": "storage.recovery.judge=assessment",
-    "stream": "stream.special=other_sources stream.launch=running",
+    "stream": "stream.special=other_sources stream.launch=running stream.views.freshness",
+    "stream.admin": "stream.deployments.deploy stream.deployments.reset",
+    "stream.common": "stream.runtime.columns stream.by_column=columns stream.columns"
+    " stream.runtime.message_keys stream.runtime.reading stream.runtime.listening stream.listening"
+    " stream.tables.declared stream.tables.ordering stream.bytecode stream.envelopes"
+    " stream.runtime.pool stream.pool",
     "stream.deployments": "stream.layout",
-    "stream.operators": "stream.steps stream.join_steps stream.window_steps",
+    "stream.operators": "stream.steps stream.join_steps stream.window_steps"
+    " stream.runtime.watermarks stream.runtime.time_sources",
     "stream.runtime": "stream.progress=shared_time stream.cycle=commit_cycle"
-    " stream.idle=shared_time stream.outgoing=commit_cycle stream.by_column=columns stream.worker"
-    " stream.task stream.commit_cycle stream.listening stream.notices stream.pool"
-    " stream.shared_time stream.source_ends stream.stored_order stream.columns",
+    " stream.idle=shared_time stream.outgoing=commit_cycle stream.worker stream.task"
+    " stream.commit_cycle stream.notices stream.shared_time stream.source_ends stream.stored_order"
+    " stream.stores.state_files stream.sinks.table_sinks stream.deployments.fill"
+    " stream.runtime.shown=view_progress",
+    "stream.sinks": "stream.operators.write_table_step",
     "stream.stores": "stream.questions=state_queries stream.standby=changelog stream.state"
     " stream.sqlite_store stream.changelog stream.state_queries",
     "testing.load": "testing.events testing.lease testing.passing",
@@ -161,7 +170,7 @@ PACKAGES = {
 
 # Tools for developers, which only the source repository has.
 IN_THE_REPOSITORY = {
-    "aegis_cluster.bench.tables": "peers.live_tables",
+    "aegis_cluster.bench.tables": "tools.benchmarks.live_tables",
     "aegis_cluster.testing.mariadb_server": "chaos.servers.mariadb_server",
     "aegis_cluster.testing.mysql_server": "chaos.servers.mysql_server",
     "aegis_cluster.testing.simulator.archive": "chaos.backups.memory_archive",

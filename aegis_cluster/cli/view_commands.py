@@ -110,7 +110,7 @@ async def status(engine: StreamingEngine, names: tuple[str, ...]) -> Output:
       aegis view status revenue
     """
     from aegis_cluster.stream import MaterializedView
-    from aegis_cluster.stream.views.freshness import view_names
+    from aegis_cluster.stream.freshness import view_names
 
     chosen = names or await view_names(engine)
     views = [_as_json(name, await MaterializedView(engine, name).freshness()) for name in chosen]

@@ -9,9 +9,9 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.cdc.mirror.postgres import FOLLOWS_PATH, PostgresTarget
-from aegis_cluster.cdc.mirror.sqlite import SQLiteTarget
-from aegis_cluster.cdc.mirror.target import OFFSETS, PLACEHOLDER
+from aegis_cluster.cdc.targets.postgres import FOLLOWS_PATH, PostgresTarget
+from aegis_cluster.cdc.targets.sqlite import SQLiteTarget
+from aegis_cluster.cdc.targets.target import OFFSETS, PLACEHOLDER
 from aegis_cluster.databases.address import Address, quoted
 from aegis_cluster.databases.names import name_of
 from aegis_cluster.removal.plan import Artifact, Removal

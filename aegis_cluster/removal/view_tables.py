@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
-from aegis_cluster.cdc.mirror.target import OFFSETS
+from aegis_cluster.cdc.targets.target import OFFSETS
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.removal.plan import Removal

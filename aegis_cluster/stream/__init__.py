@@ -10,13 +10,14 @@ and their neighbours use no clock, socket or file.
 
 from __future__ import annotations
 
+from aegis_cluster.stream.admin.reset import Reset, delete_application, reset_application
+from aegis_cluster.stream.admin.skips import skip_failure
 from aegis_cluster.stream.aggregates import Aggregator, Avg, Count, Max, Min, Reduce, Sum
 from aegis_cluster.stream.database import DatabaseSink
 from aegis_cluster.stream.deployments.plan import Plan, StepPlan
-from aegis_cluster.stream.deployments.reset import Reset, delete_application, reset_application
-from aegis_cluster.stream.deployments.skips import skip_failure
 from aegis_cluster.stream.errors import ProcessingFailed, TopologyChanged, WindowTooLarge
 from aegis_cluster.stream.event_time import PROCESSING_TIME
+from aegis_cluster.stream.freshness import Freshness, MaterializedView, SourceCommit
 from aegis_cluster.stream.keyed_state import State, Timer
 from aegis_cluster.stream.other_sources import changes, events
 from aegis_cluster.stream.processor import (
@@ -31,7 +32,6 @@ from aegis_cluster.stream.runtime.notices import Totals
 from aegis_cluster.stream.settings import ProcessorSettings
 from aegis_cluster.stream.sinks.table_sink import TableSink
 from aegis_cluster.stream.topology import Topology
-from aegis_cluster.stream.views.freshness import Freshness, MaterializedView, SourceCommit
 from aegis_cluster.stream.windows import Hopping, Session, Sliding, Tumbling, Window
 
 __all__ = [

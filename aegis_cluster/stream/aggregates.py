@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.client.user_functions import as_is, as_value, call_plain, is_async
-from aegis_cluster.stream.tables.declared import interval_mean, interval_sum, is_interval
-from aegis_cluster.stream.tables.ordering import ascending
+from aegis_cluster.stream.common.declared import interval_mean, interval_sum, is_interval
+from aegis_cluster.stream.common.ordering import ascending
 from aegis_cluster.wire.models.kinds import field_getter
 from aegis_cluster.wire.payload import base_value
 from aegis_cluster.wire.types import TypedText, type_name

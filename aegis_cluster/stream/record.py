@@ -13,7 +13,7 @@ from aegis_cluster.wire.payload import RESERVED_HEADERS
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from aegis_cluster.stream.runtime.columns import Columns, Headers
+    from aegis_cluster.stream.common.columns import Columns, Headers
 
 
 class WindowBounds(NamedTuple):

@@ -12,8 +12,8 @@ from aegis_cluster.client.fixed_arguments import fixes
 from aegis_cluster.client.service import Service
 from aegis_cluster.host import system
 from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX
-from aegis_cluster.stream.deployments.deploy import deployed
-from aegis_cluster.stream.runtime.pool import check_program
+from aegis_cluster.stream.admin.deploy import deployed
+from aegis_cluster.stream.common.pool import check_program
 from aegis_cluster.stream.runtime.reporting import report_of, subject_of
 from aegis_cluster.stream.runtime.worker import StreamWorker
 from aegis_cluster.stream.stores.sqlite_store import StateFolder

@@ -31,8 +31,8 @@ from aegis_cluster.stream.tables.specs import (
 from aegis_cluster.wire.view_topics import view_topic
 
 if TYPE_CHECKING:
+    from aegis_cluster.stream.common.columns import Columns
     from aegis_cluster.stream.database import DatabaseSink
-    from aegis_cluster.stream.runtime.columns import Columns
     from aegis_cluster.stream.sinks.table_sink import TableSink
     from aegis_cluster.stream.windows import WindowKind
     from aegis_cluster.wire.models.reading import Model

@@ -17,8 +17,8 @@ from aegis_cluster.client.portal import (
 from aegis_cluster.sync.engine import StreamingEngine, parts
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.mirror.target import Target
     from aegis_cluster.cdc.source import Source
+    from aegis_cluster.cdc.targets.target import Target
     from aegis_cluster.client.topics import TopicConfig
 
 

@@ -29,15 +29,15 @@ from aegis_cluster.client.user_functions import PAUSES_BEFORE_AWAITING, is_async
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import python_internals
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
+from aegis_cluster.stream.common.pool import check_program
 from aegis_cluster.stream.deployments.layout import Layout
 from aegis_cluster.stream.event_time import milliseconds
 from aegis_cluster.stream.runtime.commit_cycle import Cycle
 from aegis_cluster.stream.runtime.idle_input import pending_by_topic
 from aegis_cluster.stream.runtime.key_checks import KeyChecks
-from aegis_cluster.stream.runtime.pool import check_program
 from aegis_cluster.stream.runtime.repartition import unpacked_record
+from aegis_cluster.stream.runtime.table_sinks import Databases
 from aegis_cluster.stream.runtime.task import Task
-from aegis_cluster.stream.sinks.table_sinks import Databases
 from aegis_cluster.stream.stores.state import NO_TIME, MemoryStore, key_order
 from aegis_cluster.stream.tables.planner import distributed, with_snapshot_steps
 from aegis_cluster.stream.tables.specs import View
@@ -61,9 +61,9 @@ if TYPE_CHECKING:
     from aegis_cluster.client.publish.columns import Columns as Encoded
     from aegis_cluster.stream.operators.context import Dead
     from aegis_cluster.stream.operators.source_step import Records
-    from aegis_cluster.stream.operators.write_table_step import WriteTableStep
     from aegis_cluster.stream.processor import StreamProcessor
     from aegis_cluster.stream.sinks.rejections import Rejection
+    from aegis_cluster.stream.sinks.write_table_step import WriteTableStep
     from aegis_cluster.stream.topology import Node
 
 _CHANGELOG: Final = ""

@@ -5,14 +5,13 @@ from __future__ import annotations
 import pytest
 
 from aegis_cluster.broker.groups.reports import Reports
-from aegis_cluster.cdc.mirror.rows import RowWriter
+from aegis_cluster.cdc.targets.rows import RowWriter
 from aegis_cluster.client.subscriptions.notices import Notices
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.event import ProjectionRunner
 from aegis_cluster.security.acl import sets
 from aegis_cluster.stream.deployments import layout
-from aegis_cluster.stream.runtime import active_tasks
-from aegis_cluster.stream.stores import state_files
+from aegis_cluster.stream.runtime import active_tasks, state_files
 from chaos.application.__main__ import main
 from chaos.application.known import known_as
 from chaos.application.run import Plan, run

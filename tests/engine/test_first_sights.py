@@ -11,7 +11,7 @@ from aegis_cluster.basics.text.user_traceback import line_of
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.event import EventStore
 from aegis_cluster.stream import StreamProcessor
-from aegis_cluster.stream.runtime import pool
+from aegis_cluster.stream.common import pool
 
 
 def test_an_engine_shows_where_it_is_and_takes_a_list_of_addresses():

@@ -13,9 +13,9 @@ from aegis_cluster import Message
 from aegis_cluster.stream import StreamProcessor
 from aegis_cluster.stream.deployments.decisions import DeploymentStatus
 from aegis_cluster.stream.deployments.deployment import Deployment
-from aegis_cluster.stream.deployments.fill import FillTask
 from aegis_cluster.stream.deployments.plan import DeploymentComparison
 from aegis_cluster.stream.runtime.commit_cycle import Cycle
+from aegis_cluster.stream.runtime.fill import FillTask
 from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.stores.state import MemoryStore
 from aegis_cluster.testing.topology import TopologyTestDriver, _InputBatch

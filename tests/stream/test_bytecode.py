@@ -6,7 +6,7 @@ import operator
 import pytest
 
 from aegis_cluster.stream import StreamProcessor, Sum
-from aegis_cluster.stream.bytecode import is_pure, keys_looked_up
+from aegis_cluster.stream.common.bytecode import is_pure, keys_looked_up
 from aegis_cluster.stream.runtime.needed_fields import needed_fields
 
 SEEN = []

@@ -21,7 +21,8 @@ from aegis_cluster.stream import (
     TopologyChanged,
     delete_application,
 )
-from aegis_cluster.stream.runtime import membership, reading, worker
+from aegis_cluster.stream.common import reading
+from aegis_cluster.stream.runtime import membership, worker
 from tests.stream.deploying import advised, opened_shop, processed
 
 pytestmark = [pytest.mark.simulation, pytest.mark.sampled, pytest.mark.usefixtures("quiet")]

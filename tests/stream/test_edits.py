@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from aegis_cluster.stream.deployments import decisions
-from aegis_cluster.stream.deployments.fill import FillTask
 from aegis_cluster.stream.runtime import task
+from aegis_cluster.stream.runtime.fill import FillTask
 from tests.stream.deploying import opened_shop
 from tests.stream.edits import SOURCES, Trial
 

@@ -10,7 +10,7 @@ from aegis_cluster import Message
 from aegis_cluster.client.message import KafkaHeaders, from_ms, to_ms
 from aegis_cluster.errors import ConfigError, ProcessingFailed
 from aegis_cluster.stream import Count, Hopping, Session, Sliding, StreamProcessor, Sum
-from aegis_cluster.stream.runtime.time_sources import followed_topics
+from aegis_cluster.stream.operators.time_sources import followed_topics
 from aegis_cluster.testing import TopologyTestDriver
 
 

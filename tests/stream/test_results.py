@@ -11,7 +11,7 @@ import pytest
 
 from aegis_cluster.errors import ConfigError, ProcessingFailed
 from aegis_cluster.stream import Avg, Count, Max, Min, Session, StreamProcessor, Sum, TableSink
-from aegis_cluster.stream.operators.write_table_step import WriteTableStep
+from aegis_cluster.stream.sinks.write_table_step import WriteTableStep
 from aegis_cluster.testing import TopologyTestDriver
 from tests.stream.deploying import opened_shop
 from tests.stream.test_sinks import File

@@ -30,12 +30,11 @@ from aegis_cluster.stream import (
     StreamProcessor,
     TopologyChanged,
 )
-from aegis_cluster.stream.runtime import active_tasks, commits
-from aegis_cluster.stream.stores import state_files
+from aegis_cluster.stream.runtime import active_tasks, commits, state_files
+from aegis_cluster.stream.runtime.state_files import StateFiles
 from aegis_cluster.stream.stores.changelog import record_key, restore
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
 from aegis_cluster.stream.stores.state import key_bytes, prefix_of
-from aegis_cluster.stream.stores.state_files import StateFiles
 from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.values import pack
 from tests.places import place_for

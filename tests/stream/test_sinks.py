@@ -173,7 +173,7 @@ def test_a_table_gets_each_commit_whole_and_once_through_kills_and_outages(
         move(*arguments)
 
     monkeypatch.setattr(SQLiteTarget, "move_offset", unreliable)
-    monkeypatch.setattr("aegis_cluster.stream.operators.write_table_step.PAGE_BYTES", 1)
+    monkeypatch.setattr("aegis_cluster.stream.sinks.write_table_step.PAGE_BYTES", 1)
     db(
         "CREATE TABLE t (account PRIMARY KEY, balance, moves)",
         "CREATE TRIGGER once BEFORE UPDATE ON t WHEN new.moves != old.moves + 1"

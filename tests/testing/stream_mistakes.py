@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.client.read.stored_order import SourceEnds
 from aegis_cluster.stream.operators.window_steps import WindowingStep
+from aegis_cluster.stream.runtime import state_files
 from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
 from aegis_cluster.stream.runtime.commits import Committer
 from aegis_cluster.stream.runtime.task import Task
-from aegis_cluster.stream.stores import changelog, state_files
+from aegis_cluster.stream.stores import changelog
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
 from aegis_cluster.stream.stores.state import NEVER, TaskState
 from aegis_cluster.stream.topology import Topology

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from aegis_cluster.cdc.mirror.mirror import Mirror
-from aegis_cluster.cdc.mirror.postgres import PostgresTarget
-from aegis_cluster.cdc.mirror.sqlite import SQLiteTarget
-from aegis_cluster.cdc.mirror.target import Target
+from aegis_cluster.cdc.targets.postgres import PostgresTarget
+from aegis_cluster.cdc.targets.sqlite import SQLiteTarget
+from aegis_cluster.cdc.targets.target import Target
 
 __all__ = ["Mirror", "PostgresTarget", "SQLiteTarget", "Target"]

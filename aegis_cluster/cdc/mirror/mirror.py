@@ -28,13 +28,13 @@ from aegis_cluster.cdc.events import Delete, Insert, Position, Truncate, Update
 from aegis_cluster.cdc.feed_follower import FeedFollower
 from aegis_cluster.cdc.mirror import offsets
 from aegis_cluster.cdc.mirror.owners import NOBODY, WRITTEN, other_owner, schema_number
-from aegis_cluster.cdc.mirror.postgres import PostgresTarget
-from aegis_cluster.cdc.mirror.rows import RowWriter, is_conflict
-from aegis_cluster.cdc.mirror.sqlite import SQLiteTarget
-from aegis_cluster.cdc.mirror.target import OFFSETS, PLACEHOLDER, Target
 from aegis_cluster.cdc.names import is_table, quoted
 from aegis_cluster.cdc.source_order import SourceOrder
 from aegis_cluster.cdc.sqlite.schema import ROWID_NAMES
+from aegis_cluster.cdc.targets.postgres import PostgresTarget
+from aegis_cluster.cdc.targets.rows import RowWriter, is_conflict
+from aegis_cluster.cdc.targets.sqlite import SQLiteTarget
+from aegis_cluster.cdc.targets.target import OFFSETS, PLACEHOLDER, Target
 from aegis_cluster.cdc.values import UNCHANGED
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point

@@ -17,7 +17,7 @@ from aegis_cluster.ids import origin_of
 from aegis_cluster.wire.feed_writers import restored_of
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.mirror.target import Target
+    from aegis_cluster.cdc.targets.target import Target
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.wire.descriptions import TopicInfo
 

@@ -13,7 +13,7 @@ from aegis_cluster.cdc.names import spelled
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeSource
-    from aegis_cluster.cdc.mirror.target import Target
+    from aegis_cluster.cdc.targets.target import Target
 
 WRITTEN: Final = -4
 """A number that replaces a partition's number in the table of offsets. It stores the CRC-32 of the

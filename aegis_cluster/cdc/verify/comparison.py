@@ -32,8 +32,8 @@ from aegis_cluster.host import system
 if TYPE_CHECKING:
     from aegis_cluster.cdc.column_filter import Tracker
     from aegis_cluster.cdc.envelope import Change
-    from aegis_cluster.cdc.mirror.target import Target
     from aegis_cluster.cdc.source import Source
+    from aegis_cluster.cdc.targets.target import Target
     from aegis_cluster.cdc.verify.config import VerifyConfig
     from aegis_cluster.cdc.verify.feed_rows import Record
     from aegis_cluster.cdc.verify.requests import ConnectorLink

@@ -25,7 +25,7 @@ from aegis_cluster.cdc.verify.spill import Suspect, differing, shortened
 if TYPE_CHECKING:
     import sqlite3
 
-    from aegis_cluster.cdc.mirror.target import Target
+    from aegis_cluster.cdc.targets.target import Target
     from aegis_cluster.cdc.verify.feed_rows import Record
     from aegis_cluster.cdc.verify.spill import Compared
 

@@ -20,8 +20,8 @@ from aegis_cluster.cdc.verify.verdicts import kinds_of
 from aegis_cluster.errors import ConfigError
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.mirror.target import Target
     from aegis_cluster.cdc.table_settings import TableSettings
+    from aegis_cluster.cdc.targets.target import Target
     from aegis_cluster.cdc.verify.comparison import Comparison
     from aegis_cluster.cdc.verify.probe import LiveTable
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import AegisError, ConfigError, TopicNotFound
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.stream.common.reading import last_values
 from aegis_cluster.stream.deployments.application import Application
-from aegis_cluster.stream.runtime.reading import last_values
 
 if TYPE_CHECKING:
     from pathlib import Path

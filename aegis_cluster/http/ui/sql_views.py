@@ -10,7 +10,7 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.http.responses import in_path
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.parameters import page, wanted
-from aegis_cluster.stream.views.freshness import MaterializedView, definition_of, view_names
+from aegis_cluster.stream.freshness import MaterializedView, definition_of, view_names
 
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import HttpCall

@@ -26,9 +26,9 @@ from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import Forbidden, GroupNotFound, TopicNotFound, TopologyChanged
 from aegis_cluster.ids import GROUPS_TOPIC, TopicPartition
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
+from aegis_cluster.stream.common.reading import last_values, read_some, stored_offsets
 from aegis_cluster.stream.deployments.deployment import Deployment, superseded
 from aegis_cluster.stream.deployments.layout import create_internal
-from aegis_cluster.stream.runtime.reading import last_values, read_some, stored_offsets
 from aegis_cluster.stream.stores.changelog import record_key
 from aegis_cluster.stream.stores.state import SAVED
 from aegis_cluster.stream.tables.rebuild import PROGRESS, Progress, has_guard

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from aegis_cluster.basics.text.user_traceback import line_of
 from aegis_cluster.errors import AegisError
 from aegis_cluster.stream import topology as spec
+from aegis_cluster.stream.common.failure_ids import how_to_skip, record_id, result_id
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.event_time import moment_of
-from aegis_cluster.stream.failure_ids import how_to_skip, record_id, result_id
 from aegis_cluster.stream.stores.state import CLOSED, NO_TIME
 from aegis_cluster.stream.tables.consistency import Consistency
 from aegis_cluster.stream.tables.rebuild import Rebuild
@@ -22,9 +22,9 @@ from aegis_cluster.wire.values import pack
 if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.schemas.catalog import Catalog
+    from aegis_cluster.stream.common.columns import Columns
     from aegis_cluster.stream.database import DatabaseSink
-    from aegis_cluster.stream.runtime.columns import Columns
-    from aegis_cluster.stream.runtime.watermarks import TaskTime
+    from aegis_cluster.stream.operators.watermarks import TaskTime
     from aegis_cluster.stream.stores.state import TaskState
     from aegis_cluster.stream.topology import Node, Topology
     from aegis_cluster.stream.views.workspace import Workspace

@@ -11,13 +11,13 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.client.user_functions import as_value, call
+from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.errors import WindowTooLarge
-from aegis_cluster.stream.guarded_aggregates import guarded
+from aegis_cluster.stream.operators.guarded_aggregates import guarded
 from aegis_cluster.stream.operators.steps import GatheringStep, Step
 from aegis_cluster.stream.operators.terms import batch_aggregator_of
 from aegis_cluster.stream.operators.waiting_lookups import WaitingLookups, WaitingRecord
 from aegis_cluster.stream.operators.window_steps import Values
-from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.stores.state import (
     NEVER,
     TIME_BYTES,

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.client.user_functions import call, collect
 from aegis_cluster.errors import Misuse
+from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.keyed_state import State, Timer
 from aegis_cluster.stream.operators.join_steps import _between
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.record import Record
-from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.stores.state import NEVER, NO_TIME, Agenda, Cached, key_bytes, split_key
 
 if TYPE_CHECKING:

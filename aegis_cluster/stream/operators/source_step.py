@@ -9,6 +9,7 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Protocol
 
 from aegis_cluster.errors import CorruptRecord
+from aegis_cluster.stream.common.columns import Columns, column_of
 from aegis_cluster.stream.event_time import (
     PROCESSING_TIME,
     TIME_MS_MAX,
@@ -18,9 +19,8 @@ from aegis_cluster.stream.event_time import (
     time_reader,
 )
 from aegis_cluster.stream.operators.steps import Step
+from aegis_cluster.stream.operators.time_sources import moves_time
 from aegis_cluster.stream.record import decoded_headers
-from aegis_cluster.stream.runtime.columns import Columns, column_of
-from aegis_cluster.stream.runtime.time_sources import moves_time
 from aegis_cluster.stream.stores.state import NEVER, NO_TIME
 from aegis_cluster.wire.payload import distinct_headers, encode_payload
 

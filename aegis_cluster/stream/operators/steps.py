@@ -24,10 +24,10 @@ from aegis_cluster.client.user_functions import (
 )
 from aegis_cluster.databases.errors import described
 from aegis_cluster.errors import AegisError, Misuse, SourceError
+from aegis_cluster.stream.common.columns import Columns, as_columns, from_columns, joined
+from aegis_cluster.stream.common.pool import mapped
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.record import Record
-from aegis_cluster.stream.runtime.columns import Columns, as_columns, from_columns, joined
-from aegis_cluster.stream.runtime.pool import mapped
 from aegis_cluster.stream.topology import FlatMap
 
 if TYPE_CHECKING:

@@ -24,8 +24,8 @@ from aegis_cluster.stream.aggregates import (
     Together,
     exact_add_all,
 )
-from aegis_cluster.stream.bytecode import is_pure, keys_looked_up
-from aegis_cluster.stream.runtime.columns import UNKNOWN, column_of
+from aegis_cluster.stream.common.bytecode import is_pure, keys_looked_up
+from aegis_cluster.stream.common.columns import UNKNOWN, column_of
 from aegis_cluster.wire.json_batches import DictKeys, joined_fields
 
 if TYPE_CHECKING:

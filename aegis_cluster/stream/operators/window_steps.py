@@ -22,11 +22,11 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.client.user_functions import abandon, as_value, begin, call
 from aegis_cluster.limits import STREAM_BATCH_TERMS_MAX, STREAM_TERMS_MAX
 from aegis_cluster.stream.aggregates import Aggregator
+from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.errors import WindowTooLarge
-from aegis_cluster.stream.guarded_aggregates import guarded
+from aegis_cluster.stream.operators.guarded_aggregates import guarded
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.operators.terms import Collected, batch_aggregator_of
-from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.stores.state import (
     NEVER,
     NO_TIME,

@@ -18,11 +18,11 @@ from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_STORE_ROWS_WAITING
 from aegis_cluster.schemas.for_models import ModelDecoder
 from aegis_cluster.stream.deployments.application import Application
-from aegis_cluster.stream.deployments.fill import FillTask
 from aegis_cluster.stream.deployments.layout import keys_have_moved
 from aegis_cluster.stream.operators.source_step import part_of
 from aegis_cluster.stream.runtime.catalogs import Catalogs
 from aegis_cluster.stream.runtime.commit_cycle import Cycle
+from aegis_cluster.stream.runtime.fill import FillTask
 from aegis_cluster.stream.runtime.key_checks import KeyChecks
 from aegis_cluster.stream.runtime.own_offsets import OwnOffsets
 from aegis_cluster.stream.runtime.task import Task
@@ -36,9 +36,9 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable
 
     from aegis_cluster.client.read.subscriber import MessageBatch, Subscriber
+    from aegis_cluster.stream.runtime.state_files import StateFiles
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.stores.sqlite_store import SqliteStore
-    from aegis_cluster.stream.stores.state_files import StateFiles
     from aegis_cluster.stream.stores.state_queries import StateQuery
 
 GATHERED_RECORDS_MIN: Final = 1_000

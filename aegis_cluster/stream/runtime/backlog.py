@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING
 
+from aegis_cluster.stream.common.reading import read_some, stored_offsets
 from aegis_cluster.stream.deployments.application import Application
-from aegis_cluster.stream.deployments.fill import FillTask
-from aegis_cluster.stream.runtime.reading import read_some, stored_offsets
+from aegis_cluster.stream.runtime.fill import FillTask
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition

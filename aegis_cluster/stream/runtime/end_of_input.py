@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.client.read.offsets import offsets_of
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.stream.deployments.fill import FillTask
+from aegis_cluster.stream.runtime.fill import FillTask
 from aegis_cluster.stream.runtime.notices import WARN_EVERY_S
 
 if TYPE_CHECKING:

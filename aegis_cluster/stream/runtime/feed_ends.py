@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.client.connection.leaders import ask_partition
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.errors import AegisError, InvalidTopic
-from aegis_cluster.stream.deployments.fill import FillTask
+from aegis_cluster.stream.common.reading import stored_offsets
 from aegis_cluster.stream.runtime.backlog import Backlog
+from aegis_cluster.stream.runtime.fill import FillTask
 from aegis_cluster.stream.runtime.notices import WARN_EVERY_S
-from aegis_cluster.stream.runtime.reading import stored_offsets
 from aegis_cluster.stream.stores.state import NEVER
 from aegis_cluster.wire.feed_writers import consistent_at
 from aegis_cluster.wire.messages.feeds import ReadFeed

@@ -18,8 +18,8 @@ from aegis_cluster.client.read.message_batch import Block
 from aegis_cluster.errors import Corruption, Forbidden, SourceError, TopicNotFound
 from aegis_cluster.schemas.feed_notes import NOTES, Note
 from aegis_cluster.security.acl.feed_topics import how_to_allow
+from aegis_cluster.stream.common.reading import read_some, stored_offsets
 from aegis_cluster.stream.runtime.notices import WARN_EVERY_S
-from aegis_cluster.stream.runtime.reading import read_some, stored_offsets
 from aegis_cluster.stream.tables.consistency import is_among
 
 if TYPE_CHECKING:

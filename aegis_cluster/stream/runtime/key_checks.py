@@ -19,8 +19,8 @@ from aegis_cluster.stream.sinks.shared_keys import keyed_sink
 from aegis_cluster.stream.tables.specs import GroupBy, View
 
 if TYPE_CHECKING:
+    from aegis_cluster.stream.common.columns import Columns
     from aegis_cluster.stream.deployments.layout import Layout
-    from aegis_cluster.stream.runtime.columns import Columns
     from aegis_cluster.stream.topology import Node, Topology
 
 KEYS_REMEMBERED: Final = 50_000

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterable
 from typing import Any, TypeAlias
 
 from aegis_cluster.client.read.message_batch import UNDECODED
-from aegis_cluster.stream.bytecode import keys_looked_up
+from aegis_cluster.stream.common.bytecode import keys_looked_up
+from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.operators.terms import batch_aggregator_of
-from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.tables.logged import reads_messages
 from aegis_cluster.stream.topology import (
     Call,

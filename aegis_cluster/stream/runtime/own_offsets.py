@@ -22,9 +22,9 @@ from aegis_cluster.client.read.checkpoint import Point
 from aegis_cluster.client.read.continuity import Continuity
 from aegis_cluster.errors import AegisError, OffsetOutOfRange, TransactionAborted
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.stream.common.reading import last_values, read_some, stored_offsets
 from aegis_cluster.stream.deployments.deployment import table_feeds
-from aegis_cluster.stream.deployments.fill import FillTask
-from aegis_cluster.stream.runtime.reading import last_values, read_some, stored_offsets
+from aegis_cluster.stream.runtime.fill import FillTask
 from aegis_cluster.stream.sinks.fencing import Written
 
 if TYPE_CHECKING:

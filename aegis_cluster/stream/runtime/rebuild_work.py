@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from aegis_cluster.limits import STREAM_PAGE_ROWS
+from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.operators.source_step import SourceStep
-from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.stores.state import after, prefix_of, split_key
 from aegis_cluster.stream.tables.base import RESULTS, entries
 from aegis_cluster.stream.tables.specs import is_derived

@@ -18,11 +18,11 @@ from aegis_cluster.client.read.checkpoint import Point
 from aegis_cluster.client.read.continuity import Continuity
 from aegis_cluster.client.read.message_batch import Block
 from aegis_cluster.errors import AegisError
+from aegis_cluster.stream.common.reading import read_some, stored_offsets
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.deployment import table_feeds
-from aegis_cluster.stream.deployments.fill import decodable
 from aegis_cluster.stream.runtime import rebuild_work as work
-from aegis_cluster.stream.runtime.reading import read_some, stored_offsets
+from aegis_cluster.stream.runtime.fill import decodable
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import Subscriber

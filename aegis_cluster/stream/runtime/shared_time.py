@@ -16,11 +16,11 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import Message
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.stream.common.listening import listen
 from aegis_cluster.stream.deployments.layout import make_progress_topic
 from aegis_cluster.stream.event_time import TIME_MS_MAX
+from aegis_cluster.stream.operators.time_sources import followed_topics
 from aegis_cluster.stream.runtime.idle_input import IdleInput, Pending, pending_by_topic
-from aegis_cluster.stream.runtime.listening import listen
-from aegis_cluster.stream.runtime.time_sources import followed_topics
 from aegis_cluster.stream.stores.state import NEVER, NO_TIME
 
 if TYPE_CHECKING:

@@ -20,9 +20,10 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_RELEASE_RECORDS
 from aegis_cluster.stream import topology as spec
+from aegis_cluster.stream.common.columns import Columns
+from aegis_cluster.stream.common.envelopes import Changes, RawChanges
 from aegis_cluster.stream.deployments.deployment import superseded
 from aegis_cluster.stream.deployments.migration import migrate
-from aegis_cluster.stream.envelopes import Changes, RawChanges
 from aegis_cluster.stream.event_time import PROCESSING_TIME
 from aegis_cluster.stream.operators import join_steps
 from aegis_cluster.stream.operators import steps as stateless
@@ -30,11 +31,10 @@ from aegis_cluster.stream.operators.context import Context, Output
 from aegis_cluster.stream.operators.process_step import ProcessStep
 from aegis_cluster.stream.operators.source_step import Records, SourceStep, part_of
 from aegis_cluster.stream.operators.steps import Step
+from aegis_cluster.stream.operators.watermarks import TaskTime
 from aegis_cluster.stream.operators.window_steps import window_step
-from aegis_cluster.stream.operators.write_table_step import WriteTableStep
 from aegis_cluster.stream.other_sources import by_catalog
 from aegis_cluster.stream.record import decoded_headers
-from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.runtime.repartition import (
     MARK,
     OF_FIRST_INPUT,
@@ -44,7 +44,7 @@ from aegis_cluster.stream.runtime.repartition import (
     ready_in,
 )
 from aegis_cluster.stream.runtime.stored_order import HeldRuns, is_stamped
-from aegis_cluster.stream.runtime.watermarks import TaskTime
+from aegis_cluster.stream.sinks.write_table_step import WriteTableStep
 from aegis_cluster.stream.stores.state import (
     NO_TIME,
     SAVED,

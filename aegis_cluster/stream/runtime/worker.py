@@ -23,24 +23,24 @@ from aegis_cluster.client.running_code import running_code
 from aegis_cluster.client.session import Work
 from aegis_cluster.errors import AegisError, Corruption, Misuse, OffsetOutOfRange, ProcessingFailed
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.stream.common.reading import read_some
 from aegis_cluster.stream.deployments.application import Application
-from aegis_cluster.stream.deployments.fill import FillTask
 from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
 from aegis_cluster.stream.runtime.commits import Committer
 from aegis_cluster.stream.runtime.end_of_input import EndOfInput
 from aegis_cluster.stream.runtime.feed_ends import FeedEnds
+from aegis_cluster.stream.runtime.fill import FillTask
 from aegis_cluster.stream.runtime.key_moves import KeyMoves
 from aegis_cluster.stream.runtime.membership import Membership
 from aegis_cluster.stream.runtime.own_offsets import with_advice
-from aegis_cluster.stream.runtime.reading import read_some
 from aegis_cluster.stream.runtime.rebuilds import Rebuilds
 from aegis_cluster.stream.runtime.reporting import definition_of, report_of, subject_of
 from aegis_cluster.stream.runtime.shared_time import EventTime, WatermarkExchange
-from aegis_cluster.stream.runtime.shown import ShownOffsets
 from aegis_cluster.stream.runtime.source_ends import JoinOrder
-from aegis_cluster.stream.sinks.table_sinks import Databases, TableSinks
+from aegis_cluster.stream.runtime.state_files import StateFiles
+from aegis_cluster.stream.runtime.table_sinks import Databases, TableSinks
+from aegis_cluster.stream.runtime.view_progress import ShownOffsets
 from aegis_cluster.stream.stores.state import NO_TIME
-from aegis_cluster.stream.stores.state_files import StateFiles
 from aegis_cluster.stream.stores.state_queries import Answer, QueryRouter
 from aegis_cluster.wire.values import ZONES
 
@@ -331,7 +331,7 @@ class StreamWorker(Work):
         if self._tasks.layout.topology.views:
             yield self._shown.publish()
             if any(view.spec.origin for view in self._tasks.layout.topology.views):
-                from aegis_cluster.stream.views.verify.first_load import verify_first_loads
+                from aegis_cluster.stream.runtime.view_verification import verify_first_loads
 
                 yield verify_first_loads(self._tasks)
             # An edit has no revision, so nothing else says that this worker is to be replaced.

@@ -11,14 +11,14 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 from uuid import uuid4
 
-from aegis_cluster.cdc.mirror.postgres import PostgresTarget
-from aegis_cluster.cdc.mirror.target import PLACEHOLDER
 from aegis_cluster.cdc.names import quoted
+from aegis_cluster.cdc.targets.postgres import PostgresTarget
+from aegis_cluster.cdc.targets.target import PLACEHOLDER
 from aegis_cluster.databases.errors import described, is_drivers, is_unavailable
 from aegis_cluster.stream.sinks import sql_types
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.mirror.sqlite import SQLiteTarget
+    from aegis_cluster.cdc.targets.sqlite import SQLiteTarget
     from aegis_cluster.stream.sinks.table_sink import TableSink
     from aegis_cluster.stream.tables.column_types import Field
 

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from aegis_cluster.client.message import Message
 from aegis_cluster.stream.operators.context import Dead
-from aegis_cluster.stream.runtime.commit_cycle import dead_message
+from aegis_cluster.stream.sinks.messages import dead_message
 
 if TYPE_CHECKING:
-    from aegis_cluster.stream.operators.write_table_step import WriteTableStep
+    from aegis_cluster.stream.sinks.write_table_step import WriteTableStep
 
 
 class Change(NamedTuple):

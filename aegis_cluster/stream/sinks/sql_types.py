@@ -12,9 +12,9 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
-from aegis_cluster.cdc.mirror.postgres import PostgresTarget
-from aegis_cluster.cdc.mirror.target import PLACEHOLDER
 from aegis_cluster.cdc.names import quoted
+from aegis_cluster.cdc.targets.postgres import PostgresTarget
+from aegis_cluster.cdc.targets.target import PLACEHOLDER
 from aegis_cluster.cdc.values import JsonText
 from aegis_cluster.databases.catalog import RELATIONS, Catalog, Lost
 from aegis_cluster.databases.errors import ErrorCategory, classify, described, is_drivers
@@ -24,7 +24,7 @@ from aegis_cluster.stream.tables.column_types import AS_TEXT, Field, widest
 from aegis_cluster.wire.types import TypedText, text_of
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.mirror.sqlite import SQLiteTarget
+    from aegis_cluster.cdc.targets.sqlite import SQLiteTarget
     from aegis_cluster.stream.sinks.table_sink import TableSink
 
 OWN: Final = "Columns are managed by an Aegis TableSink."

@@ -16,28 +16,28 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 from weakref import WeakKeyDictionary
 
-from aegis_cluster.cdc.mirror.postgres import PostgresTarget
-from aegis_cluster.cdc.mirror.rows import RowWriter, is_conflict
-from aegis_cluster.cdc.mirror.sqlite import SQLiteTarget
-from aegis_cluster.cdc.mirror.target import OFFSETS, PLACEHOLDER
+from aegis_cluster.cdc.targets.postgres import PostgresTarget
+from aegis_cluster.cdc.targets.rows import RowWriter, is_conflict
+from aegis_cluster.cdc.targets.sqlite import SQLiteTarget
+from aegis_cluster.cdc.targets.target import OFFSETS, PLACEHOLDER
 from aegis_cluster.databases.address import SEARCH_PATH, Address
 from aegis_cluster.databases.errors import ErrorCategory, classify, explained, sqlstate_of
 from aegis_cluster.errors import Misuse, ProcessingFailed, SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MIB
-from aegis_cluster.stream.failure_ids import how_to_skip, result_id
-from aegis_cluster.stream.operators.write_table_step import NeedsAllTasks
+from aegis_cluster.stream.common.failure_ids import how_to_skip, result_id
 from aegis_cluster.stream.sinks import own_tables, sql_types
 from aegis_cluster.stream.sinks.rejections import Change, OnRejected, Rejection
 from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS, key_columns
+from aegis_cluster.stream.sinks.write_table_step import NeedsAllTasks
 from aegis_cluster.stream.stores.state import key_bytes
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.mirror.target import Target
+    from aegis_cluster.cdc.targets.target import Target
     from aegis_cluster.databases.positions import Recent
-    from aegis_cluster.stream.operators.write_table_step import WriteTableStep
     from aegis_cluster.stream.sinks.table_sink import TableSink
+    from aegis_cluster.stream.sinks.write_table_step import WriteTableStep
 
 Confirm = Callable[[TopicPartition], Awaitable[None]]
 """A function that raises `MemberFenced` unless this worker still has a partition."""

@@ -27,7 +27,7 @@ from aegis_cluster.client.user_functions import as_nothing, call
 from aegis_cluster.errors import StateDamaged
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.limits import STREAM_RESTORE_ROWS
-from aegis_cluster.stream.runtime.reading import last_values, stored_offsets
+from aegis_cluster.stream.common.reading import last_values, stored_offsets
 from aegis_cluster.stream.stores.state import SAVED, STORED
 from aegis_cluster.wire import fingerprint
 

@@ -17,7 +17,7 @@ from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.client.message import Message
 from aegis_cluster.errors import RequestTimeout
 from aegis_cluster.limits import KIB
-from aegis_cluster.stream.runtime.listening import listen
+from aegis_cluster.stream.common.listening import listen
 from aegis_cluster.wire.values import pack, unpack
 
 if TYPE_CHECKING:

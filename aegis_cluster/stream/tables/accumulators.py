@@ -10,9 +10,9 @@ from fractions import Fraction
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.stream.aggregates import Avg, Count, Max, Min, Sum, exact_add, mean
+from aegis_cluster.stream.common.declared import interval_sum, is_interval
+from aegis_cluster.stream.common.ordering import ascending, descending
 from aegis_cluster.stream.stores.state import after
-from aegis_cluster.stream.tables.declared import interval_sum, is_interval
-from aegis_cluster.stream.tables.ordering import ascending, descending
 from aegis_cluster.wire.payload import base_value
 from aegis_cluster.wire.values import pack_record, unpack
 

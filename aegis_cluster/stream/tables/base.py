@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.client.user_functions import as_condition, as_value, call
 from aegis_cluster.errors import StorageFailed, UnsupportedPayload
 from aegis_cluster.limits import STREAM_PAGE_ROWS
+from aegis_cluster.stream.common.columns import Columns
+from aegis_cluster.stream.common.ordering import canonical
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.stores.state import (
     after,
     key_bytes,
@@ -23,7 +24,6 @@ from aegis_cluster.stream.stores.state import (
     prefix_of,
     split_key,
 )
-from aegis_cluster.stream.tables.ordering import canonical
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.values import pack_record, unpack
 

@@ -14,19 +14,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from aegis_cluster.errors import ProcessingFailed, SourceError, UnsupportedPayload
+from aegis_cluster.stream.common.declared import text_types, with_types
+from aegis_cluster.stream.common.ordering import canonical
 from aegis_cluster.stream.stores.state import NEVER, key_bytes, split_key
 from aegis_cluster.stream.tables.base import QueriedStep, entries, has_entries
 from aegis_cluster.stream.tables.consistency import is_among
-from aegis_cluster.stream.tables.declared import text_types, with_types
-from aegis_cluster.stream.tables.ordering import canonical
 from aegis_cluster.wire.types import UNCHANGED, Unchanged
 from aegis_cluster.wire.values import pack, pack_record, pack_rows, unpack
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Catalog, CatalogTable
+    from aegis_cluster.stream.common.columns import Columns
+    from aegis_cluster.stream.common.declared import TextTypes
     from aegis_cluster.stream.operators.context import Context
-    from aegis_cluster.stream.runtime.columns import Columns
-    from aegis_cluster.stream.tables.declared import TextTypes
     from aegis_cluster.stream.topology import Node
 
 

@@ -11,7 +11,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.limits import STREAM_MERGED_CHANGES_MAX
-from aegis_cluster.stream.envelopes import ENVELOPES, Envelope
+from aegis_cluster.stream.common.envelopes import ENVELOPES, Envelope
 from aegis_cluster.stream.stores.state import NEVER
 from aegis_cluster.stream.tables.specs import AwaitTable, CapturedTable, TableSpec, View
 from aegis_cluster.wire.values import pack, unpack

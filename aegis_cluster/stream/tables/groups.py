@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.stream.aggregates import Together
-from aegis_cluster.stream.guarded_aggregates import guarded
+from aegis_cluster.stream.operators.guarded_aggregates import guarded
 from aegis_cluster.stream.stores.state import key_bytes, split_key
 from aegis_cluster.stream.tables.accumulators import accumulator_for
 from aegis_cluster.stream.tables.base import QueriedStep, entries

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.client.user_functions import as_value, call
 from aegis_cluster.limits import STREAM_PAGE_ROWS
+from aegis_cluster.stream.common.ordering import has_null
 from aegis_cluster.stream.stores.state import after, key_bytes, split_key
 from aegis_cluster.stream.tables.base import LiveStep, entries
-from aegis_cluster.stream.tables.ordering import has_null
 from aegis_cluster.wire.values import pack_record, unpack
 
 if TYPE_CHECKING:
+    from aegis_cluster.stream.common.columns import Columns
     from aegis_cluster.stream.operators.context import Context
-    from aegis_cluster.stream.runtime.columns import Columns
     from aegis_cluster.stream.topology import Node
 
 LOG = logging.getLogger(__name__)

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.client.user_functions import as_is, call_plain, is_async
-from aegis_cluster.stream.runtime.message_keys import message_key
-from aegis_cluster.stream.tables.ordering import canonical, has_null
+from aegis_cluster.stream.common.message_keys import message_key
+from aegis_cluster.stream.common.ordering import canonical, has_null
 from aegis_cluster.wire.models.kinds import field_getter
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.errors import UnsupportedPayload
-from aegis_cluster.stream.runtime.message_keys import key_in_topic
+from aegis_cluster.stream.common.message_keys import key_in_topic
 from aegis_cluster.stream.stores.state import key_bytes, split_key
 from aegis_cluster.stream.tables.base import LiveStep, entries, has_entries
 from aegis_cluster.stream.tables.rebuild import is_final
@@ -14,8 +14,8 @@ from aegis_cluster.stream.topology import Port, Sink
 from aegis_cluster.wire.values import pack, pack_record, unpack
 
 if TYPE_CHECKING:
+    from aegis_cluster.stream.common.columns import Columns
     from aegis_cluster.stream.operators.context import Context
-    from aegis_cluster.stream.runtime.columns import Columns
     from aegis_cluster.stream.topology import Node
 
 _DELETED: Final = pack_record(None)

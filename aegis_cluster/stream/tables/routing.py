@@ -14,8 +14,8 @@ from aegis_cluster.stream.tables.base import LiveStep
 from aegis_cluster.stream.tables.join import partner_name
 
 if TYPE_CHECKING:
+    from aegis_cluster.stream.common.columns import Columns
     from aegis_cluster.stream.operators.context import Context
-    from aegis_cluster.stream.runtime.columns import Columns
     from aegis_cluster.stream.topology import Node
 
 

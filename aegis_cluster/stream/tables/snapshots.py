@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.errors import UnsupportedPayload
 from aegis_cluster.limits import STREAM_PAGE_ROWS
+from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.stores.state import NEVER, after, key_bytes, time_bytes
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.values import pack, pack_record, unpack

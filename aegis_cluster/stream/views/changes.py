@@ -17,7 +17,7 @@ import pyarrow.compute as pc
 
 from aegis_cluster.cdc.envelope import encode_row_key
 from aegis_cluster.cdc.values import JsonText, decode_row, encode_row, with_exact_json
-from aegis_cluster.stream.envelopes import RawChanges, RawEnvelope
+from aegis_cluster.stream.common.envelopes import RawChanges, RawEnvelope
 from aegis_cluster.stream.sinks.table_sink import as_json
 from aegis_cluster.wire.types import UNCHANGED, TypedText
 

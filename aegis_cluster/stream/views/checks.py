@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.stream.runtime.reading import read_some, stored_offsets
+from aegis_cluster.stream.common.reading import read_some, stored_offsets
 from aegis_cluster.stream.views.database import ViewError, bound
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.messages import TopicInput, of_records

@@ -18,14 +18,14 @@ import pyarrow.compute as pc
 from aegis_cluster.cdc.envelope import encode_row_key
 from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.limits import KIB, STREAM_PAGE_ROWS
+from aegis_cluster.stream.common.columns import Columns
+from aegis_cluster.stream.common.ordering import canonical
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.runtime.columns import Columns
 from aegis_cluster.stream.stores.state import key_bytes, key_order, split_key
 from aegis_cluster.stream.tables.base import RESULTS, entries
 from aegis_cluster.stream.tables.captured import CapturedStep, Reading
 from aegis_cluster.stream.tables.consistency import is_among
 from aegis_cluster.stream.tables.logged import LOG_ONLY, is_only_for_views
-from aegis_cluster.stream.tables.ordering import canonical
 from aegis_cluster.stream.tables.specs import ViewSource
 from aegis_cluster.stream.topology import Port
 from aegis_cluster.stream.views import changes, messages

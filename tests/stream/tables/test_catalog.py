@@ -22,9 +22,9 @@ from aegis_cluster.schemas.catalog import (
     may_be_indirect,
 )
 from aegis_cluster.stream import Avg, Count, Max, Min, StreamProcessor, Sum, changes
+from aegis_cluster.stream.common.declared import text_types, with_types
 from aegis_cluster.stream.tables import base
 from aegis_cluster.stream.tables.captured import CapturedStep, Reading
-from aegis_cluster.stream.tables.declared import text_types, with_types
 from aegis_cluster.stream.tables.planner import distributed
 from aegis_cluster.stream.tables.shapes import Shapes, steps_with_types
 from aegis_cluster.stream.topology import Topology

@@ -10,9 +10,9 @@ import pytest
 
 from aegis_cluster import Message
 from aegis_cluster.stream import StreamProcessor, changes
+from aegis_cluster.stream.common.reading import stored_offsets
 from aegis_cluster.stream.runtime import commit_cycle, rebuild_work
 from aegis_cluster.stream.runtime.feed_rows import FeedRows
-from aegis_cluster.stream.runtime.reading import stored_offsets
 from aegis_cluster.stream.tables import base, output
 from aegis_cluster.stream.tables.consistency import Consistency
 from aegis_cluster.stream.tables.rebuild import Rebuild

@@ -12,7 +12,7 @@ import pytest
 from aegis_cluster import Message
 from aegis_cluster.errors import ConfigError, ProcessingFailed
 from aegis_cluster.stream import Avg, Count, Max, Min, Reduce, StreamProcessor, Sum, changes
-from aegis_cluster.stream.tables.ordering import ascending, descending
+from aegis_cluster.stream.common.ordering import ascending, descending
 from aegis_cluster.testing import TopologyTestDriver
 
 HUGE = Decimal("1" * 40 + ".01")

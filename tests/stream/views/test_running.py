@@ -15,7 +15,7 @@ from aegis_cluster.errors import ConfigError, ProcessingFailed, TopologyChanged,
 from aegis_cluster.stream import MaterializedView, StreamProcessor, Sum, TableSink
 from aegis_cluster.stream.runtime import feed_ends
 from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
-from aegis_cluster.stream.sinks.table_sinks import Databases
+from aegis_cluster.stream.runtime.table_sinks import Databases
 from aegis_cluster.stream.views import input_log, query_plan
 from chaos.cdc.databases import read_tables, run
 from tests.stream.deploying import opened_shop

@@ -8,7 +8,7 @@ import msgspec
 
 from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.stream.runtime.reading import read_some, stored_offsets
+from aegis_cluster.stream.common.reading import read_some, stored_offsets
 from aegis_cluster.wire.view_topics import HEADER, columns_in
 
 if TYPE_CHECKING:

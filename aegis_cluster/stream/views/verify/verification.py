@@ -28,8 +28,8 @@ from aegis_cluster.cdc.verify.requests import (
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.errors import ProcessingFailed, RequestTimeout, SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
+from aegis_cluster.stream.freshness import MaterializedView
 from aegis_cluster.stream.views.dialects.source_query import session_class
-from aegis_cluster.stream.views.freshness import MaterializedView
 from aegis_cluster.stream.views.syntax import Unsupported, quoted
 from aegis_cluster.stream.views.verify import ties
 from aegis_cluster.stream.views.verify.comparison import RowComparison, RowDifference, TextRow

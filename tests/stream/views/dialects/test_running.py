@@ -18,11 +18,11 @@ from aegis_cluster.cdc.configuration import source_at
 from aegis_cluster.cdc.verify.holds import Holds
 from aegis_cluster.errors import ConfigError, ProcessingFailed
 from aegis_cluster.stream import MaterializedView, StreamProcessor, TableSink
+from aegis_cluster.stream.runtime import view_verification as first_load
 from aegis_cluster.stream.views.dialects import recomputation, step
 from aegis_cluster.stream.views.dialects.source_query import session_at
 from aegis_cluster.stream.views.dialects.sqlite import meanings
 from aegis_cluster.stream.views.dialects.terms import Term
-from aegis_cluster.stream.views.verify import first_load
 from aegis_cluster.stream.views.verify.verification import CheckedView, ViewVerification
 from chaos.cdc.databases import connect, run
 from tests.needs import needs_postgres

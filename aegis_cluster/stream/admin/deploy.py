@@ -23,6 +23,7 @@ from aegis_cluster.errors import (
     UnsupportedVersion,
 )
 from aegis_cluster.security.acl.model import Kind, Need, Operation
+from aegis_cluster.stream.common.reading import read_some
 from aegis_cluster.stream.deployments.adoption import adopted
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.decisions import DeploymentStatus
@@ -39,7 +40,6 @@ from aegis_cluster.stream.deployments.sink_checks import checked_sinks, require_
 from aegis_cluster.stream.deployments.topology_warnings import topology_warnings
 from aegis_cluster.stream.runtime.catalogs import check_catalogs
 from aegis_cluster.stream.runtime.own_offsets import losses, read_entries
-from aegis_cluster.stream.runtime.reading import read_some
 from aegis_cluster.stream.runtime.stored_order import RANKS, holds_records
 from aegis_cluster.stream.tables.planner import distributed
 from aegis_cluster.stream.tables.specs import TableSpec
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Topology
     from aegis_cluster.wire.messages.groups import GroupPosition
 
-LOG = logging.getLogger(__name__)
+LOG = logging.getLogger("aegis_cluster.stream.deployments.deploy")
 
 
 async def planned(engine: StreamingEngine, topology: Topology, settings: ProcessorSettings) -> Plan:

@@ -12,17 +12,17 @@ from uuid import UUID
 
 import msgspec
 
-from aegis_cluster.cdc.mirror.target import OFFSETS, PLACEHOLDER, Target
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.postgres.types import FORMS
 from aegis_cluster.cdc.source import CHUNK_BYTES
+from aegis_cluster.cdc.targets.target import OFFSETS, PLACEHOLDER, Target
 from aegis_cluster.cdc.values import JsonText
 from aegis_cluster.databases.address import SEARCH_PATH, Address, Addressed, chosen
 from aegis_cluster.databases.errors import lacks_schema, sqlstate_of
 from aegis_cluster.databases.postgres import Postgres, library
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("aegis_cluster.cdc.mirror.postgres")
 
 STATEMENTS_MAX: Final = 200
 STATEMENT_BYTES_MAX: Final = 1 << 16

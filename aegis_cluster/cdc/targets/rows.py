@@ -18,7 +18,7 @@ from aegis_cluster.databases.errors import sqlstate_of
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.mirror.target import Target
+    from aegis_cluster.cdc.targets.target import Target
 
     Row = Mapping[str, Any]
     Names = tuple[str, ...]

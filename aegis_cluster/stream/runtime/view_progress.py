@@ -17,8 +17,15 @@ from msgspec.structs import replace
 from aegis_cluster.client.message import Message
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.stream.runtime.reading import last_values
-from aegis_cluster.stream.sinks.table_sinks import Databases
+from aegis_cluster.stream.common.progress_records import (
+    Shown,
+    decoded,
+    key_of_query,
+    key_of_task,
+    key_of_view,
+)
+from aegis_cluster.stream.common.reading import last_values
+from aegis_cluster.stream.runtime.table_sinks import Databases
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import Subscriber
@@ -31,57 +38,6 @@ REPEAT_S: Final = 60.0
 """All is published again after this time. So readers find it near the topic's end, and a late
 message of a replaced worker does not stay."""
 RETRY_S: Final = 1.0
-
-
-class Shown(msgspec.Struct, frozen=True, omit_defaults=True):
-    """How far one task has come.
-
-    log: that of its partition, which is another one if its topic is created again.
-    commit: see `Consistency`.
-    generation: that of its worker's deployment.
-    held: for each view that shows an earlier result, how far that has come.
-    others: how far the other views have come then. The task's own fields are those of the view that
-        is furthest behind, since release 0.5 reads no others.
-    error: why a held view has failed; empty if it is just behind.
-    failed_at, failed_in: the offset up to which it is known to fail, and the generation.
-    is_computed, current_ms: see `ViewStep`.
-    """
-
-    log: int
-    offset: int
-    commit: list[Any] | None = None
-    generation: int = 0
-    held: dict[str, Shown] = {}
-    others: Shown | None = None
-    error: str = ""
-    failed_at: int = -1
-    failed_in: int = 0
-    is_computed: bool = False
-    current_ms: int | None = None
-
-    def of_view(self, name: str) -> Shown:
-        return self.held.get(name) or self.others or self
-
-
-def decoded(value: Any) -> Shown | None:
-    with suppress(msgspec.DecodeError, TypeError):  # any client may write there
-        return msgspec.json.decode(value, type=Shown)
-    return None
-
-
-def key_of_task(partition: TopicPartition) -> str:
-    """Return the key of a task's `Shown`."""
-    return f"task {partition}"
-
-
-def key_of_view(name: str) -> str:
-    """Return the key of the topics whose tasks feed a view, each after those that write to it."""
-    return f"view {name}"
-
-
-def key_of_query(name: str) -> str:
-    """Return the key of a view's query, for people."""
-    return f"query {name}"
 
 
 class ShownOffsets:

@@ -19,19 +19,19 @@ from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.databases import positions
 from aegis_cluster.errors import ProcessingFailed, SourceUnavailable
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.stream.operators.write_table_step import NeedsAllTasks
 from aegis_cluster.stream.sinks.outage import Outage
+from aegis_cluster.stream.sinks.write_table_step import NeedsAllTasks
 
 if TYPE_CHECKING:
     from aegis_cluster.databases.address import Address
-    from aegis_cluster.stream.operators.write_table_step import WriteTableStep
     from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
     from aegis_cluster.stream.runtime.notices import Notices
     from aegis_cluster.stream.runtime.task import Task
     from aegis_cluster.stream.sinks.rejections import OnRejected, Rejection
     from aegis_cluster.stream.sinks.table_writer import Confirm, TableWriter
+    from aegis_cluster.stream.sinks.write_table_step import WriteTableStep
 
-LOG = logging.getLogger(__name__)
+LOG = logging.getLogger("aegis_cluster.stream.sinks.table_sinks")
 GATHER_EVERY_S: Final = 1.0
 COUNTED_ROWS_PER_S: Final = 20_000
 """The table of a larger view is counted less often than its position is looked at."""

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.stream.runtime.reading import last_values
+from aegis_cluster.stream.common.reading import last_values
 from aegis_cluster.stream.views.verify.verification import CheckedView, ViewVerification
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
 
-LOG = logging.getLogger(__name__)
+LOG = logging.getLogger("aegis_cluster.stream.views.verify.first_load")
 LOOK_S: Final = 0.5
 WAIT_S: Final = 600.0
 NAMED_ROWS: Final = 3

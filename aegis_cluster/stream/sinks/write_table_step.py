@@ -21,8 +21,8 @@ from aegis_cluster.stream.tables.shapes import A_FUNCTION, Shapes
 from aegis_cluster.wire.values import pack, pack_record, plain_key, unpack
 
 if TYPE_CHECKING:
+    from aegis_cluster.stream.common.columns import Columns
     from aegis_cluster.stream.operators.context import Context
-    from aegis_cluster.stream.runtime.columns import Columns
     from aegis_cluster.stream.sinks.table_sink import TableSink
     from aegis_cluster.stream.tables.column_types import Field
     from aegis_cluster.stream.topology import Node

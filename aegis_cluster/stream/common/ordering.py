@@ -6,7 +6,7 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import MAX_PREC, Context, Decimal
 from typing import Any, Final
 
-from aegis_cluster.stream.tables.declared import sorted_as
+from aegis_cluster.stream.common.declared import sorted_as
 from aegis_cluster.wire.payload import base_value
 from aegis_cluster.wire.types import TypedText
 from aegis_cluster.wire.values import plain_key

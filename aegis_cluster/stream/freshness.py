@@ -1,4 +1,4 @@
-"""Shows any process how fresh a view is, and lets it wait for one; see `runtime.shown`."""
+"""Shows any process how fresh a view is, and lets the process wait for a result."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import Offset, from_ms, now_ms
 from aegis_cluster.errors import ProcessingFailed, RequestTimeout, SourceUnavailable, TopicNotFound
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.stream.deployments.application import Application
-from aegis_cluster.stream.runtime.reading import last_values, read_some, stored_offsets
-from aegis_cluster.stream.runtime.shown import (
+from aegis_cluster.stream.common.progress_records import (
     Shown,
     decoded,
     key_of_query,
     key_of_task,
     key_of_view,
 )
+from aegis_cluster.stream.common.reading import last_values, read_some, stored_offsets
+from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.topology import Topology
 from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.view_topics import find_view, view_in

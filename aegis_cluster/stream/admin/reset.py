@@ -29,12 +29,12 @@ from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import TRANSACTIONAL_ID_CHARS_MAX
 from aegis_cluster.security.acl.sets import WORKER_IDS
 from aegis_cluster.stream.builder import check_name
+from aegis_cluster.stream.common.failure_ids import topic_in
+from aegis_cluster.stream.common.reading import read_some, stored_offsets
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.deployment import Deployment
-from aegis_cluster.stream.failure_ids import topic_in
 from aegis_cluster.stream.running import state_directory
 from aegis_cluster.stream.runtime.own_offsets import read_entries
-from aegis_cluster.stream.runtime.reading import read_some, stored_offsets
 from aegis_cluster.stream.topology import SINGLE
 
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ from msgspec import structs
 from aegis_cluster.basics import arguments
 from aegis_cluster.errors import GroupNotFound, Misuse
 from aegis_cluster.stream.builder import check_name
+from aegis_cluster.stream.common.failure_ids import topic_in
 from aegis_cluster.stream.deployments.application import Application
-from aegis_cluster.stream.failure_ids import topic_in
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine

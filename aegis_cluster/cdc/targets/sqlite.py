@@ -12,10 +12,10 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
 
-from aegis_cluster.cdc.mirror.target import OFFSETS, PLACEHOLDER, Target
 from aegis_cluster.cdc.names import quoted, without_case
 from aegis_cluster.cdc.sqlite.schema import ROWID_NAMES, describe, holes, unique_constraints
 from aegis_cluster.cdc.sqlite.table_rows import chunks_of, text_of
+from aegis_cluster.cdc.targets.target import OFFSETS, PLACEHOLDER, Target
 from aegis_cluster.cdc.values import JsonText
 from aegis_cluster.databases.address import Address, Addressed
 from aegis_cluster.databases.sqlite import SQLite

@@ -1,0 +1,1 @@
+"""Values and helpers that all layers of stream processing use."""

@@ -1,0 +1,65 @@
+"""The records in which workers publish how far the results of their SQL views have come.
+
+`runtime.view_progress` writes them to a compacted topic, and `freshness` reads them.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+if TYPE_CHECKING:
+    from aegis_cluster.ids import TopicPartition
+
+
+class Shown(msgspec.Struct, frozen=True, omit_defaults=True):
+    """How far one task has come.
+
+    log: that of its partition, which is another one if its topic is created again.
+    commit: see `Consistency`.
+    generation: that of its worker's deployment.
+    held: for each view that shows an earlier result, how far that has come.
+    others: how far the other views have come then. The task's own fields are those of the view that
+        is furthest behind, since release 0.5 reads no others.
+    error: why a held view has failed; empty if it is just behind.
+    failed_at, failed_in: the offset up to which it is known to fail, and the generation.
+    is_computed, current_ms: see `ViewStep`.
+    """
+
+    log: int
+    offset: int
+    commit: list[Any] | None = None
+    generation: int = 0
+    held: dict[str, Shown] = {}
+    others: Shown | None = None
+    error: str = ""
+    failed_at: int = -1
+    failed_in: int = 0
+    is_computed: bool = False
+    current_ms: int | None = None
+
+    def of_view(self, name: str) -> Shown:
+        return self.held.get(name) or self.others or self
+
+
+def decoded(value: Any) -> Shown | None:
+    with suppress(msgspec.DecodeError, TypeError):  # any client may write there
+        return msgspec.json.decode(value, type=Shown)
+    return None
+
+
+def key_of_task(partition: TopicPartition) -> str:
+    """Return the key of a task's `Shown`."""
+    return f"task {partition}"
+
+
+def key_of_view(name: str) -> str:
+    """Return the key of the topics whose tasks feed a view, each after those that write to it."""
+    return f"view {name}"
+
+
+def key_of_query(name: str) -> str:
+    """Return the key of a view's query, for people."""
+    return f"query {name}"
