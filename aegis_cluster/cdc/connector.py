@@ -17,25 +17,22 @@ import logging
 import time
 import uuid
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.basics.concurrency.failure import Failure
 from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
-from aegis_cluster.cdc.bad_changes import BadChange, Skips, how_to_skip
+from aegis_cluster.cdc.bad_changes import Skips
 from aegis_cluster.cdc.catalog_keeper import CatalogKeeper, as_in_feed
 from aegis_cluster.cdc.column_filter import Tracker
-from aegis_cluster.cdc.consistency import COMPLETE, mark_consistent
 from aegis_cluster.cdc.control_topic import newest, store
-from aegis_cluster.cdc.envelope import rows_of
 from aegis_cluster.cdc.feed_log import FeedLog
-from aegis_cluster.cdc.record_size import fitted
+from aegis_cluster.cdc.feed_sender import FeedSender
 from aegis_cluster.cdc.snapshot_notes import NotedSnapshots
 from aegis_cluster.cdc.source import PartitionPoint, SourceBatch
-from aegis_cluster.cdc.source_order import BATCH_ENDS, batch_ends
-from aegis_cluster.cdc.verify.checkpoints import Checkpoints, feed_ends
+from aegis_cluster.cdc.verify.checkpoints import Checkpoints
 from aegis_cluster.cdc.verify.holds import Holds
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.errors import (
@@ -46,14 +43,10 @@ from aegis_cluster.errors import (
     OutcomeUnknown,
 )
 from aegis_cluster.ids import origin_of
-from aegis_cluster.wire.batch import BatchBuilder
 from aegis_cluster.wire.feed_writers import inherited_at, is_as_restored
 from aegis_cluster.wire.messages.reports import Report, Subject
-from aegis_cluster.wire.partitioner import partitions_for
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.consistency import Consistency
-    from aegis_cluster.cdc.envelope import EncodedChange
     from aegis_cluster.cdc.events import ChangeSource
     from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.source import Source
@@ -62,11 +55,6 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.feeds import FeedPosition
 
-FRAME_BYTES: Final = 6 << 20
-"""The size at which a partition's part of a batch is split into frames. A snapshot's chunk fits
-into one frame with its mark. Otherwise some of its rows would be repeated after a crash."""
-ROW_BYTES: Final = 64
-"""The approximate size of a record without key and value."""
 BATCHES_MAX: Final = 64
 """The most batches that are read ahead, however small they are."""
 LEASE_TTL_S: Final = 6.0
@@ -296,14 +284,14 @@ class Connector:
             keeper = CatalogKeeper(self._engine, feed, self.warn)
             await keeper.note(self.checkpoints.catalog)
             self._set_role("running")
-            await self._copy(_Sender(self._engine, feed, points, self._skips), keeper, lease)
+            await self._copy(FeedSender(self._engine, feed, points, self._skips), keeper, lease)
         finally:
             with contextlib.suppress(AegisError):
                 await self.source.close()
 
-    async def _copy(self, sender: _Sender, keeper: CatalogKeeper, lease: Lease | None) -> None:
+    async def _copy(self, sender: FeedSender, keeper: CatalogKeeper, lease: Lease | None) -> None:
         """Send each batch while the next ones are read."""
-        ahead = _Ahead(self.checkpoints, self._rows_max)
+        ahead = _Prefetcher(self.checkpoints, self._rows_max)
         try:
             while True:
                 self._batch_at = self._engine.cluster.now()
@@ -369,7 +357,7 @@ _TRY_AGAIN: Final = (FeedFenced, LeaseLost, OutcomeUnknown)
 """The connector retries after these errors, as after retriable ones."""
 
 
-class _Ahead:
+class _Prefetcher:
     """Reads batches while the connector sends, and merges those that are waiting. So a slower feed
     gets larger and fewer frames."""
 
@@ -434,168 +422,6 @@ class _Ahead:
             self._reading.exception()  # sending has failed before this error was due
 
 
-class _Sender:
-    """Sends batches to the partitions of a feed, split into frames."""
-
-    def __init__(
-        self,
-        engine: StreamingEngine,
-        feed: FeedLog,
-        points: list[PartitionPoint],
-        skips: Skips | None = None,
-    ) -> None:
-        self._engine = engine
-        self._feed = feed
-        self._positions = [point.position for point in points]
-        self._compression = feed.info.settings.compression
-        self._skips = skips or Skips(engine, feed.info.name)
-        self._unmarked = set(range(len(points)))
-        """The partitions that may not end with a consistent point of all tables."""
-
-    async def send(self, batch: SourceBatch) -> None:
-        """Send a batch. Returns once all of it is committed. Raises the error of a bad change that
-        is not to be skipped."""
-        info = self._feed.info
-        now_ms = time.time_ns() // 1_000_000
-        changes: list[EncodedChange] = []
-        results = fitted(batch.changes, info.name, info.settings.max_message_bytes, now_ms)
-        for change in results:
-            if not isinstance(change, BadChange):
-                changes.append(change)
-            elif not await self._passes(change):
-                if batch.is_plain:  # rows of a snapshot count only together with their mark
-                    await self._send_all(changes, None, None)
-                raise change.error(f"{change} {how_to_skip(change)}", skip=change.id)
-            elif changes and _ends_transaction(change, batch):
-                changes[-1].as_last()
-        await self._send_all(changes, batch.only, batch.mark or batch.tail, batch.consistency)
-        position = batch.position
-        if position is not None:
-            numbers = range(len(self._positions))
-            await asyncio.gather(*(self._move(number, position, batch.mark) for number in numbers))
-        if batch.consistency == COMPLETE and self._unmarked:
-            ends = await feed_ends(self._engine, info.name)
-            for number in sorted(self._unmarked):
-                await self._feed.note_consistent(number, ends[number], self._engine.deadline(None))
-            self._unmarked.clear()
-
-    async def confirm(self, source: Source, batch: SourceBatch) -> None:
-        """Let the source give up a batch that was sent. It may keep the feed's positions, to notice
-        a feed that has gone back."""
-        if batch.token is not None:
-            if hasattr(source, "feed_positions"):
-                source.feed_positions = tuple(self._positions)
-            await source.confirm(batch.token)
-
-    async def _passes(self, bad: BadChange) -> bool:
-        """Whether the feed goes on without a change."""
-        if bad.position <= min(self._positions):
-            return True
-        if not self._skips.has(bad):
-            return await self._skips.was_skipped(bad)
-        await self._skips.record(bad)
-        return True
-
-    async def _send_all(
-        self,
-        changes: list[EncodedChange],
-        only: frozenset[int] | None,
-        mark: bytes | None,
-        point: Consistency | None = None,
-    ) -> None:
-        shares = self._shares(changes, only)
-        bytes_max = self._feed.info.settings.max_message_bytes
-        for number, share in enumerate(shares):
-            if point and mark_consistent(share, point, bytes_max, is_alone=len(shares) == 1):
-                self._unmarked.discard(number)
-            elif share:
-                self._unmarked.add(number)
-        ends = batch_ends(shares)
-        await asyncio.gather(
-            *(self._send(number, share, mark, ends) for number, share in enumerate(shares) if share)
-        )
-
-    async def _move(self, number: int, position: tuple[int, int], mark: bytes | None) -> None:
-        """Store position and mark in one partition, without a record."""
-        await self._feed.append(number, position, None, self._engine.deadline(None), mark=mark)
-        self._positions[number] = position
-
-    def _shares(
-        self, changes: list[EncodedChange], only: frozenset[int] | None
-    ) -> list[list[EncodedChange]]:
-        """Return the changes for each partition: those with its keys and those that concern whole
-        tables, without the ones that it already has.
-
-        only: see `SourceBatch`.
-        """
-        count = len(self._positions)
-        if count == 1 and only is None:
-            have = self._positions[0]
-            return [[change for change in changes if change.position > have]]
-        shares: list[list[EncodedChange]] = [[] for _ in range(count)]
-        homes = partitions_for([change.record_key or b"" for change in changes], count)
-        for change, home in zip(changes, homes, strict=True):
-            for number in range(count) if change.is_everywhere else (home,):
-                lacks = only is None or number in only
-                if lacks and change.position > self._positions[number]:
-                    shares[number].append(change)
-        return shares
-
-    async def _send(
-        self, number: int, share: list[EncodedChange], mark: bytes | None, ends: bytes
-    ) -> None:
-        for data, position, is_last in self._frames(share, ends):
-            deadline = self._engine.deadline(None)
-            await self._feed.append(
-                number, position, data, deadline, mark=mark if is_last else None
-            )
-            self._positions[number] = position
-
-    def _frames(
-        self, share: list[EncodedChange], ends: bytes
-    ) -> Iterator[tuple[bytes, tuple[int, int], bool]]:
-        """Yield frames, each with the position of its last change and whether it is the last frame.
-        A change of more than `FRAME_BYTES` has its own frame.
-
-        ends: see `batch_ends`.
-        """
-        first = size = 0
-        marked: tuple[int, bytes] | None = None
-        for index, change in enumerate(share):
-            key = change.record_key
-            taken = ROW_BYTES + len(change.value)
-            if key is not None:
-                taken += 2 * len(key) + ROW_BYTES if change.op == "d" else len(key)
-            if size and size + taken > FRAME_BYTES:
-                yield self._batch(share[first:index], marked), share[index - 1].position, False
-                first = index
-                size = 0
-                marked = None
-            if ends and taken + len(ends) <= self._feed.info.settings.max_message_bytes:
-                marked = (index - first, ends)
-                ends = b""
-            size += taken
-        yield self._batch(share[first:], marked), share[-1].position, True
-
-    def _batch(self, changes: list[EncodedChange], marked: tuple[int, bytes] | None) -> bytes:
-        """Encode changes as one batch.
-
-        marked: the index of the change that carries the batch's ends, and these.
-        """
-        rows = rows_of(changes)
-        if marked is not None:
-            at = len(rows_of(changes[: marked[0]]))
-            time_ms, key, value, headers = rows[at]
-            rows[at] = time_ms, key, value, [*headers, (BATCH_ENDS, marked[1])]
-        builder = BatchBuilder(compression=self._compression)
-        builder.append_rows(rows)
-        return builder.build()
-
-
 def _point_of(at: FeedPosition) -> PartitionPoint:
     is_inherited = inherited_at(at) == at.position
     return PartitionPoint(at.position, at.mark, is_as_restored(at), at.may_have_lost, is_inherited)
-
-
-def _ends_transaction(bad: BadChange, batch: SourceBatch) -> bool:
-    return any(change.position == bad.position and change.is_last for change in batch.changes)

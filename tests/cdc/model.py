@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.broker.feeds.table import FeedTable
 from aegis_cluster.cdc.bad_changes import BadChange, Skips
-from aegis_cluster.cdc.connector import _Sender
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Delete, Insert, Truncate, Update
+from aegis_cluster.cdc.feed_sender import FeedSender
 from aegis_cluster.cdc.mirror.mirror import Mirror, SQLiteTarget, _complete
 from aegis_cluster.cdc.mirror.offsets import checkpoint_in
 from aegis_cluster.cdc.source import PartitionPoint, SourceBatch
@@ -137,7 +137,7 @@ class Runner:
             rows = self._rng.choice((1, 3, 50))
             await self._source.open("cluster/shop", self.feed.points, rows)
             skips = MemorySkips(self.skip, self.skipped)
-            self._sender = _Sender(self.feed, self.feed, self.feed.points, skips)  # type: ignore[arg-type]
+            self._sender = FeedSender(self.feed, self.feed, self.feed.points, skips)  # type: ignore[arg-type]
         batch = await self._source.read()
         await self._sender.send(batch)
         if self._rng.random() < self.crashes:

@@ -12,8 +12,8 @@ import pytest
 from aegis_cluster import TopicConfig
 from aegis_cluster.cdc import CDCConfig, CDCEngine, ChangeSource, SQLiteSource, SQLiteTarget
 from aegis_cluster.cdc.column_filter import Tracker
-from aegis_cluster.cdc.connector import _Sender
 from aegis_cluster.cdc.envelope import RowChange, unreadable
+from aegis_cluster.cdc.feed_sender import FeedSender
 from aegis_cluster.cdc.source import SourceBatch
 from aegis_cluster.errors import MessageTooLarge, SourceError
 from tests.cdc.model import MemoryFeed, MemorySkips, sent
@@ -24,7 +24,7 @@ FILES = ChangeSource("shop", "", "files", "mysql")
 
 def fed(*changes, skip=()):
     feed = MemoryFeed(1, lambda: False)
-    sender = _Sender(feed, feed, feed.points, MemorySkips([*skip], []))
+    sender = FeedSender(feed, feed, feed.points, MemorySkips([*skip], []))
     asyncio.run(sender.send(SourceBatch(changes)))
     return feed.changes()
 

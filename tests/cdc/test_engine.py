@@ -24,9 +24,9 @@ from aegis_cluster.cdc import (
     Update,
 )
 from aegis_cluster.cdc.commands import SNAPSHOT, STOP, TOPIC, Control, command, statuses
-from aegis_cluster.cdc.connector import _Sender
 from aegis_cluster.cdc.envelope import EncodedChange
 from aegis_cluster.cdc.events import ChangeSource
+from aegis_cluster.cdc.feed_sender import FeedSender
 from aegis_cluster.client.read.subscribe_config import AckMode
 from aegis_cluster.config import CdcSettings, StreamingConfig
 from aegis_cluster.errors import (
@@ -499,6 +499,6 @@ def test_frames_of_deletes_with_long_keys_fit_into_the_log() -> None:
     feed: Any = MemoryFeed(1, lambda: False)
     source, key = ChangeSource("shop", "public", "t", "postgresql"), b"k" * 2_000
     changes = [EncodedChange(source, "d", (1, n), 0, key, b'"%b"' % key) for n in range(2_500)]
-    frames = list(_Sender(feed, feed, feed.points)._frames(changes, b""))
+    frames = list(FeedSender(feed, feed, feed.points)._frames(changes, b""))
     assert [is_last for *_, is_last in frames] == [False, False, True]
     assert max(len(data) for data, *_ in frames) <= BATCH_BYTES_MAX

@@ -20,10 +20,10 @@ from aegis_cluster.cdc import (
     SQLiteSource,
     SQLiteTarget,
 )
-from aegis_cluster.cdc.connector import _Sender
 from aegis_cluster.cdc.consistency import COMPLETE, Consistency
 from aegis_cluster.cdc.envelope import RowChange
 from aegis_cluster.cdc.feed_log import FeedLog
+from aegis_cluster.cdc.feed_sender import FeedSender
 from aegis_cluster.cdc.mirror.mirror import Mirror
 from aegis_cluster.cdc.source import PartitionPoint, SourceBatch
 from tests.cdc.test_downstream import OUTBOX, rows, run
@@ -43,7 +43,7 @@ class Feed(FeedLog):
         super().__init__(engine.cluster, engine.cluster.metadata.topic("shop"))
         self.run(self.read(engine.cluster.now() + 9))
         self.run(self.fence(1, "connector", engine.cluster.now() + 9))
-        self.sender = _Sender(engine, self, [PartitionPoint((0, 0), b"")] * partitions)
+        self.sender = FeedSender(engine, self, [PartitionPoint((0, 0), b"")] * partitions)
         self.number, self.losing = 0, None
 
     async def append(self, partition, *arguments, **options):

@@ -7,7 +7,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.cdc import SQLiteSource
-from aegis_cluster.cdc.connector import _Sender
+from aegis_cluster.cdc.feed_sender import FeedSender
 from aegis_cluster.cdc.source import PartitionPoint
 from tests.cdc.model import MemoryFeed
 
@@ -131,7 +131,7 @@ def test_a_chunk_of_short_rows_fits_into_one_frame(
 
     async def work() -> None:
         feed = MemoryFeed(1, lambda: frames.append(1) is not None)
-        sender = _Sender(feed, feed, feed.points)  # type: ignore[arg-type]
+        sender = FeedSender(feed, feed, feed.points)  # type: ignore[arg-type]
         source = SQLiteSource(shop)
         await source.open("cluster/shop", feed.points, 1_000_000)
         try:

@@ -21,8 +21,8 @@ from aegis_cluster.cdc.mysql.connection import (
 )
 from aegis_cluster.cdc.mysql.gtids import UNKNOWN
 from aegis_cluster.cdc.mysql.progress import LogPosition
-from aegis_cluster.cdc.mysql.reader import scope_of
 from aegis_cluster.cdc.mysql.schema import Schema
+from aegis_cluster.cdc.mysql.scope import scope_of
 from aegis_cluster.cdc.mysql.tables import OtherType, TableReader
 from aegis_cluster.cdc.source import CHUNK_BYTES
 from aegis_cluster.cdc.verify.probe import ALTERED, LiveTable, Probe, Unreadable

@@ -33,14 +33,20 @@ from aegis_cluster.cdc.mysql.connection import (
     error_of,
     is_mariadb,
     library,
-    literal,
 )
 from aegis_cluster.cdc.mysql.gtids import Domains, Ranges
+from aegis_cluster.cdc.mysql.log_search import (
+    FIRST_OFFSET,
+    check_contains,
+    find_prepared,
+    gtids_at_end,
+)
 from aegis_cluster.cdc.mysql.output import Output
-from aegis_cluster.cdc.mysql.progress import ALL_TABLES, STEP, CaptureProgress, LogPosition
+from aegis_cluster.cdc.mysql.progress import STEP, CaptureProgress, LogPosition
+from aegis_cluster.cdc.mysql.resumption import resume_tables
 from aegis_cluster.cdc.mysql.retention import MySQLLag, bytes_behind, kept_seconds
 from aegis_cluster.cdc.mysql.schema import Schema
-from aegis_cluster.cdc.mysql.scope import Scope
+from aegis_cluster.cdc.mysql.scope import scope_of
 from aegis_cluster.cdc.mysql.settings import (
     applied_position,
     check_filters,
@@ -49,12 +55,10 @@ from aegis_cluster.cdc.mysql.settings import (
     log_end,
     log_files,
 )
-from aegis_cluster.cdc.mysql.snapshots import ASKED_MAX, LogEnd, Snapshots
+from aegis_cluster.cdc.mysql.snapshots import ASKED_MAX, LogEnd, SnapshotRequest, Snapshots
 from aegis_cluster.cdc.mysql.stream import ChangeStream
 from aegis_cluster.cdc.mysql.tables import OtherType, TableReader
 from aegis_cluster.cdc.mysql.takeover import Overlap
-from aegis_cluster.cdc.mysql.tokens import Name
-from aegis_cluster.cdc.mysql.upgrade import wrong_tables
 from aegis_cluster.cdc.names import hint
 from aegis_cluster.cdc.source import (
     CHUNK_BYTES,
@@ -64,15 +68,16 @@ from aegis_cluster.cdc.source import (
     not_captured,
     replace_warnings,
 )
-from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import RowChange
+    from aegis_cluster.cdc.mysql.tokens import Name
     from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.progress import SnapshotProgress
     from aegis_cluster.cdc.source import PartitionPoint, SourceBatch
+    from aegis_cluster.cdc.table_choice import TableChoice
 
 MARK_S: Final = 5.0
 """The interval between marks. After a crash, at most this much of the log is read again."""
@@ -87,21 +92,8 @@ WATCH_S: Final = 1.0
 """The interval between checks that the server still logs to where the stream reads."""
 LOOK_S: Final = 30.0
 """The interval between looks at a quiet server's catalogue, for changes that it did not log."""
-FIRST_OFFSET: Final = 4
-"""The offset of the first event in a file."""
 
 log = logging.getLogger(__name__)
-
-
-class SnapshotRequest:
-    """A requested snapshot of a table.
-
-    number: the mark that records it in the feed.
-    """
-
-    def __init__(self, table: str) -> None:
-        self.table = table
-        self.number = 0
 
 
 class MySQLReader:
@@ -210,25 +202,7 @@ class MySQLReader:
         except LostLog as lost:
             self._start_over(str(lost), progress)
         else:
-            self._resume_tables(progress)
-
-    def _resume_tables(self, progress: CaptureProgress) -> None:
-        """Find the tables that have to be read again because of what an earlier connector did."""
-        scope = self._scope
-        schema = self._schema
-        notes = progress.notes
-        before = scope.with_choice(notes.databases, TableChoice.from_stored(progress.wanted))
-        if (before.databases, progress.wanted) != (scope.databases, scope.choice.stored()):
-            notes.catalogue = 0
-        schema.begin(notes)
-        rebuilt = schema.needs.rebuilt
-        captured = schema.captured
-        rebuilt += captured if ALL_TABLES in notes.stale else scope.wanted(notes.stale)
-        rebuilt += sorted(captured.keys() - before.wanted(captured))
-        if progress.is_old:
-            for name, why in wrong_tables(self._address.database, schema).items():
-                log.warning("The table %s is read again once: %s.", name, why)
-                rebuilt.append(name)
+            resume_tables(self._scope, self._schema, self._address.database, progress)
 
     def _begin_now(self, number: int) -> None:
         """Begin with a snapshot of all tables, and with the end of the log.
@@ -236,18 +210,8 @@ class MySQLReader:
         number: the newest mark's number.
         """
         at = log_end(self._control)
-        is_on = False
-        if is_mariadb(self._control):
-            files = log_files(self._control)
-            if at.file not in files:
-                raise SourceUnavailable("The server's log has just been reset or purged.")
-            name = literal(files[at.file][0])
-            ((gtids,),) = ask(self._control, f"SELECT BINLOG_GTID_POS({name}, {at.offset})")
-        else:
-            sql = "SELECT @@GLOBAL.gtid_executed, @@GLOBAL.gtid_mode = 'ON'"
-            ((gtids, mode),) = ask(self._control, sql)
-            is_on = mode == "1"
-        progress = CaptureProgress("", at, number=number, gtids=gtids or "")
+        gtids, is_on = gtids_at_end(self._control, at)
+        progress = CaptureProgress("", at, number=number, gtids=gtids)
         if gtids and is_on:
             # The end of the log may have transactions that are not in `gtid_executed` yet.
             self._continue_by_gtids(progress)
@@ -259,15 +223,7 @@ class MySQLReader:
     def _continue_at(self, progress: CaptureProgress) -> None:
         """Read the log from the place in the feed's mark. Raises `LostLog`."""
         files = log_files(self._control)
-        if progress.at.file not in files:
-            raise LostLog(f"The server has no file {progress.at.file} of its log any more.")
-        highest = LogPosition(
-            *divmod(max(0, self._output.position[0] - progress.base * STEP), STEP)
-        )
-        if ends_before(files, progress.at) or ends_before(files, max(highest, progress.at)):
-            raise LostLog(
-                "The server's log ends before the feed's place: it has started a new one."
-            )
+        check_contains(files, progress, self._output.position[0])
         self._open_log(progress, files[progress.at.file][0])
         if progress.identity not in ("", self._stream.identity):
             raise LostLog("This is the log of another server, or the server has started a new one.")
@@ -363,19 +319,10 @@ class MySQLReader:
         self._output.mark()
 
     def _prepared_earlier(self, transaction: str, commit: LogPosition) -> set[Name] | None:
-        """Search the log backwards, file by file, for the tables of a prepared transaction."""
+        """Return the tables of a transaction that was prepared before the stream began."""
         if commit < (self._output.progress.notes.read or commit):
             return set()  # an earlier connector has sent its changes
-        for number, (name, size) in sorted(log_files(self._control).items(), reverse=True):
-            if number <= commit.file:
-                end = commit.offset if number == commit.file else size
-                with contextlib.closing(connect(self._address)) as connection:
-                    earlier = LogReader(
-                        connection, name, FIRST_OFFSET, self._server_id ^ 1, Domains()
-                    )
-                    if (tables := prepared_in(earlier, transaction, end)) is not None:
-                        return tables
-        return None
+        return find_prepared(self._control, self._address, self._server_id ^ 1, transaction, commit)
 
     # ---- reading
 
@@ -411,14 +358,14 @@ class MySQLReader:
         if snapshots.work is None and self._is_settled:
             self._between()
         if snapshots.work is not None:
-            with self._patient():
+            with self._postponing_altered_tables():
                 if next(snapshots.work, True):
                     snapshots.work = None
         elif not self._output.batches:
             self._send(self._streamed())
 
     @contextlib.contextmanager
-    def _patient(self) -> Iterator[None]:
+    def _postponing_altered_tables(self) -> Iterator[None]:
         """A table that is being altered is read later."""
         try:
             yield
@@ -543,7 +490,7 @@ class MySQLReader:
         if is_news or (stream.needed > output.marked and now >= due_at):
             output.mark()
         elif snapshots.stop is not None or now >= self._later:
-            with self._patient():
+            with self._postponing_altered_tables():
                 snapshots.step()
                 if snapshots.stop is not None:
                     self._pauses.reset()
@@ -640,35 +587,3 @@ class MySQLReader:
         self._close_log()
         while self._connections:
             drop(self._connections.pop())
-
-
-def scope_of(connection: Any, address: Address, name: str, tables: TableChoice) -> Scope:
-    """Return the captured tables of a source, whose names are compared as this server does."""
-    ((case,),) = ask(connection, "SELECT @@lower_case_table_names")
-    return Scope(name, address.database, address.others, tables, ignores_case=case != "0")
-
-
-def ends_before(files: dict[int, tuple[str, int]], position: LogPosition) -> bool:
-    """Whether a log with these files does not reach a place."""
-    return files.get(position.file, ("", 0))[1] < position.offset
-
-
-def prepared_in(earlier: LogReader, transaction: str, end: int) -> set[Name] | None:
-    """Return the tables of the last prepared transaction with this id before an offset of a file.
-    None: there is none, or it has statements."""
-    changed = None
-    tables = set[Name]()
-    statements = 0
-    while True:
-        event = earlier.next()
-        if event.type in binlog.BEGINS:
-            tables = set()
-            statements = 0
-        elif event.type == binlog.TABLE_MAP:
-            tables.add(Name(*binlog.table_name(event)))
-        elif event.type in binlog.QUERIES:
-            statements += not binlog.query_of(event).sql.startswith((b"XA ", b"SAVEP", b"ROLLB"))
-        elif event.type == binlog.XA_PREPARE and binlog.prepared_as(event) == transaction:
-            changed = None if statements else tables
-        if event.end >= end or event.type in binlog.HEARTBEATS:
-            return changed

@@ -7,9 +7,10 @@ changes have the database as their schema.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Any, Final
 
 from aegis_cluster.cdc.events import ChangeSource
+from aegis_cluster.cdc.mysql.connection import Address, ask
 from aegis_cluster.cdc.mysql.tokens import Name
 from aegis_cluster.cdc.table_choice import TableChoice
 
@@ -105,3 +106,9 @@ class Scope:
 
     def _spelled(self, name: str) -> str:
         return self._spellings.get(self.normalized(name), self.normalized(name))
+
+
+def scope_of(connection: Any, address: Address, name: str, tables: TableChoice) -> Scope:
+    """Return the captured tables of a source, whose names are compared as this server does."""
+    ((case,),) = ask(connection, "SELECT @@lower_case_table_names")
+    return Scope(name, address.database, address.others, tables, ignores_case=case != "0")

@@ -503,3 +503,14 @@ class Snapshots:
             self.passes[name] = began
             self._rests_until[name] = now + max(REST_S, REST_FACTOR * (now - began))
         self._output.mark()
+
+
+class SnapshotRequest:
+    """A requested snapshot of a table.
+
+    number: the mark that records it in the feed.
+    """
+
+    def __init__(self, table: str) -> None:
+        self.table = table
+        self.number = 0
