@@ -21,9 +21,10 @@ from aegis_cluster.removal.plan import Artifact, Removal
 from aegis_cluster.removal.targets import plan_writer
 from aegis_cluster.stream.admin.reset import delete_application
 from aegis_cluster.stream.deployments.application import Application
+from aegis_cluster.stream.node_specs import WriteTable
 from aegis_cluster.stream.running import state_directory, temporary_state_directory
 from aegis_cluster.stream.sinks.fencing import FENCES
-from aegis_cluster.stream.topology import WriteTable, own_topic
+from aegis_cluster.stream.topology import own_topic
 
 if TYPE_CHECKING:
     from pathlib import Path

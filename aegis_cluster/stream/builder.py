@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
-from aegis_cluster.stream import topology as spec
+from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.topology import Node, Port
 
 if TYPE_CHECKING:

@@ -8,8 +8,7 @@ from aegis_cluster.basics.options import refusal
 from aegis_cluster.basics.quantities import duration_ms, duration_text
 from aegis_cluster.basics.text.printable import visible
 from aegis_cluster.stream.aggregates import Aggregator
-from aegis_cluster.stream.tables.specs import TableSpec
-from aegis_cluster.stream.topology import (
+from aegis_cluster.stream.node_specs import (
     Branch,
     Call,
     Repartition,
@@ -20,6 +19,7 @@ from aegis_cluster.stream.topology import (
     WindowAggregate,
     WriteTable,
 )
+from aegis_cluster.stream.tables.specs import TableSpec
 from aegis_cluster.stream.windows import Hopping, Sliding, Tumbling
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.query.events import events_in
 from aegis_cluster.stream.common.declared import TextTypes, text_types, with_types
 from aegis_cluster.stream.common.envelopes import Changes, Envelope
-from aegis_cluster.stream.topology import Read, SpecialTopic
+from aegis_cluster.stream.node_specs import Read, SpecialTopic
 from aegis_cluster.wire.event_frames import ID_HEADER
 
 if TYPE_CHECKING:

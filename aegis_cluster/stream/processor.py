@@ -20,7 +20,7 @@ from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.limits import STREAM_WINDOW_VALUES_MAX
 from aegis_cluster.query.calls import check_types, require
 from aegis_cluster.stream import describe
-from aegis_cluster.stream import topology as spec
+from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.admin.deploy import planned
 from aegis_cluster.stream.aggregates import Aggregator, Reduce, aggregator_of
 from aegis_cluster.stream.builder import TopologyBuilder, check_name, escaped
@@ -30,13 +30,14 @@ from aegis_cluster.stream.common.pool import check_pooled
 from aegis_cluster.stream.database import DatabaseSink
 from aegis_cluster.stream.deployments.deployment import has_message_keys
 from aegis_cluster.stream.event_time import time_reader
+from aegis_cluster.stream.node_specs import SpecialTopic
 from aegis_cluster.stream.other_sources import changes, feed_source, messages
 from aegis_cluster.stream.running import ProcessorService, start
 from aegis_cluster.stream.settings import ProcessorOptions, ProcessorSettings
 from aegis_cluster.stream.sinks.table_sink import TableSink, step_name, with_windows
 from aegis_cluster.stream.tables import keys, specs
 from aegis_cluster.stream.tables.planner import distributed, topics_before
-from aegis_cluster.stream.topology import Node, Port, SpecialTopic, Topology
+from aegis_cluster.stream.topology import Node, Port, Topology, changes_keys
 from aegis_cluster.stream.windows import Session, span_ms, window_kind
 from aegis_cluster.wire.models.kinds import field_getter
 from aegis_cluster.wire.models.reading import model_of
@@ -980,7 +981,7 @@ def _has_windows(nodes: Sequence[Node], port: Port) -> bool:
                     " a TableSink. Call to_table() before it, which keeps each key's last result.",
                     key="sink",
                 )
-        elif outputs and not (node.is_stateful or spec.changes_keys(node)):
+        elif outputs and not (node.is_stateful or changes_keys(node)):
             ports.update(node.inputs)
     return has_windows
 

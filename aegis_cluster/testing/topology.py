@@ -32,6 +32,7 @@ from aegis_cluster.limits import MESSAGE_BYTES_MAX
 from aegis_cluster.stream.common.pool import check_program
 from aegis_cluster.stream.deployments.layout import Layout
 from aegis_cluster.stream.event_time import milliseconds
+from aegis_cluster.stream.node_specs import PooledMap, WriteRows
 from aegis_cluster.stream.runtime.commit_cycle import Cycle
 from aegis_cluster.stream.runtime.idle_input import pending_by_topic
 from aegis_cluster.stream.runtime.key_checks import KeyChecks
@@ -41,7 +42,6 @@ from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.stores.state import NO_TIME, MemoryStore, key_order
 from aegis_cluster.stream.tables.planner import distributed, with_snapshot_steps
 from aegis_cluster.stream.tables.specs import View
-from aegis_cluster.stream.topology import PooledMap, WriteRows
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.payload import (

@@ -29,9 +29,9 @@ from aegis_cluster.databases.names import name_of
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.removal.view_tables import drop_removed_views
 from aegis_cluster.stream import StreamProcessor, TableSink
+from aegis_cluster.stream.node_specs import WriteTable
 from aegis_cluster.stream.runtime import membership
 from aegis_cluster.stream.tables.specs import NO_TABLE, CapturedTable
-from aegis_cluster.stream.topology import WriteTable
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine

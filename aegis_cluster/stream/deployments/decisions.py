@@ -20,8 +20,8 @@ from aegis_cluster.stream.deployments.deployment import (
 from aegis_cluster.stream.deployments.diff import Diff, feeds_live_tables, mismatch
 from aegis_cluster.stream.deployments.migration import can_become
 from aegis_cluster.stream.event_time import PROCESSING_TIME
+from aegis_cluster.stream.node_specs import TableLookup
 from aegis_cluster.stream.tables.specs import AwaitTable, SeenKeys, is_derived, is_live
-from aegis_cluster.stream.topology import TableLookup
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.deployments.deployment import StoredStep

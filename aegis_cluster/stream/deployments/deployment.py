@@ -13,16 +13,7 @@ from msgspec import Struct, field
 
 from aegis_cluster.errors import TopologyChanged
 from aegis_cluster.stream.deployments.functions import digest_of
-from aegis_cluster.stream.sinks.table_sink import address_digest
-from aegis_cluster.stream.tables.specs import (
-    DERIVED,
-    CapturedTable,
-    GroupBy,
-    TableSpec,
-    View,
-    is_derived,
-)
-from aegis_cluster.stream.topology import (
+from aegis_cluster.stream.node_specs import (
     Call,
     Merge,
     Repartition,
@@ -31,6 +22,15 @@ from aegis_cluster.stream.topology import (
     TableLookup,
     WriteRows,
     WriteTable,
+)
+from aegis_cluster.stream.sinks.table_sink import address_digest
+from aegis_cluster.stream.tables.specs import (
+    DERIVED,
+    CapturedTable,
+    GroupBy,
+    TableSpec,
+    View,
+    is_derived,
 )
 
 if TYPE_CHECKING:

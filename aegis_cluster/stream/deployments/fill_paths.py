@@ -12,11 +12,11 @@ from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.stream.deployments.deployment import sink_name
-from aegis_cluster.stream.topology import Port, Repartition, Source, TableLookup
+from aegis_cluster.stream.node_specs import Repartition, Source, TableLookup
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.deployments.deployment import Fill
-    from aegis_cluster.stream.topology import Node, Topology
+    from aegis_cluster.stream.topology import Node, Port, Topology
 
 
 class Edge(NamedTuple):

@@ -21,8 +21,8 @@ from aegis_cluster.errors import ConfigError, TopicNotFound
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
 from aegis_cluster.stream.deployments.deployment import Deployment
+from aegis_cluster.stream.node_specs import TableLookup
 from aegis_cluster.stream.tables.planner import with_feed_waits
-from aegis_cluster.stream.topology import TableLookup
 
 if TYPE_CHECKING:
     from aegis_cluster.client.topic_description import TopicDescription

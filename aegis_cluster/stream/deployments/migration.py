@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.stream.deployments.deployment import is_live_shape
+from aegis_cluster.stream.node_specs import StreamJoin
 from aegis_cluster.stream.stores.state import (
     CLOSED,
     NO_TIME,
@@ -37,7 +38,7 @@ from aegis_cluster.stream.tables.specs import (
     is_derived,
     is_live,
 )
-from aegis_cluster.stream.topology import Port, StreamJoin
+from aegis_cluster.stream.topology import Port
 from aegis_cluster.wire.values import pack, unpack
 
 if TYPE_CHECKING:

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.errors import ProcessingFailed, SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.stream.aggregates import Together
+from aegis_cluster.stream.node_specs import WriteTable
 from aegis_cluster.stream.tables.logged import view_before
 from aegis_cluster.stream.tables.specs import GroupBy, TableOutput
-from aegis_cluster.stream.topology import WriteTable
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.deployments.deployment import Deployment

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING
 
+from aegis_cluster.stream.node_specs import StreamJoin, WindowAggregate
 from aegis_cluster.stream.sinks.shared_keys import shared_key_warnings
-from aegis_cluster.stream.topology import StreamJoin, WindowAggregate
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Topology

@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from aegis_cluster.basics.text.user_traceback import line_of
 from aegis_cluster.errors import AegisError
-from aegis_cluster.stream import topology as spec
+from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.common.failure_ids import how_to_skip, record_id, result_id
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.stores.state import CLOSED, NO_TIME
 from aegis_cluster.stream.tables.consistency import Consistency
 from aegis_cluster.stream.tables.rebuild import Rebuild
+from aegis_cluster.stream.topology import Port
 from aegis_cluster.wire.values import pack
 
 if TYPE_CHECKING:
@@ -244,7 +245,7 @@ class Context:
         """Count records that came after their window's result."""
         self.late[node.name] += count
         self.count("late", count)
-        if not self.topology.fed_by(spec.Port(node.number, 1)):
+        if not self.topology.fed_by(Port(node.number, 1)):
             self.output.dropped[node.name] += count
 
     def send(self, node: Node, output: int, batch: Columns) -> None:

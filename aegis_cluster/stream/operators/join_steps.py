@@ -15,9 +15,9 @@ from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.errors import WindowTooLarge
 from aegis_cluster.stream.operators.guarded_aggregates import guarded
 from aegis_cluster.stream.operators.steps import GatheringStep, Step
+from aegis_cluster.stream.operators.stored_values import Values
 from aegis_cluster.stream.operators.terms import batch_aggregator_of
 from aegis_cluster.stream.operators.waiting_lookups import WaitingLookups, WaitingRecord
-from aegis_cluster.stream.operators.window_steps import Values
 from aegis_cluster.stream.stores.state import (
     NEVER,
     TIME_BYTES,

@@ -26,8 +26,9 @@ from aegis_cluster.wire.payload import distinct_headers, encode_payload
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.typed import Schemas
+    from aegis_cluster.stream.node_specs import SpecialTopic
     from aegis_cluster.stream.operators.context import Context
-    from aegis_cluster.stream.topology import Node, SpecialTopic
+    from aegis_cluster.stream.topology import Node
     from aegis_cluster.wire.records import RecordColumns
 
 

@@ -27,8 +27,8 @@ from aegis_cluster.errors import AegisError, Misuse, SourceError
 from aegis_cluster.stream.common.columns import Columns, as_columns, from_columns, joined
 from aegis_cluster.stream.common.pool import mapped
 from aegis_cluster.stream.errors import ProcessingFailed
+from aegis_cluster.stream.node_specs import FlatMap
 from aegis_cluster.stream.record import Record
-from aegis_cluster.stream.topology import FlatMap
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from aegis_cluster.stream.topology import Repartition, Source, TableLookup, TableOf
+from aegis_cluster.stream.node_specs import Repartition, Source, TableLookup, TableOf
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node, Topology

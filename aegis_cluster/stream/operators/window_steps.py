@@ -26,6 +26,7 @@ from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.errors import WindowTooLarge
 from aegis_cluster.stream.operators.guarded_aggregates import guarded
 from aegis_cluster.stream.operators.steps import Step
+from aegis_cluster.stream.operators.stored_values import Values
 from aegis_cluster.stream.operators.terms import Collected, batch_aggregator_of
 from aegis_cluster.stream.stores.state import (
     NEVER,
@@ -50,7 +51,6 @@ from aegis_cluster.stream.windows import (
     span_ms,
 )
 from aegis_cluster.wire.copies import copy_value
-from aegis_cluster.wire.values import pack_record, unpack
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
@@ -59,56 +59,6 @@ if TYPE_CHECKING:
 
 _NOTHING: Final = object()
 """Represents a missing state, because the state of an aggregate may be None."""
-
-
-class Values:
-    """Stores the values of a step one by one, by the user's key, event time and origin."""
-
-    def __init__(self, context: Context, node: int, tag: bytes) -> None:
-        self._context = context
-        self._prefix = context.state.prefix_of(node, tag)
-        self._origin = -1
-        self._number = 0
-
-    def position(self, time: int, origin: int) -> bytes:
-        """Return a name for a new value. Names sort by event time, then by order of arrival."""
-        self._number = self._number + 1 if origin == self._origin else 0
-        self._origin = origin
-        return time_bytes(time) + time_bytes(origin) + self._number.to_bytes(4, "big")
-
-    def put(self, key: bytes, position: bytes, value: Any) -> None:
-        """Add a value. Raises `UnsupportedPayload`."""
-        self._context.state.put(self._prefix + key + position, pack_record(value))
-
-    def get(self, key: bytes, position: bytes) -> Any:
-        """Return a value, or None if it was deleted."""
-        data = self._context.state.get(self._prefix + key + position)
-        return None if data is None else unpack(data)
-
-    def delete(self, key: bytes, position: bytes) -> None:
-        """Delete a value."""
-        self._context.state.delete(self._prefix + key + position)
-
-    def between(
-        self, key: bytes, first: int, last: int, limit: int | None = None
-    ) -> list[tuple[bytes, Any]]:
-        """Return (position, value) for the times from `first` through `last`, in order."""
-        size = len(self._prefix + key)
-        values = self._scan(key, first, last, limit)
-        return [(name[size:], unpack(data)) for name, data in values]
-
-    def forget(self, key: bytes, first: int, last: int) -> None:
-        """Delete all values with times from `first` to `last`, both included."""
-        for name, _ in self._scan(key, first, last):
-            self._context.state.delete(name)
-
-    def _scan(
-        self, key: bytes, first: int, last: int, limit: int | None = None
-    ) -> list[tuple[bytes, bytes]]:
-        before = self._prefix + key
-        low = before + time_bytes(first)
-        high = before + time_bytes(last + 1)
-        return self._context.state.scan(low, high, limit)
 
 
 class WindowingStep(Step):

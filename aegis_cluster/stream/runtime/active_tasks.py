@@ -29,6 +29,7 @@ from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.sinks.fencing import DatabaseSinks, FencedWriter, Member, Written
 from aegis_cluster.stream.stores.state import MemoryStore
 from aegis_cluster.stream.stores.state_queries import Answer
+from aegis_cluster.stream.tables.base import QueriedStep
 from aegis_cluster.stream.tables.planner import loaded_first
 from aegis_cluster.stream.views.workspace import Workspace, memory_of_each
 
@@ -334,7 +335,11 @@ def _can_answer(task: Task, step: str | None) -> bool:
     if task.task_views is not None and task.task_views.is_busy:
         return False
     if task.rebuild.is_active:
-        return task.has_old_result(step)
+        return all(
+            queried.has_old_result
+            for queried in task.steps
+            if isinstance(queried, QueriedStep) and step in (None, queried.node.name)
+        )
     consistency = task.context.consistency
     is_settled = consistency.is_settled or not (task.captured or consistency.is_postponed)
     return is_settled and not isinstance(task, FillTask)

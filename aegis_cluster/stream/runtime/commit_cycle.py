@@ -21,6 +21,7 @@ from aegis_cluster.stream.common.message_keys import (
     key_in_topic,
 )
 from aegis_cluster.stream.event_time import moment_of
+from aegis_cluster.stream.node_specs import Repartition
 from aegis_cluster.stream.operators.context import Dead, Marked, Published, Sent
 from aegis_cluster.stream.runtime.repartition import (
     ONLY_A_STAMP,
@@ -38,7 +39,6 @@ from aegis_cluster.stream.sinks.messages import (
 from aegis_cluster.stream.stores.changelog import record_key
 from aegis_cluster.stream.stores.state import NO_TIME
 from aegis_cluster.stream.tables.specs import TableOutput
-from aegis_cluster.stream.topology import Repartition
 from aegis_cluster.wire.partitioner import partitions_for
 from aegis_cluster.wire.payload import (
     decode_payload,

@@ -12,11 +12,12 @@ from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.errors import Misuse
-from aegis_cluster.stream import topology as spec
+from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.sinks.shared_keys import keyed_sink
 from aegis_cluster.stream.tables.specs import GroupBy, View
+from aegis_cluster.stream.topology import Port, changes_keys
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.common.columns import Columns
@@ -178,27 +179,27 @@ def _paths(topology: Topology, step: Node) -> Iterator[_Path]:
     # Other steps, and those before a flat_map, may pass single records on under their own keys.
     is_total = isinstance(step.spec, _AGGREGATES)
     outputs = (0, 2) if isinstance(step.spec, spec.WindowAggregate) else (0,)
-    reached = {spec.Port(step.number, output): (False, is_total) for output in outputs}
+    reached = {Port(step.number, output): (False, is_total) for output in outputs}
     for node in topology.nodes[step.number + 1 :]:
         for index, port in enumerate(node.inputs):
-            found = reached.get(port) or reached.get(spec.Port(port.node, -1))
+            found = reached.get(port) or reached.get(Port(port.node, -1))
             if found is None or isinstance(node.spec, _COMBINING):
                 continue
             is_rekeyed, is_total = found
-            is_rekeyed |= spec.changes_keys(node)
+            is_rekeyed |= changes_keys(node)
             is_total &= not isinstance(node.spec, spec.FlatMap)
             if is_rekeyed and not is_total:
                 continue
             if isinstance(node.spec, _ENDS) or getattr(node.spec, "is_sink", False):
                 yield _Path(node, is_rekeyed)
             output = index if isinstance(node.spec, spec.Repartition) else -1  # -1: all outputs
-            reached[spec.Port(node.number, output)] = is_rekeyed, is_total
+            reached[Port(node.number, output)] = is_rekeyed, is_total
 
 
 def _has_message_keys(topology: Topology, node: Node) -> bool:
     """Whether a step gets the records of its source one by one, under the keys of the messages."""
     earlier = [topology.nodes[port.node] for port in node.inputs]
     return all(
-        not (step.is_stateful or spec.changes_keys(step)) and _has_message_keys(topology, step)
+        not (step.is_stateful or changes_keys(step)) and _has_message_keys(topology, step)
         for step in earlier
     )

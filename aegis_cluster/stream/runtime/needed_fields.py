@@ -8,17 +8,10 @@ from typing import Any, TypeAlias
 from aegis_cluster.client.read.message_batch import UNDECODED
 from aegis_cluster.stream.common.bytecode import keys_looked_up
 from aegis_cluster.stream.common.columns import Columns
+from aegis_cluster.stream.node_specs import Call, FlatMap, RunningAggregate, WindowAggregate
 from aegis_cluster.stream.operators.terms import batch_aggregator_of
 from aegis_cluster.stream.tables.logged import reads_messages
-from aegis_cluster.stream.topology import (
-    Call,
-    FlatMap,
-    Node,
-    Port,
-    RunningAggregate,
-    Topology,
-    WindowAggregate,
-)
+from aegis_cluster.stream.topology import Node, Port, Topology
 from aegis_cluster.stream.windows import Hopping, Tumbling
 from aegis_cluster.wire.json_batches import DictKeys, joined_fields
 

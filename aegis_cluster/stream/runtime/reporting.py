@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.databases.names import name_of
+from aegis_cluster.stream.node_specs import WriteRows, WriteTable
 from aegis_cluster.stream.runtime.commits import BUSY_INTERVALS
 from aegis_cluster.stream.tables.specs import TableSpec
-from aegis_cluster.stream.topology import WriteRows, WriteTable
 from aegis_cluster.wire.messages.reports import Report, Subject
 
 if TYPE_CHECKING:

@@ -12,38 +12,27 @@ had never stopped.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
-from itertools import groupby
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_RELEASE_RECORDS
-from aegis_cluster.stream import topology as spec
-from aegis_cluster.stream.common.columns import Columns
+from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.common.envelopes import Changes, RawChanges
-from aegis_cluster.stream.deployments.deployment import superseded
 from aegis_cluster.stream.deployments.migration import migrate
 from aegis_cluster.stream.event_time import PROCESSING_TIME
 from aegis_cluster.stream.operators import join_steps
-from aegis_cluster.stream.operators import steps as stateless
 from aegis_cluster.stream.operators.context import Context, Output
 from aegis_cluster.stream.operators.process_step import ProcessStep
 from aegis_cluster.stream.operators.source_step import Records, SourceStep, part_of
-from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.operators.watermarks import TaskTime
-from aegis_cluster.stream.operators.window_steps import window_step
 from aegis_cluster.stream.other_sources import by_catalog
-from aegis_cluster.stream.record import decoded_headers
 from aegis_cluster.stream.runtime.repartition import (
-    MARK,
-    OF_FIRST_INPUT,
-    ONLY_A_STAMP,
-    PLAIN_FIELDS,
     Repartitions,
-    ready_in,
 )
+from aegis_cluster.stream.runtime.repartition_input import RepartitionInput, hold_back
 from aegis_cluster.stream.runtime.stored_order import HeldRuns, is_stamped
+from aegis_cluster.stream.runtime.wiring import Wiring
 from aegis_cluster.stream.sinks.write_table_step import WriteTableStep
 from aegis_cluster.stream.stores.state import (
     NO_TIME,
@@ -53,55 +42,27 @@ from aegis_cluster.stream.stores.state import (
     labels_of,
     numbers_of,
 )
-from aegis_cluster.stream.tables import logged, routing, snapshots, specs
+from aegis_cluster.stream.tables import logged, snapshots, specs
 from aegis_cluster.stream.tables.base import QueriedStep
 from aegis_cluster.stream.tables.captured import CapturedStep
 from aegis_cluster.stream.tables.consistency import last_point, was_at_point
-from aegis_cluster.stream.tables.groups import GroupStep
-from aegis_cluster.stream.tables.join import JoinStep
 from aegis_cluster.stream.tables.output import OutputStep
 from aegis_cluster.stream.tables.rebuild import GUARD, GUARDS
-from aegis_cluster.wire.values import pack, unpack, unpack_all
+from aegis_cluster.wire.values import pack, unpack
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.checkpoint import Point
     from aegis_cluster.client.read.typed import Schemas
     from aegis_cluster.schemas.catalog import Catalog
     from aegis_cluster.stream.deployments.deployment import Deployment
+    from aegis_cluster.stream.node_specs import SpecialTopic
+    from aegis_cluster.stream.operators.steps import Step
     from aegis_cluster.stream.runtime.key_checks import KeyChecks
     from aegis_cluster.stream.stores.state import Store
     from aegis_cluster.stream.tables.captured import Reading
-    from aegis_cluster.stream.topology import Node, SpecialTopic, Topology
+    from aegis_cluster.stream.topology import Node, Topology
     from aegis_cluster.stream.views.step import ViewStep
     from aegis_cluster.stream.views.task_views import TaskViews
-
-_STEPS: Final[dict[type[Any], Callable[[Any, Any], Step]]] = {
-    spec.Call: stateless.CallStep,
-    spec.FlatMap: stateless.FlatMapStep,
-    spec.MapBatches: stateless.MapBatchesStep,
-    spec.PooledMap: stateless.PooledMapStep,
-    spec.WriteRows: stateless.WriteRowsStep,
-    spec.WriteTable: WriteTableStep,
-    spec.Process: ProcessStep,
-    spec.Branch: stateless.BranchStep,
-    spec.Merge: stateless.MergeStep,
-    spec.Repartition: stateless.SendStep,
-    spec.Sink: stateless.SendStep,
-    spec.WindowAggregate: window_step,
-    spec.RunningAggregate: join_steps.RunningAggregateStep,
-    spec.TableOf: join_steps.TableStep,
-    spec.StreamJoin: join_steps.StreamJoinStep,
-    spec.TableLookup: join_steps.TableLookupStep,
-    spec.TableJoin: join_steps.TableJoinStep,
-    specs.CapturedTable: CapturedStep,
-    specs.LiveJoin: JoinStep,
-    specs.GroupBy: GroupStep,
-    specs.TableOutput: OutputStep,
-    specs.Route: routing.RouteStep,
-    specs.Collect: routing.CollectStep,
-    specs.AwaitTable: snapshots.AwaitTableStep,
-    specs.SeenKeys: snapshots.SeenKeysStep,
-}
 
 
 class Task:
@@ -224,7 +185,7 @@ class Task:
         elif not self.is_behind_repartition:
             await self._process_sources(records, now_ms, appended_ms or 0)
         elif self.held and self.source.topic in self._ordered and is_stamped(records.keys[0]):
-            self._hold(records, self.held)
+            hold_back(records, self.held, self.roots[0].node)
             await self.release()
         else:  # from a worker that sends no stamps, and whose earlier records may be held
             await self.release(at_once=True)
@@ -313,47 +274,10 @@ class Task:
     async def _process_repartitioned(self, offsets: list[int], values: list[bytes]) -> None:
         (root,) = self.roots
         self.context.origin = offsets[-1]
-        parts = [Columns.empty() for _ in root.node.inputs]
-        has_rows = self.context.topology.carries_rows(root.node)
-        start = 0
-        for (kind, size), run in groupby(unpack_all(values), lambda row: (row[0], len(row))):
-            rows = list(run)
-            origins = offsets[start : start + len(rows)]
-            start += len(rows)
-            if kind == MARK:
-                self._take_marks(rows)
-            elif size > PLAIN_FIELDS:
-                self._take_with_metadata(rows, origins, parts[kind], has_rows=has_rows)
-            elif not has_rows or self._is_current(0):
-                keys, payloads, times = ([row[at] for row in rows] for at in (1, 2, 3))
-                parts[kind].extend(keys, payloads, times, self.time.watermark, origins)
+        parts = RepartitionInput(self.context, self._generation).read(root.node, offsets, values)
         for output, batch in enumerate(parts):
             await root.emit(batch, output)
         await self._finish()
-
-    def _take_marks(self, rows: list[Any]) -> None:
-        progress = self.rebuild.progress
-        for row in rows:
-            self.time.note(*row[1:])
-            ready = ready_in(row[1])
-            if ready and self._is_current(ready[1]) and progress.is_active:
-                progress.writers += [ready[0]]
-
-    def _take_with_metadata(
-        self, rows: list[Any], origins: list[int], batch: Columns, *, has_rows: bool
-    ) -> None:
-        for row, origin in zip(rows, origins, strict=True):
-            _, key, payload, time, window, headers, *epoch = row
-            if not has_rows or self._is_current(epoch[0] if epoch else 0):
-                more = (window, decoded_headers(headers)) if window or headers else ()
-                batch.add(key, payload, time, self.time.watermark, origin, *more)
-
-    def _is_current(self, epoch: int) -> bool:
-        """Whether a record is not from before the task's rebuild. Release 0.4 writes no epoch."""
-        progress = self.rebuild.progress
-        if epoch > max(progress.epoch, self._generation):
-            raise superseded(self.context.topology.application_id)
-        return epoch == progress.epoch or not progress.is_active
 
     async def _finish(self) -> None:
         await self._finish_steps()
@@ -394,20 +318,6 @@ class Task:
         if not progress.is_active and was_at_point(self.state):
             progress.intact = [node.name for node in nodes]
         progress.reload([node.name for node in nodes if type(node.spec) is specs.CapturedTable])
-
-    def has_old_result(self, step: str | None) -> bool:
-        """Whether a query can be answered during a rebuild.
-
-        step: None: all.
-        """
-        queried = (
-            candidate for candidate in self._steps.values() if isinstance(candidate, QueriedStep)
-        )
-        return all(
-            queried_step.has_old_result
-            for queried_step in queried
-            if step in (None, queried_step.node.name)
-        )
 
     # ---- event time
 
@@ -492,16 +402,6 @@ class Task:
         self.reach(self.held.stamp)
         if any(step.waiting.first_due <= self.context.stamp for step in self._lookups):
             await self._finish()
-
-    def _hold(self, records: Records, held: HeldRuns) -> None:
-        is_join = len(self.roots[0].node.inputs) > 1
-        rows = zip(records.keys, records.timestamps, records.offsets, records.values, strict=True)
-        for writer, stamp, offset, value in rows:
-            if value == ONLY_A_STAMP:
-                held.note(writer, stamp)
-            else:
-                is_lookup = is_join and value.startswith(OF_FIRST_INPUT)
-                held.add(writer, stamp, offset, value, is_lookup=is_lookup)
 
     # ---- results and state
 
@@ -629,42 +529,12 @@ class Task:
         self._limit_time()
 
     def _wired(self) -> dict[int, Step]:
-        context = self.context
-        topology = self.context.topology
-        steps: dict[int, Step] = {}
-        for node in topology.steps(self.source.topic):
-            inputs = [(i, port) for i, port in enumerate(node.inputs) if port.node in steps]
-            if not inputs:
-                root = Step if node.inputs else partial(SourceStep, schemas=self._schemas)
-                step = steps[node.number] = root(node, context)
-                if isinstance(step, SourceStep):
-                    step.reader = self._readers.get(node.number, step.reader)
-                continue
-            step = steps[node.number] = self._step_for(node, steps)
-            delays = {i: _delay_after(steps[port.node], port.output) for i, port in inputs}
-            step.delay = max(delays.values())
-            step.shifts = [step.delay - delays.get(i, step.delay) for i in range(len(node.inputs))]
-            entry = self._key_checks.before(step) if self._key_checks else step
-            for index, port in inputs if step.needs_rows or step.needs_records else ():
-                steps[port.node].next.setdefault(port.output, []).append((entry, index))
-        return steps
-
-    def _step_for(self, node: Node, earlier: Mapping[int, Step]) -> Step:
-        context = self.context
-        if logged.is_of_views(context.topology, node, has_pages=context.has_pages):
-            from aegis_cluster.stream.views.task_views import TaskViews  # it needs the extra `sql`
-
-            self.task_views = self.task_views or TaskViews(context)
-            return self.task_views.step_for(node, earlier)
-        is_end = isinstance(node.spec, spec.Repartition)
-        if is_end and context.topology.repartition_topic(node) in self._ordered:
-            return stateless.SendInOrderStep(node, context)
-        return _STEPS[type(node.spec)](node, context)
+        wiring = Wiring(self.context, self._ordered, self._schemas, self._key_checks)
+        try:
+            return wiring.wire(self._readers)
+        finally:
+            self.task_views = wiring.task_views  # also after a failure, so that they get closed
 
 
 def _reads_clock(root: Node) -> bool:
     return isinstance(root.spec, spec.Source) and root.spec.timestamp is PROCESSING_TIME
-
-
-def _delay_after(step: Step, output: int) -> int:
-    return step.delay + (step.adds_delay if output == 0 else 0)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING
 
-from aegis_cluster.stream import topology as spec
+from aegis_cluster.stream import node_specs as spec
+from aegis_cluster.stream.topology import changes_keys
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node, Port, Topology
@@ -58,6 +59,6 @@ def _writers(topology: Topology, port: Port) -> Iterator[tuple[int, Node]]:
         yield from _writers(topology, node.inputs[0])
     elif node.is_stateful or isinstance(node.spec, spec.FlatMap):
         yield node.number, node
-    elif not spec.changes_keys(node):
+    elif not changes_keys(node):
         for earlier in node.inputs:
             yield from _writers(topology, earlier)

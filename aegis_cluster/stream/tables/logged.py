@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.stream.node_specs import Source
 from aegis_cluster.stream.tables.specs import CapturedTable, TableOutput, View, ViewInput
-from aegis_cluster.stream.topology import Port, Source
+from aegis_cluster.stream.topology import Port
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node, Topology

@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.errors import UnsupportedPayload
 from aegis_cluster.stream.common.message_keys import key_in_topic
+from aegis_cluster.stream.node_specs import Sink
 from aegis_cluster.stream.stores.state import key_bytes, split_key
 from aegis_cluster.stream.tables.base import LiveStep, entries, has_entries
 from aegis_cluster.stream.tables.rebuild import is_final
-from aegis_cluster.stream.topology import Port, Sink
+from aegis_cluster.stream.topology import Port
 from aegis_cluster.wire.values import pack, pack_record, unpack
 
 if TYPE_CHECKING:

@@ -7,10 +7,10 @@ from dataclasses import replace
 from typing import Any, Final
 
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.stream import topology as spec
+from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.tables import specs
 from aegis_cluster.stream.tables.specs import Input
-from aegis_cluster.stream.topology import Node, Port, Topology
+from aegis_cluster.stream.topology import BY_KEYS, SINGLE, Node, Port, Topology
 
 FEED_WAIT_MS: Final = 5_000
 
@@ -44,7 +44,7 @@ class _Copy:
 
     def repartition(self, *inputs: Port, is_single: bool = False) -> list[Port]:
         self._repartitions += 1
-        name = f"{spec.SINGLE if is_single else spec.BY_KEYS}-{self._repartitions}"
+        name = f"{SINGLE if is_single else BY_KEYS}-{self._repartitions}"
         port = self.add(name, spec.Repartition(is_single), *inputs)
         return [Port(port.node, output) for output in range(len(inputs))]
 

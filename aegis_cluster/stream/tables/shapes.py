@@ -14,10 +14,11 @@ from aegis_cluster.errors import ConfigError
 from aegis_cluster.schemas.catalog import POSTGRES, SQLITE, Column
 from aegis_cluster.stream.aggregates import Avg, Count, Max, Min, Sum, Together
 from aegis_cluster.stream.common.declared import MOMENT
+from aegis_cluster.stream.node_specs import Repartition, Source, WriteTable
 from aegis_cluster.stream.sinks.table_sink import check_name
 from aegis_cluster.stream.tables import column_types, logged, specs
 from aegis_cluster.stream.tables.column_types import Field
-from aegis_cluster.stream.topology import Port, Repartition, Source, WriteTable
+from aegis_cluster.stream.topology import Port
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Catalog, CatalogTable

@@ -1,0 +1,63 @@
+"""Stores the single values of windows and joins, so that they can be read in event-time order."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from aegis_cluster.stream.stores.state import (
+    time_bytes,
+)
+from aegis_cluster.wire.values import pack_record, unpack
+
+if TYPE_CHECKING:
+    from aegis_cluster.stream.operators.context import Context
+
+
+class Values:
+    """Stores the values of a step one by one, by the user's key, event time and origin."""
+
+    def __init__(self, context: Context, node: int, tag: bytes) -> None:
+        self._context = context
+        self._prefix = context.state.prefix_of(node, tag)
+        self._origin = -1
+        self._number = 0
+
+    def position(self, time: int, origin: int) -> bytes:
+        """Return a name for a new value. Names sort by event time, then by order of arrival."""
+        self._number = self._number + 1 if origin == self._origin else 0
+        self._origin = origin
+        return time_bytes(time) + time_bytes(origin) + self._number.to_bytes(4, "big")
+
+    def put(self, key: bytes, position: bytes, value: Any) -> None:
+        """Add a value. Raises `UnsupportedPayload`."""
+        self._context.state.put(self._prefix + key + position, pack_record(value))
+
+    def get(self, key: bytes, position: bytes) -> Any:
+        """Return a value, or None if it was deleted."""
+        data = self._context.state.get(self._prefix + key + position)
+        return None if data is None else unpack(data)
+
+    def delete(self, key: bytes, position: bytes) -> None:
+        """Delete a value."""
+        self._context.state.delete(self._prefix + key + position)
+
+    def between(
+        self, key: bytes, first: int, last: int, limit: int | None = None
+    ) -> list[tuple[bytes, Any]]:
+        """Return (position, value) for the times from `first` through `last`, in order."""
+        size = len(self._prefix + key)
+        values = self._scan(key, first, last, limit)
+        return [(name[size:], unpack(data)) for name, data in values]
+
+    def forget(self, key: bytes, first: int, last: int) -> None:
+        """Delete all values with times from `first` to `last`, both included."""
+        for name, _ in self._scan(key, first, last):
+            self._context.state.delete(name)
+
+    def _scan(
+        self, key: bytes, first: int, last: int, limit: int | None = None
+    ) -> list[tuple[bytes, bytes]]:
+        before = self._prefix + key
+        low = before + time_bytes(first)
+        high = before + time_bytes(last + 1)
+        return self._context.state.scan(low, high, limit)
