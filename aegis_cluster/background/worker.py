@@ -14,8 +14,8 @@ from aegis_cluster.basics.quantities import Seconds  # noqa: TC001 - editors res
 from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.client.subscriptions.descriptions import PersistentConfig, PersistentOptions
 from aegis_cluster.client.subscriptions.handlers import check_handler
+from aegis_cluster.client.subscriptions.job_terms import RunConfig
 from aegis_cluster.client.subscriptions.persistent import _MessageInThread
-from aegis_cluster.client.subscriptions.runner import RunConfig
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.payload_types import TypeOf

@@ -17,7 +17,7 @@ from aegis_cluster.client.portal import (
     health_through,
 )
 from aegis_cluster.client.subscriptions import persistent
-from aegis_cluster.client.subscriptions.runner import RunConfig
+from aegis_cluster.client.subscriptions.job_terms import RunConfig
 from aegis_cluster.host import process_end
 
 if TYPE_CHECKING:

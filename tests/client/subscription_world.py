@@ -109,7 +109,7 @@ class Consumer:
             make=lambda _, lock, __: Given(self.session, lock),
             write_dead_letters=_writes_nothing,
         )
-        self.session.reader = _Reader()  # type: ignore[assignment]
+        self.session.loader.reader = _Reader()  # type: ignore[assignment]
         self._loop = asyncio.get_running_loop()
 
     async def take(self, count: int = 1, timeout: float = 60.0) -> list[Given]:

@@ -270,7 +270,7 @@ def test_a_partition_that_cannot_be_read_delays_no_other(
                 raise RequestTimeout("nobody leads it")
             return [Record(offset, 0, None, None, []) for offset in range(first, first + 1)]
 
-        consumer.session.reader = SimpleNamespace(read=read)  # type: ignore[assignment]
+        consumer.session.loader.reader = SimpleNamespace(read=read)  # type: ignore[assignment]
         shown = []
         while len(shown) < 3:
             shown += await consumer.take()

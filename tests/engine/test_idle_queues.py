@@ -59,7 +59,7 @@ def test_an_idle_worker_is_seldom_visited_and_starts_a_task_at_once(engine_run, 
 
 @in_simulated_time
 def test_the_waits_stay_short_in_an_engine_with_very_many_consumers(engine_run, topic, monkeypatch):
-    monkeypatch.setattr("aegis_cluster.client.subscriptions.session.IDLE_CONSUMERS_MAX", 0)
+    monkeypatch.setattr("aegis_cluster.client.subscriptions.polls.IDLE_CONSUMERS_MAX", 0)
     calls = count_calls(monkeypatch)
 
     async def main(engine):

@@ -74,7 +74,7 @@ def a_poll_that_is_given_up_is_forgotten(patch: pytest.MonkeyPatch) -> None:
     right = SubscriptionSession._poll_again
 
     def poll_again(self: SubscriptionSession) -> None:
-        self._polls += 1
+        self._poller.number += 1
         right(self)
 
     patch.setattr(SubscriptionSession, "_poll_again", poll_again)

@@ -25,9 +25,7 @@ are settled (`letter_written`).
 from __future__ import annotations
 
 import math
-from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop, heappush
 from itertools import islice
 from typing import TYPE_CHECKING, Final
@@ -41,7 +39,9 @@ from aegis_cluster.broker.subscriptions.commands import (
     OffsetRun,
     Park,
 )
+from aegis_cluster.broker.subscriptions.locks import NOBODY, Lock, LockTable
 from aegis_cluster.broker.subscriptions.queues import ReadyQueue, queue_for
+from aegis_cluster.broker.subscriptions.scan import LogScan
 from aegis_cluster.limits import (
     SUBSCRIPTION_DEAD_LETTERS_MAX,
     SUBSCRIPTION_PARKED_MAX,
@@ -61,30 +61,10 @@ DEAD_LETTERS_MS: Final = 30_000
 """The time for a consumer to write dead letters, unless its `ack_timeout` is longer."""
 DEAD_LETTERS_AGAIN_MS: Final = 1_000
 """The delay after a failed attempt to write dead letters."""
-DEADLINES_KEPT: Final = 10_000
-"""The number of deadlines above which those of released locks are removed."""
 FAILURE_CHARS_MAX: Final = 500_000
 """The limit for the errors and tracebacks in one reply."""
 SUSPECT_TRIES: Final = 3
 UNANSWERED: Final = AttemptFailure(NO_RESULT)
-NOBODY: Final = ""
-"""Stands for an unknown consumer, which got its messages from an earlier coordinator."""
-
-
-@dataclass(slots=True, eq=False)
-class Lock:
-    """The lock of one consumer on messages.
-
-    dead_letter: it should write dead letters for them, and not handle them.
-    unseen: it has read them ahead, and its program does not have them yet.
-    since_ms: when its program got them; None if that is not known to have happened.
-    """
-
-    consumer: str
-    deadline_ms: int
-    dead_letter: bool = False
-    unseen: bool = False
-    since_ms: int | None = None
 
 
 class Dispatcher:
@@ -106,13 +86,8 @@ class Dispatcher:
     ) -> None:
         self.state = state
         self._ready = queue_for(state.rules) if queue is None else queue
-        self._scanned: dict[LogId, int] = {}
-        self._seen_end: dict[LogId, int] = {}
-        self._locks: dict[LogId, dict[int, Lock]] = {}
-        self.held = 0
-        """The number of messages that consumers hold, as far as is known."""
-        self._deadlines: list[tuple[int, int, LogId, range, Lock]] = []
-        self._deadlines_max = DEADLINES_KEPT
+        self.scan = LogScan(state, self._ready)
+        self.locks = LockTable()
         self._delayed: list[tuple[int, LogId, int]] = []
         self._unwritten: dict[tuple[LogId, int], None] = {}
         """Messages that need a dead letter, in this order."""
@@ -120,7 +95,6 @@ class Dispatcher:
         """The number of messages whose dead letters a consumer is writing."""
         self._unanswered: set[tuple[LogId, int]] = set()
         """Messages whose last attempt has ended without a word of their consumer."""
-        self._pushed = 0
         for log, progress in sorted(state.progress.items()):
             for offset in sorted(progress.open):
                 self._take_up(log, offset, now_ms, log_ms, locked_until_ms)
@@ -135,22 +109,14 @@ class Dispatcher:
         if is_in_transaction or (is_used_up and self.state.rules.dead_letter):
             self._unwritten[log, offset] = None
         elif is_used_up:
-            self._lock(log, range(offset, offset + 1), Lock(NOBODY, now_ms))
+            self.locks.add(log, range(offset, offset + 1), Lock(NOBODY, now_ms))
         elif delivery.at_ms:
             due_ms = now_ms + max(0, delivery.at_ms - log_ms)
             heappush(self._delayed, (due_ms, log, offset))
         else:
-            self._lock(log, range(offset, offset + 1), Lock(NOBODY, until_ms))
+            self.locks.add(log, range(offset, offset + 1), Lock(NOBODY, until_ms))
 
-    # ---- reported messages
-
-    def scan_from(self, log: LogId) -> int:
-        """Return the next offset that consumers should report for a log."""
-        return self._scanned.setdefault(log, self.state.of(log).position)
-
-    def skip_reports(self, log: LogId, end: int) -> None:
-        """Note that all messages below an offset are settled or open, so that none is reported."""
-        self._scanned[log] = max(self.scan_from(log), end)
+    # ---- ready messages
 
     @property
     def queue(self) -> ReadyQueue:
@@ -171,6 +137,10 @@ class Dispatcher:
         return self.state.rules.keyed
 
     @property
+    def held(self) -> int:
+        return self.locks.held
+
+    @property
     def delayed(self) -> int:
         return len(self._delayed)
 
@@ -183,75 +153,6 @@ class Dispatcher:
         """The number of further messages that may be delivered. Those that were delivered before
         and are ready again take no capacity, so that the limit never blocks them."""
         return max(0, SUBSCRIPTION_UNSETTLED_MAX - self.held - self.delayed - len(self._unwritten))
-
-    def lock_of(self, log: LogId, offset: int) -> Lock | None:
-        return self._locks.get(log, {}).get(offset)
-
-    def holder_of(self, log: LogId, offset: int) -> str:
-        """Return the consumer that holds a message, or `NOBODY`."""
-        lock = self._locks.get(log, {}).get(offset)
-        return NOBODY if lock is None else lock.consumer
-
-    def held_by(self, consumer: str) -> int:
-        return sum(
-            lock.consumer == consumer for held in self._locks.values() for lock in held.values()
-        )
-
-    def running(self) -> Iterator[tuple[int, LogId, int, str]]:
-        """Yield the start, log, offset and consumer of each message that a program has."""
-        for log, held in self._locks.items():
-            for offset, lock in held.items():
-                if lock.since_ms is not None:
-                    yield lock.since_ms, log, offset, lock.consumer
-
-    def reported(
-        self,
-        log: LogId,
-        first: int,
-        end: int,
-        runs: Iterable[tuple[int, int]],
-        keys: Sequence[int | None] | None,
-    ) -> list[OffsetRun]:
-        """Take in a report of all messages in the offsets [first, end) of a log.
-
-        Returns the gaps between them, which have to be settled because there is nothing to handle.
-        Open messages in the gaps are left out: they were deleted after their delivery, and the
-        consumer that holds or gets them settles them. A report that does not continue the last one
-        is ignored.
-        """
-        if first != self.scan_from(log):
-            return []
-        progress = self.state.of(log)
-        fresh_from = self._seen_end.setdefault(log, progress.seen_end)
-        gaps: list[OffsetRun] = []
-        position = first
-        number = 0
-        for start, stop in runs:
-            if start > position:
-                gaps.append(OffsetRun(log, position, start))
-            mine = None if keys is None else keys[number : number + stop - start]
-            if start >= fresh_from:
-                self._ready.add(log, start, stop, mine)
-            else:
-                self._add_unseen(log, start, stop, mine)
-            number += stop - start
-            position = stop
-        if position < end:
-            gaps.append(OffsetRun(log, position, end))
-        self._scanned[log] = end
-        is_fresh = first >= fresh_from
-        return gaps if is_fresh else _without(gaps, [o for o in progress.open if first <= o < end])
-
-    def _add_unseen(
-        self, log: LogId, start: int, stop: int, keys: Sequence[int | None] | None
-    ) -> None:
-        """Add the messages of a range that an earlier coordinator knew but never delivered."""
-        progress = self.state.of(log)
-        for index, offset in enumerate(range(start, stop)):
-            is_delivered = offset in progress.open or offset in progress.spilled
-            if not (is_delivered or progress.is_settled(offset)):
-                key = None if keys is None else (keys[index],)
-                self._ready.add(log, offset, offset + 1, key)
 
     def consumers_are(self, names: Iterable[str]) -> None:
         self._ready.consumers_are(names)
@@ -291,10 +192,10 @@ class Dispatcher:
             middle = min(delivery.end, delivery.first + left)
             left = 0 if delivery.alone else left - (middle - delivery.first)
             if middle > delivery.first:
-                self._lock(delivery.log, range(delivery.first, middle), seen)
+                self.locks.add(delivery.log, range(delivery.first, middle), seen)
                 handed.append(replace(delivery, end=middle, unseen=False))
             if middle < delivery.end:
-                self._lock(delivery.log, range(middle, delivery.end), unseen)
+                self.locks.add(delivery.log, range(middle, delivery.end), unseen)
                 handed.append(replace(delivery, first=middle))
         return handed
 
@@ -303,7 +204,7 @@ class Dispatcher:
         lock = Lock(consumer, now_ms + self.state.rules.ack_timeout_ms, since_ms=now_ms)
         handed = [replace(part, unseen=False) for run in runs for part in self._split(run)]
         for part in handed:
-            self._lock(part.log, range(part.first, part.end), lock)
+            self.locks.add(part.log, range(part.first, part.end), lock)
         return handed
 
     def hold_again(self, consumer: str, runs: Iterable[Sent], now_ms: int) -> list[DeliveredRun]:
@@ -383,7 +284,7 @@ class Dispatcher:
             counts = self.state.of(log).open[offset].count, self.state.of(log).deliveries(offset)
             letters.append(DeadLetter(log, offset, *counts, *self.failure_of(log, offset)))
             del self._unwritten[log, offset]
-            self._lock(log, range(offset, offset + 1), lock)
+            self.locks.add(log, range(offset, offset + 1), lock)
         self._writing = len(chosen)
         return letters
 
@@ -396,7 +297,7 @@ class Dispatcher:
 
     def dead_letter_of(self, log: LogId, offset: int, consumer: str) -> Delivery | None:
         """Return the message if this consumer should write its dead letter, or else None."""
-        lock = self._locks.get(log, {}).get(offset)
+        lock = self.locks.get(log, offset)
         if lock is None or not lock.dead_letter or lock.consumer != consumer:
             return None
         return self.state.of(log).open.get(offset)
@@ -405,27 +306,27 @@ class Dispatcher:
 
     def holds(self, log: LogId, offset: int, count: int) -> bool:
         """Whether the delivery with this count still has a valid lock."""
-        if offset not in self._locks.get(log, ()):
+        if offset not in self.locks.by_log.get(log, ()):
             return False
         return self.state.of(log).open[offset].count == count
 
     def is_dead_letter(self, log: LogId, offset: int) -> bool:
         """Whether the message is locked for writing its dead letter."""
-        return self._locks[log][offset].dead_letter
+        return self.locks.by_log[log][offset].dead_letter
 
     def letter_written(self, log: LogId, offset: int) -> None:
         """Release a message whose dead letter is committed. The caller settles it."""
         key = self.state.of(log).open[offset].key
-        if offset in self._locks.get(log, ()):
+        if offset in self.locks.by_log.get(log, ()):
             self._unlock(log, offset)
         self._unwritten.pop((log, offset), None)
         self._ready.free(log, offset, key)
 
     def letter_failed(self, log: LogId, offset: int, now_ms: int) -> None:
         """Retry later after a dead letter could not be written."""
-        if self._locks.get(log, {}).get(offset) is not None:
+        if self.locks.get(log, offset) is not None:
             lock = Lock(NOBODY, now_ms + DEAD_LETTERS_AGAIN_MS, dead_letter=True)
-            self._lock(log, range(offset, offset + 1), lock)
+            self.locks.add(log, range(offset, offset + 1), lock)
 
     def settled(self, log: LogId, offset: int) -> None:
         """Release a message that was acknowledged or parked. The command follows."""
@@ -495,9 +396,9 @@ class Dispatcher:
         deadline_ms = now_ms + self.state.rules.ack_timeout_ms
         begun = Lock(consumer, deadline_ms, since_ms=now_ms)
         for offset in offsets:
-            since_ms = self._locks[log][offset].since_ms
+            since_ms = self.locks.by_log[log][offset].since_ms
             lock = begun if since_ms is None else Lock(consumer, deadline_ms, since_ms=since_ms)
-            self._lock(log, range(offset, offset + 1), lock)
+            self.locks.add(log, range(offset, offset + 1), lock)
 
     # ---- timeouts
 
@@ -559,8 +460,7 @@ class Dispatcher:
     @property
     def due_ms(self) -> float:
         """The time at which `expire` has something to do next."""
-        heaps = (self._delayed, self._deadlines)
-        return min((heap[0][0] for heap in heaps if heap), default=math.inf)
+        return min(self._delayed[0][0] if self._delayed else math.inf, self.locks.due_ms)
 
     def shorten_delays(self, ms: int) -> None:
         """Count time that has passed while the coordinator's own clock stood still."""
@@ -572,12 +472,8 @@ class Dispatcher:
             _, log, offset = heappop(self._delayed)
             self._ready.again(log, offset, self.state.of(log).open[offset].key)
         changes: list[Later | Park | OffsetRun] = []
-        while self._deadlines and self._deadlines[0][0] <= now_ms:
-            _, _, log, offsets, lock = heappop(self._deadlines)
-            held = self._locks.get(log, {})
-            for offset in offsets:
-                if held.get(offset) is lock:  # else it was released or extended since
-                    changes += self._lost(log, offset, lock, now_ms, log_ms)
+        for log, offset, lock in self.locks.expired(now_ms):
+            changes += self._lost(log, offset, lock, now_ms, log_ms)
         return changes
 
     def gone(
@@ -590,7 +486,7 @@ class Dispatcher:
         """
         changes: list[Later | Park | OffsetRun] = []
         keeps = may_live or self.state.rules.ordered
-        for log, held in self._locks.items():
+        for log, held in self.locks.by_log.items():
             for offset, lock in [entry for entry in held.items() if entry[1].consumer == consumer]:
                 if lock.dead_letter or lock.unseen or not keeps:
                     changes += self._lost(log, offset, lock, now_ms, log_ms)
@@ -639,43 +535,7 @@ class Dispatcher:
         reason = error or f"it was delivered {delivery.tries} times and never acknowledged"
         return Park(log, offset, reason)
 
-    def _lock(self, log: LogId, offsets: range, lock: Lock) -> None:
-        locks = self._locks.setdefault(log, {})
-        before = len(locks)
-        locks.update(dict.fromkeys(offsets, lock))
-        self.held += len(locks) - before
-        self._pushed += 1
-        heappush(self._deadlines, (lock.deadline_ms, self._pushed, log, offsets, lock))
-        if len(self._deadlines) > self._deadlines_max:
-            self._forget_deadlines()
-
-    def _forget_deadlines(self) -> None:
-        """Remove the deadlines of released locks, which may be hours away."""
-        self._deadlines = [
-            (ms, number, log, offsets, lock)
-            for ms, number, log, offsets, lock in self._deadlines
-            if any(self._locks[log].get(offset) is lock for offset in offsets)
-        ]
-        heapify(self._deadlines)
-        self._deadlines_max = max(DEADLINES_KEPT, 2 * len(self._deadlines))
-
     def _unlock(self, log: LogId, offset: int) -> None:
-        lock = self._locks[log].pop(offset)
-        self.held -= 1
+        lock = self.locks.remove(log, offset)
         if lock.dead_letter and self._writing:
             self._writing -= 1
-
-
-def _without(runs: Iterable[OffsetRun], offsets: Iterable[int]) -> list[OffsetRun]:
-    """Return the parts of the runs that remain without these offsets."""
-    ordered = sorted(offsets)
-    left: list[OffsetRun] = []
-    for log, first, end in runs:
-        position = first
-        for offset in ordered[bisect_left(ordered, first) : bisect_left(ordered, end)]:
-            if offset > position:
-                left.append(OffsetRun(log, position, offset))
-            position = offset + 1
-        if position < end:
-            left.append(OffsetRun(log, position, end))
-    return left

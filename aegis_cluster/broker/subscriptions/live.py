@@ -37,7 +37,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     key_of,
 )
 from aegis_cluster.broker.subscriptions.consumers import Consumers, QueueConsumer
-from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher, Lock
+from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.broker.subscriptions.readers import Batches, PartitionReaders, WaitingReport
 from aegis_cluster.broker.subscriptions.settling import add_runs, settle
 from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.subscriptions.commands import Key, SubscriptionCommand
+    from aegis_cluster.broker.subscriptions.locks import Lock
     from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.broker.subscriptions.tasks.effects import Effects
     from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
@@ -118,7 +119,7 @@ class LiveSubscription:
         return not self.dispatcher.is_full
 
     def is_held(self, log: LogId, offset: int) -> bool:
-        return self.dispatcher.holder_of(log, offset) in self.consumers
+        return self.dispatcher.locks.holder_of(log, offset) in self.consumers
 
     def delivery_epoch_of(self, consumer: QueueConsumer) -> str:
         """Return the delivery epoch for this consumer, which also changes if it was removed.
@@ -288,10 +289,10 @@ class LiveSubscription:
         if self.manager is not None and lookup is not None:
             machine = self.manager.machine(self.deliveries, lookup)
             for offset, name in request.names:
-                if self.dispatcher.lock_of(log, offset) is not None:
+                if self.dispatcher.locks.get(log, offset) is not None:
                     machine.renew_name((log, offset), name)
             self.coordinator.carry_out(self.manager, machine.effects)
-        scan_from = self.dispatcher.scan_from(log)
+        scan_from = self.dispatcher.scan.next_offset(log)
         self.answer(exchange, messages.Reported(scan_from, False, False, False))
 
     def _take_report(self, report: WaitingReport) -> None:
@@ -304,7 +305,7 @@ class LiveSubscription:
         elif manager is not None and request.names:
             fits &= lookup is not None and lookup.is_complete(manager.table)
         if request.end > request.first and self.has_capacity and fits:
-            if manager and lookup and request.first == self.dispatcher.scan_from(log):
+            if manager and lookup and request.first == self.dispatcher.scan.next_offset(log):
                 machine = manager.machine(self.deliveries, lookup)
                 for offset, name in request.names:
                     machine.place((log, offset), name)
@@ -312,14 +313,16 @@ class LiveSubscription:
             if keys is not None and request.digests:
                 self._remove_unused_key_ids()
                 keys = self._with_key_ids(keys, request.digests)
-            gaps = self.dispatcher.reported(log, request.first, request.end, request.runs, keys)
+            gaps = self.dispatcher.scan.reported(
+                log, request.first, request.end, request.runs, keys
+            )
             self.skip(gaps, are_lost=request.lost)
             self._answer_polls()
         elif request.log_end is not None and self.tasks is not None:
             self.tasks.ends_at(log, request.log_end)
             self._answer_polls()
         is_reader = self.readers.reader_of(partition) == request.consumer
-        scan_from = self.dispatcher.scan_from(log)
+        scan_from = self.dispatcher.scan.next_offset(log)
         needs = (keyed, bool(manager), self.needs_digests)
         exchange.reply(messages.Reported(scan_from, is_reader, self.has_capacity, *needs))
 

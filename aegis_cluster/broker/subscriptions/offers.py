@@ -44,7 +44,9 @@ def answer_poll(
             live.hand_out(poll, runs)
             handed = dispatcher.hold_all(consumer.name, runs, live.now_ms)
         stocked = queue.logs_with_new()
-        scans = tuple((dispatcher.scan_from(row.log), row.log not in stocked) for row in offered)
+        scans = tuple(
+            (dispatcher.scan.next_offset(row.log), row.log not in stocked) for row in offered
+        )
         rules = Rules(*live.state.rules)
         consumer.last = Polled(
             reading=(),
@@ -67,13 +69,13 @@ def _take_offers(live: LiveSubscription, offered: Sequence[Offer], stocked: set[
         log = offer.log
         first = offer.first
         end = offer.end
-        if end <= first or log in stocked or first != live.dispatcher.scan_from(log):
+        if end <= first or log in stocked or first != live.dispatcher.scan.next_offset(log):
             continue
         if offer.may_abort and not all(c.is_gateway for c in live.consumers.values()):
             continue  # native consumers get only what is committed, and report that
         live.batches.forget_below(log, first)
         live.batches.add(offer)
-        gaps = live.dispatcher.reported(log, first, end, offer.runs, None)
+        gaps = live.dispatcher.scan.reported(log, first, end, offer.runs, None)
         live.skip(gaps, are_lost=offer.lost)
 
 

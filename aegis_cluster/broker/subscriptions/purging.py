@@ -26,7 +26,7 @@ def waiting_runs(
         kept = progress.ahead.copy()
         waiting = Ranges()
         for offset in sorted(progress.open):
-            if dispatcher.lock_of(log, offset) or dispatcher.needs_letter(log, offset):
+            if dispatcher.locks.get(log, offset) or dispatcher.needs_letter(log, offset):
                 kept.add(offset, offset + 1)
             elif offset < end:
                 waiting.add(offset, offset + 1)
@@ -45,5 +45,5 @@ def prefetched_tasks(
         for log, end in sorted(ends.items())
         for offset, delivery in state.of(log).open.items()
         if offset < end and is_task(delivery.key)
-        if (lock := dispatcher.lock_of(log, offset)) is not None and lock.unseen
+        if (lock := dispatcher.locks.get(log, offset)) is not None and lock.unseen
     ]

@@ -83,7 +83,7 @@ class Repairs:
             live.coordinator.carry_out(live.manager, machine.effects, commands)
         coordinator.restart_dispatch(live)
         for log, end in ends.items():
-            live.dispatcher.skip_reports(log, end)
+            live.dispatcher.scan.skip_reports(log, end)
         live.answer(exchange, [count])
         live.serve()
         self._notify_watchers(live)
@@ -254,7 +254,7 @@ def _resolve_without_letter(
     """Resolve a task whose dead letter is not written yet, or is gone."""
     key = live.state.key
     log, offset = position
-    if live.dispatcher.lock_of(log, offset) or live.state.transaction_of(log, offset):
+    if live.dispatcher.locks.get(log, offset) or live.state.transaction_of(log, offset):
         raise NotReady("The dead letter of the task is being written.")
     commands: list[SubscriptionCommand] = [Settle(key, done=(OffsetRun(log, offset, offset + 1),))]
     label = live.label_of(request.key_hash, request.digest, request.options)

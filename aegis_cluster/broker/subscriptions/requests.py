@@ -261,7 +261,7 @@ def _progress(
 
 def _consumers(live: LiveSubscription) -> Iterator[subscription_admin.ConsumerState]:
     for name, consumer in sorted(live.consumers.items()):
-        holds = live.dispatcher.held_by(name)
+        holds = live.dispatcher.locks.held_by(name)
         reading = live.readers.partitions_of(name)
         silent_ms = max(0, live.now_ms - consumer.heard_ms)
         yield subscription_admin.ConsumerState(
@@ -270,7 +270,7 @@ def _consumers(live: LiveSubscription) -> Iterator[subscription_admin.ConsumerSt
 
 
 def _running(live: LiveSubscription, count: int) -> Iterator[subscription_admin.RunningMessage]:
-    for since_ms, log, offset, consumer in nsmallest(count, live.dispatcher.running()):
+    for since_ms, log, offset, consumer in nsmallest(count, live.dispatcher.locks.running()):
         if (partition := live.logs.get(log)) is not None:
             deliveries = live.state.of(log).deliveries(offset)
             for_ms = live.now_ms - since_ms

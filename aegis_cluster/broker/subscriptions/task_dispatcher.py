@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from aegis_cluster.broker.subscriptions.allowance import Allowance
 from aegis_cluster.broker.subscriptions.commands import Handed, Later, OffsetRun, Park, Starts
-from aegis_cluster.broker.subscriptions.dispatcher import NOBODY, Dispatcher, Lock
+from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
+from aegis_cluster.broker.subscriptions.locks import NOBODY, Lock
 from aegis_cluster.broker.subscriptions.turns import TurnQueue
 from aegis_cluster.limits import (
     SUBSCRIPTION_READY_MAX,
@@ -107,7 +108,7 @@ class TaskDispatcher(Dispatcher):
         super()._take_up(log, offset, now_ms, log_ms, until_ms)
         progress = self.state.of(log)
         self._doubt((log, offset), now_ms)
-        if self.lock_of(log, offset) is not None:
+        if self.locks.get(log, offset) is not None:
             self._count((log, offset, progress.open[offset].key))
             if self._is_cancelled(log, offset):
                 self.stopping[log, offset] = None
@@ -135,7 +136,9 @@ class TaskDispatcher(Dispatcher):
         if self._turns.lowest != LOW and (
             self._clock() >= self._catch_up_ms
             or self.is_full
-            or all(log in self._ends and self.scan_from(log) >= self._ends[log] for log in logs)
+            or all(
+                log in self._ends and self.scan.next_offset(log) >= self._ends[log] for log in logs
+            )
         ):
             self._turns.lowest = LOW
 
@@ -263,7 +266,7 @@ class TaskDispatcher(Dispatcher):
                     allowance.never_started(key)
 
     def _unlock(self, log: LogId, offset: int) -> None:
-        lock = self._locks[log][offset]
+        lock = self.locks.by_log[log][offset]
         super()._unlock(log, offset)
         if self.task_table is not None and not lock.dead_letter:
             self.released.append(Released(log, offset, lock))
@@ -335,7 +338,7 @@ class TaskDispatcher(Dispatcher):
         """Note that the task table has cancelled these unfinished tasks."""
         delivered = set()
         for log, offset in positions:
-            if self.lock_of(log, offset) is not None:
+            if self.locks.get(log, offset) is not None:
                 self.stopping[log, offset] = None
                 self.stops += 1
                 continue
@@ -370,7 +373,7 @@ class TaskDispatcher(Dispatcher):
 
     def stops_for(self, consumer: str) -> list[Position]:
         """Return the cancelled tasks that this consumer may have."""
-        return [at for at in self.stopping if self.holder_of(*at) in (consumer, NOBODY)]
+        return [at for at in self.stopping if self.locks.holder_of(*at) in (consumer, NOBODY)]
 
     def has_heard(self, log: LogId, offsets: Iterable[int]) -> None:
         for offset in offsets:

@@ -18,8 +18,8 @@ from aegis_cluster.cli.runner.log import finish_logging
 from aegis_cluster.cli.runner.scoreboard import BEAT_S, QueueTerms
 from aegis_cluster.client.session import FUNCTION
 from aegis_cluster.client.subscriptions.failures import texts_of
+from aegis_cluster.client.subscriptions.job_terms import task_options
 from aegis_cluster.client.subscriptions.leftovers import descendants
-from aegis_cluster.client.subscriptions.runner import own_options
 from aegis_cluster.limits import MIB
 
 if TYPE_CHECKING:
@@ -141,7 +141,7 @@ class Reporter:
             return False
         message = job.message
         self._slots[job] = self._board.add(
-            self._queues[runner][0], message.partition, message.lock, own_options(job)
+            self._queues[runner][0], message.partition, message.lock, task_options(job)
         )
         self._jobs += 1
         if self._jobs == self.settings.max_jobs:

@@ -20,7 +20,7 @@ import msgspec
 
 from aegis_cluster.basics.concurrency.backoff import Backoff  # noqa: TC001 - msgspec reads it
 from aegis_cluster.client.subscriptions.holdings import MessageLock
-from aegis_cluster.client.subscriptions.runner import JobTerms
+from aegis_cluster.client.subscriptions.job_terms import JobTerms
 from aegis_cluster.host import system
 from aegis_cluster.host.process_tree import ProcessTree  # noqa: TC001 - msgspec reads it
 from aegis_cluster.limits import MIB

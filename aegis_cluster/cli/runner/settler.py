@@ -12,8 +12,10 @@ from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.delays import check_delay
 from aegis_cluster.client.subscriptions.failures import class_of, in_one_line
+from aegis_cluster.client.subscriptions.job_outcomes import log_failure
+from aegis_cluster.client.subscriptions.job_terms import retry_delay_s
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
-from aegis_cluster.client.subscriptions.runner import TimeLimitExceeded, log_failure, retry_delay_s
+from aegis_cluster.client.subscriptions.runner import TimeLimitExceeded
 from aegis_cluster.client.subscriptions.settling import EXTEND, SettleDecision, settle_as_nobody
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.monitoring.explain.findings import listed

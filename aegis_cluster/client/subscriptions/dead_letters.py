@@ -25,7 +25,8 @@ from aegis_cluster.wire.payload import TASK_HEADER, true_headers
 
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.holdings import MessageLock
-    from aegis_cluster.client.subscriptions.session import SubscriptionSession, Unwritten
+    from aegis_cluster.client.subscriptions.loader import Unwritten
+    from aegis_cluster.client.subscriptions.session import SubscriptionSession
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.transactions import Identity
@@ -71,7 +72,7 @@ async def write_dead_letters(
         session.report_lost([lock])
     for original, _, _ in letters:
         if original.error == NO_RESULT:  # so no worker has logged it
-            partition = session.partition_of(original.lock.log)
+            partition = session.loader.partition_of(original.lock.log)
             session.notices.abandoned(partition, original.lock.offset, info.name)
 
 
@@ -84,7 +85,7 @@ def _park(session: SubscriptionSession, original: Unwritten, why: str) -> None:
 def _lost(session: SubscriptionSession, letters: Sequence[_Letter]) -> list[MessageLock]:
     """The messages of these letters that retention has removed."""
     gone = [letter.original.lock for letter in letters if letter.original.record is None]
-    return [lock for lock in gone if lock.offset < session.reader.start_of(lock.log)]
+    return [lock for lock in gone if lock.offset < session.loader.reader.start_of(lock.log)]
 
 
 def _letters(
@@ -109,7 +110,7 @@ def _letter(session: SubscriptionSession, original: Unwritten, info: TopicInfo) 
     lock, record, error, trace = original
     where: list[tuple[str, bytes | None]] = [
         (letter_headers.TOPIC, session.calls.topic.encode()),
-        (letter_headers.PARTITION, str(session.partition_of(lock.log)).encode()),
+        (letter_headers.PARTITION, str(session.loader.partition_of(lock.log)).encode()),
         (letter_headers.OFFSET, str(lock.offset).encode()),
         (letter_headers.SUBSCRIPTION, session.calls.name.encode()),
         (letter_headers.DELIVERIES, str(lock.deliveries).encode()),

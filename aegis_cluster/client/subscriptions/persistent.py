@@ -52,10 +52,11 @@ from aegis_cluster.client.subscriptions.descriptions import (
 from aegis_cluster.client.subscriptions.failures import class_of, in_one_line, texts_of
 from aegis_cluster.client.subscriptions.handlers import check_handler
 from aegis_cluster.client.subscriptions.hooks import add_framework_hooks
+from aegis_cluster.client.subscriptions.job_terms import RunConfig
 from aegis_cluster.client.subscriptions.parked import each_parked
 from aegis_cluster.client.subscriptions.purge import bound_tasks, purge
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters
-from aegis_cluster.client.subscriptions.runner import RunConfig, Runner
+from aegis_cluster.client.subscriptions.runner import Runner
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import (
     ACK,
@@ -641,7 +642,9 @@ class PersistentSubscription(Generic[ModelT]):
             messages = [messages] if isinstance(messages, LeasedMessage) else list(messages)
             locks = [message.lock for message in messages]
             deadline = self._session.deadline(timeout)
-            await check_delay(consumer.calls, consumer.reader, locks, decision.delay_ms, deadline)
+            await check_delay(
+                consumer.calls, consumer.loader.reader, locks, decision.delay_ms, deadline
+            )
         await self._settle(decision, messages, timeout)
 
     @fixes(messages=fixed_items)

@@ -19,41 +19,41 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.basics.concurrency.backoff import Backoff
-from aegis_cluster.basics.concurrency.tasks import Alarm, Tasks, meanwhile, watch
-from aegis_cluster.basics.options import Options, duration, integer, option, plain_value
+from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile, watch
+from aegis_cluster.basics.options import plain_value
 from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client import tracing
-from aegis_cluster.client.subscriptions.failures import in_one_line
 from aegis_cluster.client.subscriptions.handlers import ThreadCall, Threads
 from aegis_cluster.client.subscriptions.hooks import HOOKS, await_in_hooks, call_in_hooks
 from aegis_cluster.client.subscriptions.isolation import Isolation
 from aegis_cluster.client.subscriptions.job import JOB, Job
-from aegis_cluster.client.subscriptions.leftovers import Leftovers, frames_of, kill_awaited_programs
+from aegis_cluster.client.subscriptions.job_outcomes import JobOutcomes
+from aegis_cluster.client.subscriptions.job_terms import (
+    JobTerms,
+    RunConfig,
+    task_options,
+)
+from aegis_cluster.client.subscriptions.leftovers import Leftovers
 from aegis_cluster.client.subscriptions.lock_keeper import Wakeup, keep_locks
 from aegis_cluster.client.subscriptions.postponing import Postpone
-from aegis_cluster.client.subscriptions.settling import ACK, EXPIRE, EXTEND, RESULTS_BYTES, Result
-from aegis_cluster.client.tasks.results import encode_value
+from aegis_cluster.client.subscriptions.settling import EXPIRE, EXTEND
+from aegis_cluster.client.subscriptions.time_limits import TimeLimits, interrupt, interrupt_thread
 from aegis_cluster.client.user_functions import as_is, as_outcome, begin, call, is_async
-from aegis_cluster.errors import AegisError, ConfigError, LockLost, Unavailable
-from aegis_cluster.limits import NACK_DELAY_MS_MAX, SUBSCRIPTION_IN_FLIGHT_MAX
+from aegis_cluster.errors import AegisError, LockLost, Unavailable
 from aegis_cluster.wire.copies import copy_value
 
 if TYPE_CHECKING:
     import psutil
 
-    from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.holdings import MessageLock
     from aegis_cluster.client.subscriptions.session import SubscriptionSession
-    from aegis_cluster.client.subscriptions.settling import SettleDecision
     from aegis_cluster.wire.messages.subscriptions import Opened
-    from aegis_cluster.wire.task_header import TaskHeader
 
 GRACE_S: Final = 1.0
 """The time that a handler has to end after it was interrupted. Then it counts as stuck."""
@@ -69,16 +69,6 @@ HELD_BACK_S: Final = 5.0
 log = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class RunConfig(Options):
-    """The options of `PersistentSubscription.run`."""
-
-    concurrency: int = option(integer(1, SUBSCRIPTION_IN_FLIGHT_MAX), 1)
-    time_limit: Seconds | None = option(duration(1, NACK_DELAY_MS_MAX), "10m")
-    retry_delay: Seconds = option(duration(0, NACK_DELAY_MS_MAX), "1s")
-    max_retry_delay: Seconds = option(duration(0, NACK_DELAY_MS_MAX), "10m")
-
-
 class TimeLimitExceeded(Exception):
     """The error of a job whose handler was interrupted at its `time_limit`."""
 
@@ -86,60 +76,6 @@ class TimeLimitExceeded(Exception):
     def after(cls, limit_s: float) -> TimeLimitExceeded:
         limit = duration_text(round(limit_s * 1000))
         return cls(f"The handler took longer than its time_limit of {limit}.")
-
-
-def retry_delay_s(retries: Backoff, deliveries: int, max_deliveries: int) -> float:
-    """The delay after a failed attempt. After a replay, the delays begin again."""
-    return retries.pause_s((deliveries - 1) % max_deliveries if max_deliveries else deliveries - 1)
-
-
-class Limits(Protocol):
-    """The options of a queue that say what happens to a job that keeps failing."""
-
-    @property
-    def max_deliveries(self) -> int: ...
-
-    @property
-    def dead_letter(self) -> str: ...
-
-
-class JobTerms(NamedTuple):
-    """The options of a worker and its queue that a task may replace, as `Limits`."""
-
-    time_limit_s: float
-    retries: Backoff
-    max_deliveries: int
-    dead_letter: str
-
-    def replaced(self, max_deliveries: int, limit_ms: int | None, delay_ms: int | None) -> JobTerms:
-        """Return them with the options of a task, of which 0 or None leaves one as it is."""
-        retries = self.retries
-        if delay_ms is not None:
-            retries = Backoff(delay_ms / 1000, max(delay_ms / 1000, retries.longest_s))
-        limit_s = self.time_limit_s if limit_ms is None else limit_ms / 1000
-        return JobTerms(limit_s, retries, max_deliveries or self.max_deliveries, self.dead_letter)
-
-
-def own_options(job: Job) -> tuple[int, int | None, int | None]:
-    """Return the arguments of `JobTerms.replaced` for a job."""
-    if job.message.task is None:
-        return 0, None, None
-    header: TaskHeader = job.message.task.header
-    return header.max_deliveries, header.terms.time_limit_ms, header.terms.retry_delay_ms
-
-
-def log_failure(
-    job: object, attempt: int, rules: Limits, why: str, error: BaseException | None = None
-) -> None:
-    """Log a failed attempt. The last one is an error, which is what error trackers report."""
-    text = f"Try {attempt} of the job {job} has failed: {why}"
-    if rules.max_deliveries and attempt % rules.max_deliveries == 0:
-        fate = f"becomes a dead letter in {rules.dead_letter}" if rules.dead_letter else "is parked"
-        log.error(
-            "%s. It was the last, so the job %s.", text.removesuffix("."), fate, exc_info=error
-        )
-    else:
-        log.warning("%s", text, exc_info=error)
 
 
 class JobWatcher(Protocol):
@@ -210,10 +146,6 @@ class Runner:
         self._running: dict[Job, None] = {}
         self._stuck: dict[Job, bool] = {}
         """The jobs that go on after their grace, and whether each is still locked."""
-        self._done: list[MessageLock] = []
-        """The locks to acknowledge together in the next turn of the event loop."""
-        self._results: list[Result] = []
-        self._results_bytes = 0
         self._changed = asyncio.Event()
         """Set when a handler has ended, or a job is settled."""
         self._lock_wakeup = Wakeup()
@@ -221,17 +153,25 @@ class Runner:
         self._is_aborted = False
         self._failure: BaseException | None = None
         self._warning = RepeatedWarning(log)
-        self._alarm = Alarm(self._loop, self._enforce_limits)
+        self._time_limits = TimeLimits(
+            engine,
+            self._running,
+            GRACE_S,
+            terms=self._terms,
+            on_stuck=self._leave_behind,
+            on_restart=None if self._watcher is None else self._watcher.limited,
+        )
         self._handlers = Tasks(self.break_down)
-        self._settling = Tasks(self.break_down)
+        self._outcomes = JobOutcomes(engine, self._terms, self._forget, self.break_down)
 
     # ---- for the subscription
 
     async def run(self, consumer: SubscriptionSession, subscription: object) -> None:
         """Handle messages until `stop`, `abort` or an error of the subscription."""
         self._consumer = consumer
+        self._outcomes.consumer = consumer
         consumer.owes_letters = True
-        consumer.on_undecodable = self._engine.job_failed
+        consumer.loader.on_undecodable = self._engine.job_failed
         consumer.on_cancelled = self._cancel
         if self._watcher is not None:
             self._watcher.started(self, subscription)
@@ -284,9 +224,9 @@ class Runner:
         self._stopping.set()
         if not self._is_aborted:
             self._is_aborted = True
-            self._alarm.cancel()
+            self._time_limits.close()
             for job in self._running:
-                _interrupt(job)
+                interrupt(job)
         try:
             if stuck := self._stuck_locks():
                 await self._consumer.abandon(stuck)
@@ -297,15 +237,15 @@ class Runner:
             self._let_go()
 
     def _let_go(self) -> None:
-        self._acknowledge()
+        self._outcomes.acknowledge()
         for job in list(self._running):
             self._report_end(job)
-            self._give_back(job)
+            self._outcomes.give_back(job)
         self._running.clear()
         self._held.clear()
         self._changed.set()
         self._handlers.cancel()
-        self._settling.cancel()
+        self._outcomes.cancel()
         if self._threads is not None:
             self._threads.close()
 
@@ -420,21 +360,18 @@ class Runner:
             is_counted = not is_suspect or await self._is_counted(job)
             if not (is_counted and (self._watcher is None or self._watcher.admits(self, job))):
                 del self._running[job]
-                self._give_back(job)
+                self._outcomes.give_back(job)
                 return
             limit_s = self.time_limit_s
             if (task := job.message.task) is not None:
-                if job.is_cancelled or self._consumer.has_expired(task):
+                if job.is_cancelled or self._consumer.loader.has_expired(task):
                     self._leave_out(job)
                     return
                 limit_s = (
                     limit_s if task.header.terms.time_limit_ms is None else self._terms(job)[0]
                 )
-            job.restart_limit = self._restart_limit_soon
             JOB.set(job)
-            job.begun = self._loop.time()
-            job.due = job.begun + limit_s
-            self._alarm.ring_by(job.due)
+            self._time_limits.start(job, limit_s)
             if self._threads is not None:
                 error = await self._in_thread(job, self._threads)
             elif HOOKS:
@@ -470,7 +407,7 @@ class Runner:
     async def _is_counted(self, job: Job) -> bool:
         """Have the coordinator count an attempt before it ends this process."""
         try:
-            await self._settle(EXTEND, [job.message.lock])
+            await self._outcomes.settle(EXTEND, [job.message.lock])
         except AegisError:
             return False
         return True
@@ -498,14 +435,14 @@ class Runner:
     def _terms(self, job: Job) -> JobTerms:
         rules = self.opened.rules
         usual = JobTerms(self.time_limit_s, self.retries, rules.max_deliveries, rules.dead_letter)
-        return usual.replaced(*own_options(job))
+        return usual.replaced(*task_options(job))
 
     def _leave_out(self, job: Job) -> None:
         """End a task that was cancelled, or has expired, before its handler has begun."""
         del self._running[job], job.task
         self._report_end(job)
         locks = [job.message.lock]
-        self._settle(EXPIRE, locks).add_done_callback(lambda _: self._forget(locks))
+        self._outcomes.settle(EXPIRE, locks).add_done_callback(lambda _: self._forget(locks))
         self._changed.set()
 
     def _cancel(self, positions: Collection[tuple[int, int]]) -> list[MessageLock]:
@@ -521,10 +458,7 @@ class Runner:
             if job.message.task is not None:
                 job.message.task.is_cancelled = True
             if job in self._running and job.begun and not job.is_late:
-                job.is_late = True
-                job.due += GRACE_S
-                _interrupt(job)
-                self._loop.call_later(GRACE_S, _interrupt_thread, job)
+                self._time_limits.interrupt_early(job)
         return [job.message.lock for job in jobs]
 
     def _end(self, job: Job, error: BaseException | None) -> None:
@@ -535,132 +469,32 @@ class Runner:
         job.due = math.inf
         if job.is_cancelled:
             log.info("The task %s was cancelled, and its handler has ended.", job)
-            self._acknowledge_soon(job)
+            self._outcomes.acknowledge_soon(job)
         elif job.is_late:
-            self._settling.start(self._fail(job, self._late(job, error)))
+            self._outcomes.fail_soon(job, self._late(job, error))
         elif isinstance(error, Postpone) and not job.is_settled:
-            self._settling.start(self._postpone(job, error.delay))
+            self._outcomes.postpone_soon(job, error.delay)
         elif error is not None and self._is_aborted:
-            self._give_back(job)
+            self._outcomes.give_back(job)
         elif error is not None:
-            self._settling.start(self._fail(job, error))
+            self._outcomes.fail_soon(job, error)
         elif job.is_settled:
             self._forget([job.message.lock])
         elif job.result is None or job.message.task is None:
-            self._acknowledge_soon(job)
+            self._outcomes.acknowledge_soon(job)
         else:
-            self._acknowledge_with_result(job)
-
-    def _acknowledge_soon(self, job: Job) -> None:
-        if not self._done:
-            self._loop.call_soon(self._acknowledge)
-        self._done.append(job.message.lock)
-
-    def _acknowledge_with_result(self, job: Job) -> None:
-        try:
-            result = encode_value(job.result)
-        except Exception as error:  # noqa: BLE001 - a model's own code may run
-            # Its work is done, and must not be repeated.
-            self._settling.start(self._fail(job, error, is_final=True))
-            return
-        if self._results_bytes + len(result) > RESULTS_BYTES:
-            self._acknowledge()
-        lock: MessageLock = job.message.lock
-        self._results.append((lock.log, lock.offset, result))
-        self._results_bytes += len(result)
-        self._acknowledge_soon(job)
+            self._outcomes.acknowledge_with_result(job)
 
     def _report_end(self, job: Job) -> None:
         if self._watcher is not None:
             self._watcher.ended(job)
-
-    # ---- settling
-
-    def _settle(
-        self, decision: SettleDecision, locks: list[MessageLock], results: Sequence[Result] = ()
-    ) -> asyncio.Future[None]:
-        deadline = self._loop.time() + self._engine.request_timeout
-        return self._consumer.settling.settle(decision, locks, deadline, results=results)
-
-    def _acknowledge(self) -> None:
-        locks = self._done
-        self._done = []
-        results = self._results
-        self._results = []
-        self._results_bytes = 0
-        if locks:
-            self._settle(ACK, locks, results).add_done_callback(partial(self._acknowledged, locks))
-
-    def _acknowledged(self, locks: list[MessageLock], result: asyncio.Future[None]) -> None:
-        self._forget(locks)
-        if (error := result.exception()) is not None:
-            log.warning("A job of %s was done, but may run again. %s", self._label, error)
-
-    async def _fail(self, job: Job, error: BaseException, *, is_final: bool = False) -> None:
-        message = job.message
-        terms = self._terms(job)
-        count = message.delivery_count
-        why = in_one_line(error)
-        log_failure(
-            job, count, terms._replace(max_deliveries=count) if is_final else terms, why, error
-        )
-        self._engine.job_failed(str(job), error)
-        delay_s = 0 if is_final else retry_delay_s(terms.retries, count, terms.max_deliveries)
-        try:
-            try:
-                await message.nack(delay_s, reason=error, retry=not is_final)
-            except ConfigError as refusal:  # the topic does not keep the message for so long
-                await message.nack(refusal.details.get("at_most", 0) // 2, reason=error)
-        except AegisError as refusal:
-            if not (job.is_settled and isinstance(refusal, LockLost)):
-                log.warning("The failure of the job %s may not be stored. %s", job, refusal)
-        finally:
-            self._forget([message.lock])
-
-    async def _postpone(self, job: Job, delay_s: float) -> None:
-        try:
-            await job.message.postpone(delay_s)
-        except ConfigError as refusal:  # retention would delete it meanwhile
-            await self._fail(job, refusal)
-        except AegisError as refusal:
-            log.warning("The job %s may come again without its delay. %s", job, refusal)
-        finally:
-            self._forget([job.message.lock])
-
-    def _give_back(self, job: Job) -> None:
-        self._consumer.give_back([job.message.lock])
-        self._forget([job.message.lock])
 
     def _forget(self, locks: Iterable[MessageLock]) -> None:
         for lock in locks:
             self._held.pop(lock, None)
         self._changed.set()
 
-    # ---- time limits
-
-    def _restart_limit_soon(self, job: Job, calls: int) -> None:
-        with suppress(RuntimeError):  # the event loop is closed
-            self._loop.call_soon_threadsafe(self._restart_limit, job, calls)
-
-    def _restart_limit(self, job: Job, calls: int) -> None:
-        if job.is_late or job.due == math.inf or job not in self._running:
-            return
-        limit_s = self._terms(job).time_limit_s + calls * self._engine.request_timeout
-        job.due = self._loop.time() + limit_s
-        self._alarm.ring_by(job.due)
-        if self._watcher is not None:
-            self._watcher.limited(job, limit_s)
-
-    def _enforce_limits(self, now: float) -> None:
-        JOB.set(None)  # the alarm has a copy of the context of the job that set it
-        for job in [job for job in self._running if job.due <= now]:
-            if job.is_late:
-                self._leave_behind(job)
-            else:
-                job.is_late = True
-                job.due = now + GRACE_S
-                _interrupt(job)
-        self._alarm.ring_by(min((job.due for job in self._running), default=math.inf))
+    # ---- jobs that do not end
 
     def _late(self, job: Job, cause: BaseException | None) -> TimeLimitExceeded:
         """The error of a late job.
@@ -677,7 +511,7 @@ class Runner:
         job.due, error = math.inf, self._late(job, None)
         if job.call is not None:
             error.add_note(f"It could not be interrupted here:\n{job.call.stack().rstrip()}")
-            _interrupt_thread(job)
+            interrupt_thread(job)
         else:
             error.add_note("Its handler, or a thread or program that it may have started, went on.")
         if tracing.tracer is not None:
@@ -689,7 +523,7 @@ class Runner:
             self._forget([job.message.lock])
         else:
             self._changed.set()
-            self._settling.start(self._fail(job, error))
+            self._outcomes.fail_soon(job, error)
         if self._watcher is not None:
             self._watcher.stuck(job, error)
         elif len(self._stuck) >= STUCK_MAX:
@@ -719,12 +553,6 @@ class Runner:
                 )
         return held if self._is_aborted else held + self._stuck_locks()
 
-    # ---- words
-
-    @property
-    def _label(self) -> str:
-        return self._consumer.calls.topic
-
     def _stuck_in_words(self) -> str:
         first, *others = self._stuck
         more = f", like {len(others)} more" if others else ""
@@ -733,18 +561,3 @@ class Runner:
 
 def _cause_of(job: Job) -> str:
     return "cancellation" if job.is_cancelled else "time_limit"
-
-
-def _interrupt_thread(job: Job) -> None:
-    """Interrupt a thread again, which may wait for a program by now, at the end of `with Popen`."""
-    if job.call is not None:
-        _interrupt(job)
-
-
-def _interrupt(job: Job) -> None:
-    if job.call is None:
-        job.task.cancel()
-    else:
-        frames = frames_of(job.call.thread)
-        job.call.interrupt()
-        kill_awaited_programs(frames)  # or the thread would not notice

@@ -1,8 +1,9 @@
 """One consumer of a persistent subscription: it polls, and delivers messages to its program.
 
-Several tasks run at the same time. One *polls* the coordinator for messages. One renews locks
-(`Holdings` decides which). One sends acknowledgements (`Settling`). One reads some partitions ahead
-for all consumers, if the coordinator assigns them to it (`AheadReader`). All share one event loop.
+Several tasks run at the same time. One polls the coordinator for messages (`Poller`), and reads
+them (`MessageLoader`). One renews locks (`Holdings` decides which). One sends acknowledgements
+(`Settling`). One reads some partitions ahead for all consumers, if the coordinator assigns them to
+it (`AheadReader`). All share one event loop.
 
 The rules it protects: a message that the program never received does not count as a delivery. Each
 poll has the number of messages that the program waits for. When the program gets other messages,
@@ -17,33 +18,34 @@ import contextlib
 import uuid
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
-from itertools import repeat
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.basics.concurrency.failure import caused_by
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection.in_flight import stop_counting
 from aegis_cluster.client.connection.retries import RESTART
-from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.subscriptions.holdings import (
     MOMENT_S,
     Holdings,
     MessageLock,
-    ReceivedBatch,
 )
 from aegis_cluster.client.subscriptions.letter_release import release_letters
+from aegis_cluster.client.subscriptions.loader import (
+    MessageLoader,
+    Unwritten,
+    locks_of,
+)
 from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS, Notices
-from aegis_cluster.client.subscriptions.overdue import renew_names
+from aegis_cluster.client.subscriptions.polls import (
+    SILENCE_S,
+    Poller,
+)
 from aegis_cluster.client.subscriptions.read_ahead import AheadReader
-from aegis_cluster.client.subscriptions.record_reader import RecordReader, number_of
-from aegis_cluster.client.subscriptions.replay import meant_for
+from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.settling import (
-    EXPIRE,
     EXTEND,
     FINAL,
     RELEASE,
-    REPLACED,
     SETTLE_TIMEOUT_S,
     SKIP,
     STOPPING,
@@ -52,18 +54,14 @@ from aegis_cluster.client.subscriptions.settling import (
     marks,
     settle_as_nobody,
 )
-from aegis_cluster.client.subscriptions.task_runs import TaskRun
-from aegis_cluster.errors import AegisError, CorruptRecord, LockLost, OutcomeUnknown
+from aegis_cluster.errors import AegisError, LockLost, OutcomeUnknown
 from aegis_cluster.host import task_process
-from aegis_cluster.limits import KIB, SUBSCRIPTION_IN_FLIGHT_MAX, SUBSCRIPTION_REASON_CHARS_MAX
+from aegis_cluster.limits import KIB
 from aegis_cluster.wire.messages.subscriptions import (
     LeaveSubscription,
-    PollSubscription,
     SettleMessages,
 )
-from aegis_cluster.wire.partitioner import key_hash
 from aegis_cluster.wire.protocol import NUMBER_MAX
-from aegis_cluster.wire.task_header import key_digest
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.typed import Typed
@@ -73,23 +71,8 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.subscriptions import DeliveredRun, Opened, Polled
     from aegis_cluster.wire.records import Record
 
-POLL_S: Final = 3.0
-"""The usual duration of a poll. The coordinator delays its reply for up to half of this time."""
-IDLE_POLLS: Final = Backoff(POLL_S, 40.0, jitter=0.1)
-"""Polls grow longer while none gets a message. A message still ends a poll at once."""
-IDLE_CONSUMERS_MAX: Final = 500
-"""With more consumers in an engine, all keep their waits short. A shard limits the waiting requests
-of a client, and long ones would leave no turn to the others."""
-SILENCE_S: Final = 10.0
-"""The program is notified if polls fail for this time."""
 BEAT_S: Final = 1.0
 """Heartbeat interval of a consumer that cannot take more messages."""
-PUT_OFF_MS: Final = 2_000
-"""A message that cannot be read now is delivered again after this time."""
-TRY_S: Final = 0.25
-"""The timeout for a partition that could not be read before."""
-LONG_TRY_EVERY: Final = 8
-"""One in so many of these attempts gets the usual time, because the way may just be slow."""
 LEAVE_S: Final = 2.0
 FAILOVER_S: Final = 15.0
 """A worker that stops waits for a new coordinator, until this time after the last reply."""
@@ -103,19 +86,6 @@ BUSY_TASKS: Final = 10
 """A reply with so many tasks, and all that were wanted, has not waited for them."""
 TASKS_FETCH_BYTES: Final = 16 * KIB
 """Keys take turns, so the next task is seldom near the last one."""
-
-
-class Unwritten(NamedTuple):
-    """A message to write to the dead letter topic.
-
-    record: None if it no longer exists.
-    error, trace: why its last attempt has failed, as far as that is known.
-    """
-
-    lock: MessageLock
-    record: Record | None
-    error: str = ""
-    trace: str = ""
 
 
 class SubscriptionSession:
@@ -140,16 +110,10 @@ class SubscriptionSession:
         time_at: Callable[[int], int] = lambda real_ms: real_ms,
         find_cancelled: Callable[[LogId, Sequence[Record]], Awaitable[set[int]]] | None = None,
     ) -> None:
-        self._find_cancelled = find_cancelled
-        """A function that returns the offsets to leave out, while another queue keeps the states of
-        the tasks."""
-        self._time_at = time_at
         self.calls = calls
         self.opened = opened
         self.key: ConsumerKey = (*calls.key, opened.token, uuid.uuid4().hex)
-        self.reader = RecordReader(calls.cluster, calls.topic)
-        self._make = make
-        self._typed = typed
+        reader = RecordReader(calls.cluster, calls.topic)
         self._write_dead_letters = write_dead_letters
         self._loop = asyncio.get_running_loop()
         self._held = Holdings(max_in_flight, opened.rules.ack_timeout_ms / 1000)
@@ -158,44 +122,39 @@ class SubscriptionSession:
         """Set when there are messages or an error for the program."""
         self.notices = Notices(*calls.key, skip_lost=skip_lost, wake=self._news.set)
         self._ahead_reader = AheadReader(
-            calls, self.reader, self.key, self.notices, keyed=opened.rules.keyed
+            calls, reader, self.key, self.notices, keyed=opened.rules.keyed
         )
+        self.loader = MessageLoader(
+            calls,
+            opened,
+            self.key,
+            reader,
+            self._held,
+            self.notices,
+            make=make,
+            typed=typed,
+            time_at=time_at,
+            find_cancelled=find_cancelled,
+            settle_soon=self.settle_soon,
+            lose=self.lose,
+        )
+        self._poller = Poller(calls, self.key, self._ahead_reader)
         self._asked = 0
         """The number of messages that the program waits for."""
         self._skips_suspects = False
         self._is_paused = False
-        self._polls = 0
-        self._polled_at = 0.0
-        self._empty_polls = 0
-        """How many polls in a row have waited in vain."""
-        self._want = 0
-        """The smallest number of messages that the present poll has requested."""
-        self._answered = 0
-        """The number of the last poll with a reply."""
-        self._answered_at = self._loop.time()
         self._is_all = False
         """Whether that reply had all messages that were available for this consumer."""
         self._runs: deque[tuple[DeliveredRun, float]] = deque()
         """Messages from replies that are not read yet, with the time of their delivery."""
-        self._heard_over: object = None
-        """The connection of the last reply."""
         self._is_left = False
         """Whether to give back the waiting messages, because the program does not ask for them."""
-        self._unreadable: dict[LogId, tuple[float, int]] = {}
-        """Partitions that could not be read: the time of the next attempt, and how many failed."""
-        self._epoch = ""
-        """Changes with the coordinator and with the rules of the subscription."""
-        self._digest = 0
-        """Stands for the partitions that this consumer reads ahead; see `Polled`."""
         self._failure: AegisError | None = None
         self._closed = False
-        self._delayed_at = 0.0
-        """When the locks of unread messages were last extended."""
         self._space_freed = asyncio.Event()
         """Set when the consumer may be able to take more messages."""
         self._has_messages = asyncio.Event()
         """Set when there may be locks to look after."""
-        self.on_undecodable: Callable[[str, BaseException], None] = lambda *_: None
         self.on_failure: Callable[[AegisError], None] = lambda _: None
         self.on_cancelled: Callable[[Collection[tuple[int, int]]], list[MessageLock]] = lambda _: []
         """Interrupts the handlers of the tasks at these positions, and returns their locks."""
@@ -256,7 +215,7 @@ class SubscriptionSession:
             # coordinator, because they are given back soon.
             moment_end = self._loop.time() + self._held.moment_s
             deadline = moment_end if deadline is None else min(moment_end, deadline)
-            if self._answered < self._polls:
+            if self._poller.is_pending:
                 self._poll_again()  # so that the coordinator answers at once, even without messages
         self._news.clear()
         self._asked += count
@@ -277,7 +236,7 @@ class SubscriptionSession:
         Returns False if the coordinator has not answered over the present connection yet, so that
         the messages may belong to another consumer now.
         """
-        if self._heard_over is None or self.calls.connection is not self._heard_over:
+        if not self._poller.is_connected:
             return False
         self.calls.send_one_way(SettleMessages(*self.key, NUMBER_MAX, marks([(EXTEND, locks)])))
         return True
@@ -297,7 +256,7 @@ class SubscriptionSession:
 
     @property
     def epoch(self) -> str:
-        return self._epoch
+        return self._poller.epoch
 
     @property
     def moment_s(self) -> float:
@@ -364,9 +323,9 @@ class SubscriptionSession:
         log = locks[0].log
         first = locks[0].offset
         last = locks[-1].offset
-        start = max(last + 1, self.reader.start_of(log))
+        start = max(last + 1, self.loader.reader.start_of(log))
         what = f"messages at offsets {first} to {last}"
-        self.notices.lost(self.partition_of(log), what, have=first, log_start=start)
+        self.notices.lost(self.loader.partition_of(log), what, have=first, log_start=start)
 
     async def close(self, *, awaits_failover: bool = False) -> None:
         """Send the last acknowledgements, give back all other messages, and leave.
@@ -382,7 +341,9 @@ class SubscriptionSession:
         self._news.set()
         try:
             if not isinstance(self._failure, FINAL):
-                await self._leave_queue(self._answered_at + FAILOVER_S if awaits_failover else 0)
+                await self._leave_queue(
+                    self._poller.answered_at + FAILOVER_S if awaits_failover else 0
+                )
         finally:  # also if the caller is cancelled: this consumer must not get more messages
             self._tasks.cancel()
             self.settling.end(LockLost("The subscription is closed."))
@@ -404,7 +365,7 @@ class SubscriptionSession:
         if self._sending is None or self._sending.done():  # the event loop has cancelled all tasks
             self._sending = self._tasks.start(self.settling.run())
         await self.settling.finish()
-        is_answering = self._answered == self._polls and self._failure is None
+        is_answering = not self._poller.is_pending and self._failure is None
         if self.owes_letters and self.opened.rules.dead_letter and is_answering:
             await self._finish_dead_letters()
         with contextlib.suppress(AegisError):  # a closed connection has the same effect
@@ -419,7 +380,7 @@ class SubscriptionSession:
                     await asyncio.wait({self._writing}, timeout=left_s)
                     continue
                 await self.until_given_back()  # those that cannot be written are parked
-                self._polls = self._polls + 1
+                self._poller.number += 1
                 self._writing = None
                 self._on_polled(await self._ask(0, deadline))
                 if self._writing is None:
@@ -429,7 +390,7 @@ class SubscriptionSession:
         """Stop polling, and get the reply of the last poll. Otherwise the coordinator would answer
         a waiting poll with the messages that this consumer gives back."""
         await _end(self._polling)
-        if self._answered < self._polls:
+        if self._poller.is_pending:
             with contextlib.suppress(AegisError):
                 self._on_polled(await self._ask(0, deadline))
 
@@ -437,7 +398,7 @@ class SubscriptionSession:
         """Remove and return the messages that this consumer has got and its program has not."""
         left = self._held.give_up()
         for run, _ in self._runs:
-            left += _locks(run)
+            left += locks_of(run)
         self._runs.clear()
         return left
 
@@ -455,8 +416,8 @@ class SubscriptionSession:
             self._held.forget_lost(now)
             self.settle_soon(EXTEND, self._held.extend(now))
             if self._runs and now < self.calls.cluster.delays.until:  # a quota delays their reading
-                self._delayed_at = now
-                self.settle_soon(EXTEND, [lock for run, _ in self._runs for lock in _locks(run)])
+                self.loader.extended_at = now
+                self.settle_soon(EXTEND, [lock for run, _ in self._runs for lock in locks_of(run)])
             self._space_freed.set()
             if self._asked and self._held.is_stuck(now):
                 self.notices.full(len(self._held.in_hand))
@@ -484,20 +445,18 @@ class SubscriptionSession:
     async def _poll(self) -> None:
         """Poll until cancelled. A new task continues where the last one was."""
         while True:
-            if self._answered < self._polls:
+            if self._poller.is_pending:
                 want = 0 if self._is_left else self._wanted()
                 self._on_polled(await self._ask(want, self._loop.time() + SILENCE_S))
             if self._is_left:
                 self._is_left = False
                 self.settle_soon(RELEASE, self._unseen())
             while self._runs:
-                await self._read(*self._runs[0])
+                await self.loader.load(*self._runs[0], has_tasks=self.has_tasks)
                 self._runs.popleft()
             self._news.set()
             await self._until_wanted()
-            self._polls += 1
-            self._polled_at = self._loop.time()
-            self._want = SUBSCRIPTION_IN_FLIGHT_MAX
+            self._poller.begin_next()
 
     def _wanted(self) -> int:
         return 0 if self._is_paused else self._held.wanted(self._asked, self._loop.time())
@@ -510,7 +469,7 @@ class SubscriptionSession:
 
     async def _until_wanted(self) -> None:
         """Wait until more messages are needed, or until the next heartbeat is due."""
-        if not self._polls:
+        if not self._poller.number:
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(BEAT_S):
@@ -520,36 +479,14 @@ class SubscriptionSession:
                     await self._space_freed.wait()
 
     async def _ask(self, want: int, deadline: float) -> Polled:
-        """Send the poll with the present number. The coordinator gives each number one reply, which
-        it repeats after a retry."""
-        self._want = min(self._want, want)
-        poll = PollSubscription(
-            *self.key,
-            self.calls.client,
-            self._polls,
-            want,
-            () if self._digest else self._ahead_reader.partitions,
-            self._epoch,
-            min(want, self._asked),
-            bool(self._asked and self._held.waiting),
-            self._digest,
+        return await self._poller.ask(
+            want, deadline, self._asked, has_some=bool(self._held.waiting)
         )
-        if want and self._empty_polls:
-            until = self._loop.time() + IDLE_POLLS.pause_s(self._empty_polls)
-            with contextlib.suppress(AegisError):  # short polls look for the next coordinator
-                return await self.calls.ask_once(poll, until)
-            self._empty_polls = 0
-            deadline = self._loop.time() + SILENCE_S
-        return await self.calls.ask(poll, deadline, ask_s=POLL_S)
 
     def _on_polled(self, reply: Polled) -> None:
         """Handle the reply to the present poll."""
-        self._heard_over = self.calls.connection
-        self._answered = self._polls
-        self._answered_at = self._loop.time()
-        is_new = reply.delivery_epoch != self._epoch
+        is_new = self._poller.note_reply(reply)
         if is_new:
-            self._epoch = reply.delivery_epoch
             self.opened.rules = reply.rules
             if reply.rules.keep_unfinished and reply.rules.dead_letter:
                 self._tasks.once("letters", self._release_letters)
@@ -563,29 +500,20 @@ class SubscriptionSession:
             if reply.rules.is_limited:  # a message that waits here would use up a limit
                 self._held.ahead_s = 0.0
             if reply.has_tasks or reply.rules.is_limited:
-                self.reader.fetch_bytes = TASKS_FETCH_BYTES
-        is_same = reply.digest != 0 and reply.digest == self._digest
-        self._digest = reply.digest
-        reading = self._ahead_reader.partitions if is_same else reply.reading
-        self._ahead_reader.assign(reading, restart=is_new)
+                self.loader.reader.fetch_bytes = TASKS_FETCH_BYTES
+        self._poller.assign_partitions(reply, restart=is_new)
         self.notices.limited(reply.limits)
-        # After a blocked event loop, the reply may be old. The locks count from its sending then.
         now = self._loop.time()
-        sent_at = self._polled_at + (reply.waited_ms or 0) / 1000
-        since = now if now - sent_at < POLL_S else sent_at
+        since = self._poller.locked_since(reply, now)
         self._runs += [(run, since) for run in reply.runs]
         if reply.runs:
             self._has_messages.set()
-        are_few = self.calls.cluster.queue_consumers <= IDLE_CONSUMERS_MAX
-        may_idle = are_few and reply.waited_ms is not None
-        self._ahead_reader.may_idle = may_idle
-        is_idle = may_idle and bool(reply.waited_ms and self._asked) and not reply.runs
-        self._empty_polls = self._empty_polls + 1 if is_idle else 0
-        self._is_all = sum(run.end - run.first for run, _ in self._runs) < self._want
+        self._poller.adjust_duration(reply, self._asked)
+        self._is_all = sum(run.end - run.first for run, _ in self._runs) < self._poller.want
         if self.has_tasks and not reply.rules.is_limited:
             # Short tasks also have to last until the next reply, or the workers would idle.
-            is_busy = self._want >= BUSY_TASKS and not self._is_all
-            refill_s = 2 * (now - self._polled_at) if is_busy else 0.0
+            is_busy = self._poller.want >= BUSY_TASKS and not self._is_all
+            refill_s = 2 * (now - self._poller.sent_at) if is_busy else 0.0
             self._held.ahead_s = min(TASKS_AHEAD_S + refill_s, TASKS_AHEAD_S_MAX)
         if reply.cancelled:
             self._stop(set(reply.cancelled))
@@ -599,7 +527,7 @@ class SubscriptionSession:
 
     def _stop(self, cancelled: Collection[tuple[int, int]]) -> None:
         """Give back the cancelled tasks that the program has not got, and interrupt the others."""
-        unread = (lock for run, _ in self._runs for lock in _locks(run))
+        unread = (lock for run, _ in self._runs for lock in locks_of(run))
         if any(lock[:2] in cancelled for lock in (*self._held.waiting_locks(), *unread)):
             self.settle_soon(RELEASE, self._unseen())
         in_hand = set(self._held.in_hand)
@@ -607,147 +535,8 @@ class SubscriptionSession:
         self.cancelled = self.cancelled & in_hand | stopped
         self.settle_soon(STOPPING, sorted({*stopped, *self.on_cancelled(cancelled)}))
 
-    def has_expired(self, task: TaskRun) -> bool:
-        expires_ms = task.header.terms.expires_ms
-        return expires_ms is not None and expires_ms <= self._time_at(now_ms())
-
-    def _with_tasks(
-        self,
-        run: DeliveredRun,
-        records: Sequence[Record],
-        locks: Sequence[MessageLock],
-        messages: Sequence[Any],
-    ) -> tuple[list[MessageLock], list[Any]]:
-        """Let messages know their tasks. Returns those that have not expired, with their locks."""
-        by_offset = {record.offset: record for record in records}
-        kept = []
-        left = []
-        expired = []
-        for lock, message in zip(locks, messages, strict=True):
-            message.task = task = TaskRun.of(self.calls.topic, lock.log, by_offset[lock.offset])
-            if task is not None and run.replayed:
-                task.header = task.header.without_expiry()
-            if task is not None and self.has_expired(task):
-                expired.append(lock)
-            else:
-                kept.append(lock)
-                left.append(message)
-        self._held.settled(expired, self._loop.time())  # so that more are fetched at once
-        self.settle_soon(EXPIRE, expired)
-        return kept, left
-
-    async def _read(self, run: DeliveredRun, since: float) -> None:
-        """Read the messages of a run, so that they wait for the program."""
-        now = self._loop.time()
-        partition = self.partition_of(run.log)
-        again_at, failures = self._unreadable.get(run.log, (now, 0))
-        if now < again_at:
-            self._put_off(run)
-            return
-        deadline = now + TRY_S if failures % LONG_TRY_EVERY else self._held.late_at(since)
-        try:
-            records = await self.reader.read(run.log, run.first, run.end, deadline)
-            if self._typed is not None:
-                await self._typed.prepare(self.calls.topic, records, deadline)
-            if self.has_tasks and self.opened.rules.keep_unfinished:
-                await renew_names(self.calls, self.key, run.log, records, deadline)
-            cancelled: set[int] = set()
-            if self._find_cancelled is not None and not self.has_tasks:
-                cancelled = await self._find_cancelled(run.log, records)
-        except FINAL:
-            raise
-        except AegisError as error:
-            self.notices.failed(error)
-            self._unreadable[run.log] = self._loop.time() + PUT_OFF_MS / 1000, failures + 1
-            self._put_off(run)
-            return
-        self._unreadable.pop(run.log, None)
-        records = meant_for(self.calls, records)
-        usable = self._without_keys(run, records) if run.lacks_keys else records
-        if cancelled:
-            skipped = _locks(
-                run, (record.offset for record in usable if record.offset in cancelled)
-            )
-            self._held.settled(skipped, self._loop.time())
-            self.settle_soon(EXPIRE, skipped)
-            usable = [record for record in usable if record.offset not in cancelled]
-        locks = _locks(run, (record.offset for record in usable))
-        try:
-            messages = list(map(self._make, repeat(partition), locks, usable))
-        except CorruptRecord:
-            locks, messages = self._decodable(partition, locks, usable)
-        if run.tries:
-            for message in messages:
-                message.tries = run.tries
-        if self.has_tasks:
-            locks, messages = self._with_tasks(run, records, locks, messages)
-        announced = 0 if run.unseen else len(locks)
-        since = max(since, self._delayed_at)
-        self._held.add(
-            ReceivedBatch(since, locks, messages, run.alone, announced, suspect=run.suspect)
-        )
-        if len(records) != run.end - run.first:
-            there = {record.offset for record in records}
-            start = self.reader.start_of(run.log)
-            gone = [lock for lock in _locks(run) if lock.offset not in there]
-            self.lose([lock for lock in gone if lock.offset < start])
-            # Compaction has replaced the others by later records, which are delivered. Or they
-            # are replays of other subscriptions.
-            self.settle_soon(REPLACED, [lock for lock in gone if lock.offset >= start])
-
-    def _without_keys(self, run: DeliveredRun, records: Sequence[Record]) -> list[Record]:
-        """Return the records without a key, and give the others back with theirs. The coordinator
-        then delivers those within the limits and the order of their keys."""
-        for record in records:
-            if (key := record.key) is not None:
-                naming = RELEASE._replace(key=key_hash(key), digest=key_digest(key))
-                self.settle_soon(naming, _locks(run, [record.offset]))
-        return [record for record in records if record.key is None]
-
-    def _decodable(
-        self, partition: int, locks: Sequence[MessageLock], records: Sequence[Record]
-    ) -> tuple[list[MessageLock], list[Any]]:
-        """The messages that can be decoded, with their locks. The others get no further try, since
-        it would end the same."""
-        good = []
-        messages = []
-        for lock, record in zip(locks, records, strict=True):
-            try:
-                messages.append(self._make(partition, lock, record))
-                good.append(lock)
-            except CorruptRecord as error:
-                self.notices.undecodable(partition, lock.offset, error)
-                self.on_undecodable(f"{self.calls.topic}/{partition}@{lock.offset}", error)
-                reason = f"CorruptRecord: {error}"[:SUBSCRIPTION_REASON_CHARS_MAX]
-                self.settle_soon(SettleDecision("nack", reason=reason, is_final=True), [lock])
-        return good, messages
-
-    def _put_off(self, run: DeliveredRun) -> None:
-        """Give messages back for a later delivery, so that a partition without a leader does not
-        delay the others."""
-        self.settle_soon(SettleDecision("release", PUT_OFF_MS), _locks(run))
-
-    def partition_of(self, log: LogId) -> int:
-        """The partition of a log; -1 if the topic no longer has it."""
-        info = self.calls.cluster.metadata.topics.get(self.calls.topic)
-        partition = None if info is None else number_of(info, log)
-        return -1 if partition is None else partition
-
     async def _read_dead_letters(self, letters: Sequence[Unwritten]) -> None:
-        deadline = self._loop.time() + SETTLE_TIMEOUT_S
-        dead_letters = []
-        for letter in letters:
-            lock = letter.lock
-            try:
-                records = await self.reader.read(lock.log, lock.offset, lock.offset + 1, deadline)
-            except FINAL:
-                raise
-            except AegisError as error:
-                self.notices.failed(error)
-                self.settle_soon(RELEASE, [lock])
-                continue
-            dead_letters.append(letter._replace(record=records[0] if records else None))
-        await self._write_dead_letters(self, dead_letters)
+        await self._write_dead_letters(self, await self.loader.load_dead_letters(letters))
 
     # ---- tasks
 
@@ -782,12 +571,3 @@ async def _end(task: asyncio.Task[None] | None) -> None:
     if task is not None:
         task.cancel()
         await asyncio.wait({task})
-
-
-def _locks(run: DeliveredRun, offsets: Iterable[int] | None = None) -> list[MessageLock]:
-    """The locks of a run's messages.
-
-    offsets: only of these; None: of all.
-    """
-    offsets = range(run.first, run.end) if offsets is None else offsets
-    return [MessageLock(run.log, offset, run.count, run.deliveries) for offset in offsets]

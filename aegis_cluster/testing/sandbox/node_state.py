@@ -93,6 +93,6 @@ def _is_idle(live: LiveSubscription, state: NodeState) -> bool:
     if is_ready or dispatcher.held or dispatcher.dead_letters:
         return False
     return all(
-        dispatcher.scan_from(log) >= state.ends.get(TopicPartition(topic, number), 0)
+        dispatcher.scan.next_offset(log) >= state.ends.get(TopicPartition(topic, number), 0)
         for log, number in live.logs.items()
     )

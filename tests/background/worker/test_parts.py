@@ -15,7 +15,7 @@ import pytest
 from aegis_cluster import ConfigError, Misuse, PersistentSubscription, Worker
 from aegis_cluster.client.subscriptions import failures, lock_keeper
 from aegis_cluster.client.subscriptions.handlers import Interrupted, ThreadCall, Threads
-from aegis_cluster.client.subscriptions.runner import RunConfig
+from aegis_cluster.client.subscriptions.job_terms import RunConfig
 from aegis_cluster.client.user_functions import is_async
 from aegis_cluster.errors import Unavailable
 from tests.background.worker.helpers import with_jobs

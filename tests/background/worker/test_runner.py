@@ -14,7 +14,8 @@ import pytest
 
 from aegis_cluster.basics.concurrency import backoff
 from aegis_cluster.client.subscriptions import runner
-from aegis_cluster.client.subscriptions.runner import WATCHER, RunConfig, Runner
+from aegis_cluster.client.subscriptions.job_terms import RunConfig
+from aegis_cluster.client.subscriptions.runner import WATCHER, Runner
 from aegis_cluster.client.subscriptions.settling import ACK, EXTEND
 from aegis_cluster.errors import ConfigError, LockLost, Unavailable
 from tests.places import run_simulated
@@ -45,6 +46,7 @@ class Queue:
             Mock(**{"rules.max_deliveries": most, "rules.ordered": True}),
             Mock(topic="jobs"),
         )
+        self.loader = Mock()
         self.pause, self.resume, self.until_given_back = Mock(), Mock(), AsyncMock()
 
     def note(self, what, numbers, *more):

@@ -4,6 +4,7 @@ import pytest
 
 from aegis_cluster.broker.subscriptions.live import LiveSubscription
 from aegis_cluster.client.subscriptions import session
+from aegis_cluster.client.subscriptions.job_outcomes import JobOutcomes
 from aegis_cluster.client.subscriptions.runner import Runner
 from aegis_cluster.event import EventStore
 from aegis_cluster.testing.report import Verdict
@@ -29,7 +30,7 @@ def the_first_failure_of_a_job_is_its_last(patch):
         finally:
             self._forget([job.message.lock])
 
-    patch.setattr(Runner, "_fail", fail)
+    patch.setattr(JobOutcomes, "_fail", fail)
 
 
 def a_reply_that_is_lost_with_its_coordinator_costs_a_try(patch):

@@ -735,13 +735,13 @@ def test_a_waiting_consumer_is_answered_when_the_coordinator_or_the_rules_change
 def test_settled_messages_leave_no_deadlines_behind(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(dispatcher, "DEADLINES_KEPT", 10)
+    monkeypatch.setattr("aegis_cluster.broker.subscriptions.locks.DEADLINES_KEPT", 10)
     model = filled(PLAIN._replace(ack_timeout_ms=60_000), count=50)
     slow = taken(model, "slow", want=1)
     for offset in range(1, 50):
         assert taken(model, "a", want=1) == {offset: 1}
         assert accepted(model, "a", "ack", offset, 1)
-    assert len(model.coordinator.live[KEY].dispatcher._deadlines) <= 10
+    assert len(model.coordinator.live[KEY].dispatcher.locks._deadlines) <= 10
     model.pass_time(60_000 + 100)
     assert {offset: count + 1 for offset, count in slow.items()} == taken(model, "b")
 

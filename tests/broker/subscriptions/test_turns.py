@@ -33,9 +33,9 @@ class Queue:
         self.dispatcher = TaskDispatcher(self.state, None, **times)
 
     def add(self, labels):
-        first = self.dispatcher.scan_from(1)
+        first = self.dispatcher.scan.next_offset(1)
         end = first + len(labels)
-        self.dispatcher.reported(1, first, end, [(first, end)], labels)
+        self.dispatcher.scan.reported(1, first, end, [(first, end)], labels)
 
     def take(self, count, consumer="a"):
         runs = self.dispatcher.take(consumer, count)

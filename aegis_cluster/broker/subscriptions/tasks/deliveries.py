@@ -21,7 +21,8 @@ from aegis_cluster.wire.task_records import Attempt, Failure, Outcome
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Settle
-    from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher, Lock
+    from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
+    from aegis_cluster.broker.subscriptions.locks import Lock
     from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.broker.subscriptions.task_dispatcher import Released
     from aegis_cluster.broker.subscriptions.tasks.machine import TaskMachine
@@ -61,7 +62,7 @@ class Deliveries:
                 return TaskMoment(State.RETRYING, is_replay=progress.is_replayed(offset))
             return SETTLED if progress.is_settled(offset) else NOT_DELIVERED
         dispatcher = self.dispatcher
-        lock = dispatcher.lock_of(log, offset)
+        lock = dispatcher.locks.get(log, offset)
         is_prefetched = lock is not None and lock.unseen
         status = TaskMoment(
             State.RETRYING if progress.open[offset].tries > is_prefetched else State.WAITING,

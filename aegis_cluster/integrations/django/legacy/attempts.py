@@ -23,8 +23,9 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.client import tracing
 from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.client.subscriptions.handlers import Interrupted
+from aegis_cluster.client.subscriptions.job_terms import RunConfig
 from aegis_cluster.client.subscriptions.postponing import Postpone
-from aegis_cluster.client.subscriptions.runner import GRACE_S, RunConfig, TimeLimitExceeded
+from aegis_cluster.client.subscriptions.runner import GRACE_S, TimeLimitExceeded
 from aegis_cluster.integrations.django.backend import TaskBackend, as_json
 from aegis_cluster.integrations.django.calling import UNSTORABLE, call, is_late, wait_for_databases
 from aegis_cluster.integrations.django.legacy.store import TaskStore, id_for
