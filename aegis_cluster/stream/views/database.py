@@ -39,8 +39,11 @@ if TYPE_CHECKING:
 
 LISTED_KEYS: Final = 500
 """Up to so many keys of a join skip row groups one by one, and more only by their range."""
-_SLOW_OPTIMIZERS: Final = "statistics_propagation,compressed_materialization,common_subplan"
-"""Optimizers that take a quarter of the time of a small change."""
+_UNSAFE_OPTIMIZERS: Final = "row_group_pruner,statistics_propagation,partitioned_execution"
+"""Optimizers that draw conclusions from the statistics of row groups, which include deleted rows.
+With the first, DuckDB 2.0 answers `ORDER BY … LIMIT` wrongly once a saved top row is deleted."""
+_SLOW_OPTIMIZERS: Final = "compressed_materialization,common_subplan"
+"""Optimizers that cost a small change more time than they save."""
 _FREED_BYTES_KEPT: Final = "32MiB"
 """DuckDB gives larger amounts back to the system, so that a sort leaves no peak behind."""
 _WRITER: Final = f"aegis-cluster {versions.PROGRAM}, DuckDB {duckdb.__version__}"
@@ -146,8 +149,8 @@ class ViewDatabase:
     def _prepare(self) -> None:
         self._own.run(
             f"SET dynamic_or_filter_threshold = {LISTED_KEYS}; SET TimeZone = 'UTC';"
-            f" SET disabled_optimizers = '{_SLOW_OPTIMIZERS}'; SET enable_progress_bar = false;"
-            " SET enable_external_access = false;"
+            f" SET disabled_optimizers = '{_UNSAFE_OPTIMIZERS},{_SLOW_OPTIMIZERS}';"
+            " SET enable_progress_bar = false; SET enable_external_access = false;"
             f" SET allocator_bulk_deallocation_flush_threshold = '{_FREED_BYTES_KEPT}';"
             f" CREATE TEMPORARY SEQUENCE ids START {self._saved.next_id}"
         )

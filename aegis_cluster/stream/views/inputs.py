@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from aegis_cluster.stream.views.values import JSON_STRING, Incoming, literal
+from aegis_cluster.stream.views.values import JSON_STRING, Incoming, digest_of, literal
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Catalog
@@ -84,4 +84,5 @@ def identified(*more: str) -> str:
     """
     first = ", ".join([f"{_WHOLE_KEY} AS whole, key, part, row IS NULL AS is_deleted", *more])
     named = f"SELECT * EXCLUDE (key), {_NAME} AS name FROM (SELECT {first} FROM changes)"
-    return f"SELECT * EXCLUDE (part), hash(part) AS part, {_NUMBER} AS number FROM ({named})"
+    part = digest_of("part")
+    return f"SELECT * EXCLUDE (part), {part} AS part, {_NUMBER} AS number FROM ({named})"

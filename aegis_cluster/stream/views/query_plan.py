@@ -21,7 +21,7 @@ from aegis_cluster.stream.views.failures import OF_THE_MACHINE, QueryFailed, Vie
 from aegis_cluster.stream.views.relations import Relation, Tables, in_order
 from aegis_cluster.stream.views.scopes import NamedRelation
 from aegis_cluster.stream.views.sources import ClockRow, SourceRows
-from aegis_cluster.stream.views.values import Outgoing
+from aegis_cluster.stream.views.values import Outgoing, digest_of
 from aegis_cluster.wire.view_topics import ANY_DECIMAL, header_of
 
 if TYPE_CHECKING:
@@ -257,7 +257,7 @@ class QueryPlan:
 
     def _sum_of(self, rows: str) -> int:
         return self.tables.run(
-            f"SELECT coalesce(sum(w * hash({self._texts})::HUGEINT), 0) FROM {rows}"
+            f"SELECT coalesce(sum(w * {digest_of(self._texts)}::HUGEINT), 0) FROM {rows}"
         )
 
     # ---- results

@@ -17,7 +17,7 @@ from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.views.input_log import LogPosition
 from aegis_cluster.stream.views.inputs import identified
 from aegis_cluster.stream.views.relations import GROUP_ROWS, Relation, Tables
-from aegis_cluster.stream.views.values import literal
+from aegis_cluster.stream.views.values import digest_of, literal
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.views.inputs import Input
@@ -130,15 +130,15 @@ class SharedTable(Relation):
         truncated = {}
         if "part" in changes.column_names and changes["key"].null_count:
             truncates = changes.filter(changes["key"].is_null()).to_pylist()
-            truncated = {literal(truncate["part"]): truncate["sequence"] for truncate in truncates}
+            truncated = {digest_of(literal(row["part"])): row["sequence"] for row in truncates}
             changes = changes.filter(changes["key"].is_valid())
         converted, query = self.input.converted(changes)
         self._slot.run_over(converted, f"INSERT INTO {self._staged} {query}")
         self.staged_rows += len(changes)
         if truncated:
-            void = (f"(part = hash({part}) AND sequence < {at})" for part, at in truncated.items())
+            void = (f"(part = {part} AND sequence < {at})" for part, at in truncated.items())
             self.tables.run(f"DELETE FROM {self._staged} WHERE {' OR '.join(void)}")
-            self._keep_only(" AND ".join(f"part <> hash({part})" for part in truncated))
+            self._keep_only(" AND ".join(f"part <> {part}" for part in truncated))
 
     def _keep_only(self, condition: str) -> None:
         """Views are computed again after this, so it needs no delta."""

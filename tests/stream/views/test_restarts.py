@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 
 import pytest
 
-from aegis_cluster import versions
+from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.stream import MaterializedView, Sum, changes
+from aegis_cluster.stream.runtime.commits import Committer
+from aegis_cluster.stream.sinks.table_sinks import Databases
 from aegis_cluster.stream.views import input_log, relations, task_views
 from aegis_cluster.stream.views.results import ResultStep
 from aegis_cluster.stream.views.sources import SharedTable
@@ -83,6 +86,59 @@ def test_a_restart_replays_only_what_the_file_lacks(shop, work, event, staged):
         ("Chile", {"country": "Chile", "orders": 9, "revenue": 90})
     ]
     assert work == {"staged": staged, "compared": 0}
+
+
+STEPS_OF_A_CHANGE = [
+    (task_views.TaskViews, "catch_up"),
+    (Committer, "_send"),
+    (Committer, "_transact"),
+    (Committer, "commit"),
+    (Databases, "write"),
+    (task_views.TaskViews, "_save"),
+]
+
+
+def test_a_view_is_right_after_a_kill_at_each_step_of_a_change(shop, monkeypatch):
+    """Each change deletes the greatest row that the file has, but not the least one."""
+    richest = f"{REVENUE} ORDER BY revenue DESC LIMIT 1"
+    stopped_after = set()
+
+    async def work():
+        async with StreamingEngine.connect(shop.bootstrap) as engine:
+            running = await viewing(shop, richest).start(engine)
+            await running.wait()
+
+    def stopping_after(step):
+        async def run_and_stop(*arguments, **options):
+            await step(*arguments, **options)
+            stopped_after.add(step)
+            await asyncio.Event().wait()
+
+        return run_and_stop
+
+    def started_worker(revenue):
+        worker = shop.world.program("worker")
+        worker.start(work())
+        shop.until("the view is right", lambda: reported(shop) == [("Chile", 10, revenue)])
+        shop.run(MaterializedView(shop.engine, "v").wait())
+        return worker
+
+    monkeypatch.setattr(task_views, "SAVE_EVERY_MS", 0)
+    database = f"sqlite:{shop.directory}/shop.db"
+    run(database, "UPDATE orders SET total = 100 WHERE user_id = 0")
+    connector = CDCEngine(shop.engine, SQLiteSource(shop.directory / "shop.db"))
+    shop.run(connector.__aenter__())
+    worker = started_worker(1_000)
+    for number, (owner, name) in enumerate(STEPS_OF_A_CHANGE, 1):
+        step = getattr(owner, name)
+        with monkeypatch.context() as patch:
+            patch.setattr(owner, name, stopping_after(step))
+            run(database, "UPDATE orders SET total = total - 1 WHERE id = 0")
+            shop.until(f"{name} has run", lambda step=step: step in stopped_after)
+            worker.kill()
+        run(database, "UPDATE orders SET total = total - 1 WHERE id = 3")
+        worker = started_worker(1_000 - 2 * number)
+    shop.run(connector.__aexit__(None, None, None))
 
 
 def test_expired_rows_and_messages_survive_a_lost_disk(shop, work):

@@ -5,14 +5,18 @@ from __future__ import annotations
 from collections import Counter
 from contextlib import ExitStack, closing
 from decimal import Decimal
+from itertools import product
 from random import Random
 
 import duckdb
 import pytest
 
 from aegis_cluster.stream.views import groups, joins, relations, scopes, top
+from aegis_cluster.stream.views.changes import as_table, change_of
 from aegis_cluster.stream.views.culprits import culprits
+from aegis_cluster.stream.views.database import ViewDatabase
 from aegis_cluster.stream.views.failures import ViewError
+from aegis_cluster.stream.views.input_log import numbered
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.statements import view_of
 from aegis_cluster.stream.views.values import Incoming
@@ -72,8 +76,34 @@ def store(judge, name, rows):
 @pytest.mark.parametrize(
     "seed", [*range(8), *(pytest.param(it, marks=pytest.mark.release) for it in range(8, 400))]
 )
-def test_a_generated_query(seed):
-    follow(Queries(Random(seed)).query(), seed, commits=8)
+def test_a_generated_query(seed, tmp_path):
+    """DuckDB reads saved rows in other ways than those in memory."""
+    path = tmp_path / "views.duckdb" if seed % 2 else None
+    follow(Queries(Random(seed)).query(), seed, commits=8, path=path)
+
+
+def test_results_that_differ_in_few_bytes_have_different_checksums():
+    """DuckDB's `hash` has only 256 values for texts that differ in every eighth byte."""
+    table = TableInput((Incoming("text", "VARCHAR"),))
+    checksums = set()
+    with closing(FedView(view_of("v", "SELECT text FROM shop.a", {}), [table])) as fed:
+        for digits in product("0123", repeat=3):
+            fed.add(0, [(1, {"text": "aaaaa{}bbbbbbb{}ccccccc{}".format(*digits)})])
+            fed.refresh()
+            checksums.add(fed.plan.checksum)
+    assert len(checksums) == 64
+
+
+def test_partitions_with_similar_names_keep_their_own_rows():
+    names = [
+        "public.{}_month_{}_shard_{}".format(*digits) for digits in product(range(8), repeat=3)
+    ]
+    rows = [change_of(name, {"id": 1}, {"id": 1}, ()) for name in names]
+    with closing(ViewDatabase()) as database:
+        table = database.table("t", TableInput((Incoming("id", "INTEGER"),)))
+        table.stage(numbered(as_table(rows), 0))
+        table.apply(len(rows))
+        assert table.size == len(rows)
 
 
 LEFT = "SELECT a.id, b.y FROM shop.a LEFT JOIN shop.b ON a.k = b.k"

@@ -7,7 +7,7 @@ import re
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from functools import partial
 from random import Random
 
@@ -254,10 +254,23 @@ def test_the_command_shows_only_whole_transactions_through_kills(source, kills, 
         assert rows or not seen
         return len(seen) >= count
 
-    def is_equal():
-        wanted = sorted(ask(source, BY_BRANCH))
-        richest = min(wanted, key=lambda row: (-row[1], row[0]))
-        return (rows_of(into, "by_branch"), rows_of(into, "richest")) == (wanted, [richest])
+    def shown():
+        return rows_of(into, "by_branch"), rows_of(into, "richest")
+
+    def wanted():
+        totals = sorted(ask(source, BY_BRANCH))
+        return totals, [min(totals, key=lambda row: (-row[1], row[0]))]
+
+    @contextmanager
+    def running_views():
+        with program(tmp_path, "aegis_cluster.cli", *words) as running:
+            running.until_it_says("is running")
+            try:
+                yield running
+            except AssertionError as error:
+                error.add_note(f"shown: {shown()}\nwanted: {wanted()}")
+                error.add_note(f"exit code: {running.process.poll()}\n{running.said}")
+                raise
 
     (tmp_path / "views.sql").write_text(VIEWS)
     run(
@@ -272,14 +285,12 @@ def test_the_command_shows_only_whole_transactions_through_kills(source, kills, 
         writing = threads.submit(transfer, source, stop)
         try:
             for _ in range(kills):
-                with program(tmp_path, "aegis_cluster.cli", *words) as running:
-                    running.until_it_says("is running")
+                with running_views():
                     wait_until(partial(has_shown, len(seen) + 4), "for new results")
         finally:
             stop.set()
         writing.result()
-    with program(tmp_path, "aegis_cluster.cli", *words) as running:
-        running.until_it_says("is running")
-        wait_until(lambda: has_shown(0) and is_equal(), "until the views equal their queries")
+    with running_views() as running:
+        wait_until(lambda: has_shown(0) and shown() == wanted(), "until the views are right")
         running.process.send_signal(signal.SIGTERM)
         assert running.code() == 0, running.said
