@@ -11,7 +11,7 @@ from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.stream import MaterializedView, Sum, changes
 from aegis_cluster.stream.runtime.commits import Committer
-from aegis_cluster.stream.sinks.table_sinks import Databases
+from aegis_cluster.stream.runtime.table_sinks import Databases
 from aegis_cluster.stream.views import input_log, relations, task_views
 from aegis_cluster.stream.views.results import ResultStep
 from aegis_cluster.stream.views.sources import SharedTable
