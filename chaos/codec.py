@@ -172,6 +172,8 @@ def encoded(codec: Any, rows: list[Row], message: list[Any], size: int) -> list[
         codec.usual_row(*message),
         queue.add_usual(*message[1:], size or None) and queue.items[0][1:],
         codec.is_plain_json(message[1]),
+        codec.seconds_to_ms([size, size / 2000, -size / 2000], -4, 8_192_000),
+        codec.seconds_to_ms([message[1]], -(2**50), 2**50),
         [codec.murmur2(key or b"") for key in keys],
         list(codec.grouped(rows, partitions).items()),
         codec.doubtful_rows(rows, size, size % 2 == 1),
@@ -195,6 +197,8 @@ def misuse(codec: Any, rng: random.Random) -> None:
 
     calls: list[tuple[Any, ...]] = [
         (codec.murmur2, b""),
+        (codec.seconds_to_ms, [some_object(rng)], -(2**63), 2**63 - 1),
+        (codec.expose_slot, int, "real"),
         (codec.partitions_for, [b"k"], 3, 0),
         (codec.grouped, [1], [0]),
         (codec.usual_row, 1, b"", "", {}),

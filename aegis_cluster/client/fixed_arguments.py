@@ -72,14 +72,32 @@ fixes_messages: Final = fixes(messages=as_messages, keys=fixed_items)
 
 
 def fixes_message(method: Method) -> Method:
-    """Do what `fixes` does for `(topic, message, *, headers)`, in half the time."""
+    """Do what `fixes` does for a method with the signature of `publish`. Naming each keyword is
+    several times as fast as passing on `**keywords`."""
 
     @functools.wraps(method)
-    def call(self: Any, topic: Any, message: Any, **keywords: Any) -> Any:
-        if type(message) not in _CONSTANT:
-            message = as_message(message)
-        if keywords.get("headers") is not None:
-            keywords["headers"] = as_copy(keywords["headers"])
-        return method(self, topic, message, **keywords)
+    def call(
+        self: Any,
+        topic: Any,
+        message: Any,
+        *,
+        key: Any = None,
+        headers: Any = None,
+        timestamp: Any = None,
+        delay: Any = None,
+        at: Any = None,
+        timeout: Any = None,
+    ) -> Any:
+        return method(
+            self,
+            topic,
+            message if type(message) in _CONSTANT else as_message(message),
+            key=key,
+            headers=None if headers is None else as_copy(headers),
+            timestamp=timestamp,
+            delay=delay,
+            at=at,
+            timeout=timeout,
+        )
 
     return cast("Method", python_internals.mark_coroutine_function(call))

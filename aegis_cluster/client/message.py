@@ -313,6 +313,10 @@ class ReceivedMessage(Message, Generic[PayloadT]):
         return Record(self._offset, self._time_ms or 0, key, self._stored_value, headers)
 
 
+for _name in ("key", "payload", "offset"):
+    codec.expose_slot(ReceivedMessage, _name)
+
+
 class Redelivery(Protocol):
     """A subscriber, as its messages see it."""
 

@@ -10,6 +10,7 @@ from aegis_cluster.basics.options import refusal
 from aegis_cluster.client.message import EPOCH, from_ms, to_ms
 from aegis_cluster.client.user_functions import as_is, call_plain, is_async
 from aegis_cluster.errors import Misuse
+from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.json_batches import Fields
 from aegis_cluster.wire.models.kinds import is_model
 
@@ -80,16 +81,13 @@ def message_time(time_ms: int) -> int:
 
 def all_milliseconds(moments: list[Any]) -> list[int] | None:
     """Return the `milliseconds` of valid times; None if each one has to be looked at."""
+    if times := codec.seconds_to_ms(moments, TIME_MS_MIN, TIME_MS_MAX):
+        return times
     kinds = set(map(type, moments))
+    if kinds not in ({str}, {datetime}):
+        return None
     try:
-        if kinds == {float}:
-            times = list(map(float.__round__, [moment * 1000.0 for moment in moments]))
-        elif kinds <= {float, int}:
-            times = [round(moment * 1000) for moment in moments]
-        elif kinds in ({str}, {datetime}):
-            times = _of_texts(moments) if str in kinds else _of_times(moments)
-        else:
-            return None
+        times = _of_texts(moments) if str in kinds else _of_times(moments)
         return times if min(times) > TIME_MS_MIN and max(times) < TIME_MS_MAX else None
     except Exception:  # noqa: BLE001 - a time zone may be the application's
         return None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
 
 from aegis_cluster.client.outputs import note_output
 from aegis_cluster.client.portal import (
@@ -33,8 +33,6 @@ if TYPE_CHECKING:
 
 Sender = TypeVar("Sender", bound=LoopPosting)
 P = ParamSpec("P")
-
-_QUEUED_OPTIONS: Final = frozenset({"key", "headers", "timestamp"})
 
 
 class Pending(Blocking[pending.Pending]):
@@ -72,13 +70,24 @@ def _queueing(method: Callable[Concatenate[Any, P], Any]) -> Method[P, Pending]:
     inner_send: Any = method
 
     @functools.wraps(method)
-    def send(self: Any, topic: str, message: Any, **keywords: Any) -> Any:
-        if not _QUEUED_OPTIONS.issuperset(keywords):
-            return general(self, topic, message, **keywords)
-        note_output(topic)
-        queued = self._send_queued(topic, message, **keywords)
-        if queued is not None:
-            return Pending(self._present, queued)
+    def send(
+        self: Any,
+        topic: str,
+        message: Any,
+        *,
+        key: Any = None,
+        headers: Any = None,
+        timestamp: Any = None,
+        **options: Any,
+    ) -> Any:
+        if not options:
+            note_output(topic)
+            queued = self._send_queued(topic, message, key, headers, timestamp)
+            if queued is not None:
+                return Pending(self._present, queued)
+        keywords = {"key": key, "headers": headers, "timestamp": timestamp}
+        if options:
+            return general(self, topic, message, **keywords, **options)
         portal = self._portal
         inner = self._inner
         sending = functools.partial(inner_send, inner, topic, message, **keywords)

@@ -17,7 +17,7 @@ from cpython.float cimport PyFloat_AS_DOUBLE
 from cpython.long cimport PyLong_AsLongLongAndOverflow
 from cpython.type cimport PyType_IsSubtype
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeUTF8
-from libc.math cimport isfinite
+from libc.math cimport isfinite, rint
 from libc.stdint cimport INT32_MAX, INT64_MAX, INT64_MIN, int32_t, int64_t
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.string cimport memcmp, memcpy, memset
@@ -39,7 +39,25 @@ cdef extern from "Python.h":
     #define set_slot(at, target, value) \\
         Py_XSETREF(*(PyObject **)((char *)target + at), Py_NewRef(value))
     #define new_instance(kind) ((PyTypeObject *)kind)->tp_alloc((PyTypeObject *)kind, 0)
+    #ifdef __GNUC__
+    #define prefetch(address) __builtin_prefetch(address)
+    #else
+    #define prefetch(address)
+    #endif
+
+    /* A descriptor refers to its definition for as long as the process runs. */
+    static PyObject *read_only_slot(
+        PyTypeObject *kind, const char *name, Py_ssize_t at, const char *doc
+    ) {
+        PyMemberDef *member = malloc(sizeof *member);
+        if (!member || !(name = strdup(name)))
+            return PyErr_NoMemory();
+        *member = (PyMemberDef){name, T_OBJECT_EX, at, READONLY, strdup(doc)};
+        return PyDescr_NewMember(kind, member);
+    }
     """
+    void prefetch(const void* address)
+    object read_only_slot(type kind, const char* name, Py_ssize_t at, const char* doc)
     bint holds_object(object slot)
     Py_ssize_t offset_of(object slot)
     void set_slot(Py_ssize_t at, object target, object value)
@@ -59,6 +77,8 @@ cdef object APPEND_TIME_BIT = layout.APPEND_TIME_BIT
 cdef object Encoded = records.Encoded
 cdef object IS_JSON = records.IS_JSON
 cdef object IS_TEXT = records.IS_TEXT
+cdef list JSON_HEADERS = [IS_JSON]  # rows share these lists, and nobody changes a row
+cdef list TEXT_HEADERS = [IS_TEXT]
 cdef frozenset RESERVED_HEADERS = records.RESERVED_HEADERS
 cdef bytes RESERVED_PREFIX = records.PAYLOAD_HEADER.encode()
 cdef bytes TYPES_HEADER = records.TYPES_HEADER.encode()
@@ -160,6 +180,23 @@ cpdef now_ms():
     return now_ns // 1_000_000 if overflow else small // 1_000_000
 
 
+def seconds_to_ms(list numbers not None, int64_t least, int64_t most):
+    cdef list times = []
+    cdef int overflow = 0
+    cdef double time_ms
+    for number in numbers:
+        if type(number) is float:
+            time_ms = rint(PyFloat_AS_DOUBLE(number) * 1000.0)
+        elif type(number) is int:
+            time_ms = PyLong_AsLongLongAndOverflow(number, &overflow) * 1000.0
+        else:
+            return None
+        if overflow or not least < time_ms < most:
+            return None
+        times.append(<int64_t>time_ms)
+    return times
+
+
 def is_plain_json(value):
     cdef Py_ssize_t containers = 0
     return is_plain(value, &containers)
@@ -192,7 +229,7 @@ cdef bint is_plain(value, Py_ssize_t* containers) except -1:
 
 cpdef tuple usual_row(time_ms, value, key, headers):
     cdef Py_ssize_t containers = 0
-    cdef list pairs = None
+    cdef object pairs = ()
     if not is_timestamp(time_ms):
         return None
     try:
@@ -202,24 +239,25 @@ cpdef tuple usual_row(time_ms, value, key, headers):
             return None
         if type(value) is str:
             value = (<str>value).encode()
-            pairs = [IS_TEXT]
+            pairs = TEXT_HEADERS
         elif type(value) is bytes or value is None:
             pass
         elif is_plain(value, &containers):
             value = write_json(value)
-            pairs = [IS_JSON]
+            pairs = JSON_HEADERS
         elif isinstance(value, Encoded) and value.error is None:
-            pairs = list(value.headers)
+            pairs = list(value.headers) or ()
             value = value.value
         else:
             return None
         if headers is not None:
-            pairs = pairs or []
-            if type(headers) is not dict or not add_headers(pairs, headers):
+            extended = list(pairs)
+            if type(headers) is not dict or not add_headers(extended, headers):
                 return None
+            pairs = extended or ()
     except UnicodeEncodeError:
         return None
-    return time_ms, key, value, pairs or ()
+    return time_ms, key, value, pairs
 
 
 cdef bint add_headers(list pairs, dict headers) except -1:
@@ -622,11 +660,19 @@ cdef class Parser:
             return False
         if not left:
             raise ValueError(f"A batch says that it has {self.count} records; it has {self.index}.")
+        self.read_ahead(left)
         try:
             self.parse()
         except ValueError as error:
             raise ValueError(f"Record {self.index} of a batch cannot be read: {error}.") from None
         return True
+
+    cdef inline void read_ahead(self, Py_ssize_t left) noexcept:
+        """Load the bytes of later records into the cache. Each record's position depends on the
+        one before, so the processor would otherwise wait for memory once for each record."""
+        cdef Py_ssize_t at
+        for at in range(2048, min(left, 2048 + min(self.record.length, 512)), 64):
+            prefetch(self.cursor.at + at)
 
     cdef int parse(self) except -1:
         cdef Cursor* cursor = &self.cursor
@@ -713,7 +759,7 @@ cdef class PackedFields:
 
     cdef inline Span span(self, Py_ssize_t index) except *:
         cdef Span span
-        if not 0 <= index < self.spans.size // <Py_ssize_t>sizeof(Span):
+        if <size_t>index >= <size_t>self.spans.size // sizeof(Span):
             raise IndexError("the batch has no such record")
         memcpy(&span, PyByteArray_AS_STRING(self.spans.data) + index * sizeof(Span), sizeof(Span))
         return span
@@ -734,6 +780,7 @@ def read_columns(header, body):
     cdef list times = []
     cdef list headers = []
     cdef list no_headers = []
+    cdef dict known_headers = {}
     cdef list shared = None
     cdef Span shared_span = Span(NULL, -1)
     cdef int64_t last_time = 0
@@ -751,7 +798,10 @@ def read_columns(header, body):
             continue
         if not is_equal(parser.record.headers, shared_span):
             shared_span = parser.record.headers
-            shared = parser.headers()
+            encoded = bytes_of(shared_span)
+            shared = known_headers.get(encoded)
+            if shared is None:
+                shared = known_headers[encoded] = parser.headers()
         headers.append(shared)
     return records.RecordColumns.of_packed(offsets, times, packed, headers if shared else None)
 
@@ -922,6 +972,11 @@ cdef Py_ssize_t slot_of(type kind, str name) except -1:
     if not (is_slot and PyType_IsSubtype(kind, slot.__objclass__)):
         raise TypeError(f"{name} is no slot of {kind}")
     return offset_of(slot)
+
+
+def expose_slot(type kind not None, str name not None):
+    cdef bytes doc = (getattr(kind, name).__doc__ or "").encode()
+    setattr(kind, name, read_only_slot(kind, name.encode(), slot_of(kind, f"_{name}"), doc))
 
 
 @cython.final

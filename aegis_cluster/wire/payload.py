@@ -382,11 +382,13 @@ def decode_payloads(
 
 def distinct_headers(headers: Sequence[Any]) -> Sequence[Any]:
     """Return the headers of many records, without those that repeat the ones before them."""
+    if headers and headers[0] is headers[-1] and headers.count(headers[0]) == len(headers):
+        return headers[:1]
     return [run for run, _ in groupby(headers)]
 
 
 def _has_header(headers: Sequence[Any], wanted: str) -> bool:
-    return wanted in [name for run, _ in groupby(filter(None, headers)) for name, _ in run]
+    return wanted in [name for run in filter(None, distinct_headers(headers)) for name, _ in run]
 
 
 def _is_plain_json(headers: Sequence[Header]) -> bool:

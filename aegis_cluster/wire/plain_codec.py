@@ -15,6 +15,7 @@ import time
 from array import array
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
 from itertools import accumulate, islice, repeat
 from math import isfinite
 from struct import Struct
@@ -117,6 +118,18 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+def seconds_to_ms(numbers: list[Any], least: int, most: int) -> list[int] | None:
+    """Round seconds to milliseconds. Returns None unless all are integers or floats whose results
+    lie strictly between two limits. The limits must be below 2**53, where floats are exact."""
+    if not set(map(type, numbers)) <= {int, float}:
+        return None
+    try:
+        times = [round(number * 1000) for number in numbers]
+    except (ValueError, OverflowError):  # not finite
+        return None
+    return times if not times or least < min(times) <= max(times) < most else None
+
+
 def is_plain_json(value: Any) -> bool:
     """Whether a value has only JSON's own types, numbers of 64 bits, and too few lists and dicts to
     be nested too deep."""
@@ -142,7 +155,7 @@ def is_plain_json(value: Any) -> bool:
 def usual_row(time_ms: int, value: Any, key: Any, headers: Any) -> Row | None:
     """Encode a message of built-in types as a row that passes `check_row`. Returns None for any
     other message, which the general encoder then accepts or refuses."""
-    pairs: Headers = []
+    pairs: Sequence[Header] = ()
     if not 0 <= time_ms <= TIMESTAMP_MAX:
         return None
     try:
@@ -153,20 +166,23 @@ def usual_row(time_ms: int, value: Any, key: Any, headers: Any) -> Row | None:
         if type(value) is not bytes and value is not None:
             if type(value) is str:
                 value = value.encode()
-                pairs.append(IS_TEXT)
+                pairs = [IS_TEXT]
             elif is_plain_json(value):
                 value = _write_json(value)
-                pairs.append(IS_JSON)
+                pairs = [IS_JSON]
             elif isinstance(value, Encoded) and value.error is None:
-                pairs += value.headers
+                pairs = list(value.headers) or ()
                 value = value.value
             else:
                 return None
-        if headers is not None and not (type(headers) is dict and _add_headers(pairs, headers)):
-            return None
+        if headers is not None:
+            extended = list(pairs)
+            if type(headers) is not dict or not _add_headers(extended, headers):
+                return None
+            pairs = extended or ()
     except UnicodeEncodeError:
         return None
-    return time_ms, key, value, pairs or ()
+    return time_ms, key, value, pairs
 
 
 def _add_headers(pairs: Headers, headers: dict[Any, Any]) -> bool:
@@ -309,31 +325,36 @@ class RecordWriter:
     def _write(self, rows: list[Any], offset: int, size_max: int, buffered_max: int) -> int:
         """Add rows with consecutive offsets while they fit, and return their `row_bytes`."""
         output = self._output
+        varints = _VARINTS
         buffered = 0
+        last_ms: Any = object()
         for row in rows:
-            time_ms = row[0]
             key = row[1]
             value = row[2]
-            first_ms = self.first_timestamp if self.count else time_ms
+            if row[0] != last_ms:
+                last_ms = row[0]
+                first_ms = self.first_timestamp if self.count else last_ms
+                prefix = b"\0" + varints[last_ms - first_ms]  # the attributes are unused
+            key_size = 0 if key is None else len(key)
+            value_size = 0 if value is None else len(value)
             parts = (
-                b"\0",  # attributes, unused
-                _VARINTS[time_ms - first_ms],
-                _VARINTS[offset],
-                _NULL if key is None else _VARINTS[len(key)],
+                prefix,
+                varints[offset],
+                _NULL if key is None else varints[key_size],
                 key or b"",
-                _NULL if value is None else _VARINTS[len(value)],
+                _NULL if value is None else varints[value_size],
                 value or b"",
                 _packed_headers(row[3]) if row[3] else b"\0",
             )
             body = b"".join(parts)
-            length = _VARINTS[len(body)]
-            size = row_bytes(row)
-            is_too_large = self.count and len(output) + len(length) + len(body) > size_max
+            record = varints[len(body)] + body
+            size = row_bytes(row) if row[3] else BUFFERED_RECORD_EXTRA_BYTES + key_size + value_size
+            is_too_large = len(output) + len(record) > size_max and self.count
             if is_too_large or buffered + size > buffered_max:
                 break
-            output += length + body
-            if time_ms > self.max_timestamp or not self.count:
-                self.max_timestamp = time_ms
+            output += record
+            if last_ms > self.max_timestamp or not self.count:
+                self.max_timestamp = last_ms
                 self.first_timestamp = first_ms
             self.count += 1
             offset += 1
@@ -357,8 +378,8 @@ def _packed_headers(headers: Sequence[Header]) -> bytes:
 # ---- reading
 
 
-def _zigzag(data: bytes, at: int, bits: int) -> tuple[int, int]:
-    """Return a varint of at most so many bits, still zigzag-encoded, and the position after it."""
+def _varint(data: bytes, at: int, bits: int) -> tuple[int, int]:
+    """Return a varint of at most so many bits, and the position after the varint."""
     value = 0
     shift = 0
     byte = 0x80
@@ -369,11 +390,17 @@ def _zigzag(data: bytes, at: int, bits: int) -> tuple[int, int]:
         value |= (byte & 0x7F) << shift
         shift += 7
         at += 1
-    return value & _MASK64, at
+    return _signed(value & _MASK64), at
 
 
 def _signed(zigzag: int) -> int:
     return zigzag >> 1 ^ -(zigzag & 1)
+
+
+@cache
+def _short_varints() -> list[list[int]]:
+    """Return the values of all varints of one or two bytes, by second byte (or 0) and first."""
+    return [[_signed(high << 7 | low) for low in range(0x80)] * 2 for high in range(0x80)]
 
 
 class _Parser:
@@ -407,14 +434,13 @@ class _Parser:
         return len(self._fields) // 6
 
     def columns(self) -> list[list[Any]]:
-        """Return the lengths, time deltas, offset deltas, keys, values and headers. The numbers are
-        zigzag-encoded."""
+        """Return the lengths, time deltas, offset deltas, keys, values and headers."""
         return [self._fields[column::6] for column in range(6)]
 
     def _parse(self) -> int:
         """Return the position after the last record.
 
-        Varints of one and two bytes are decoded in place, because a call costs five times as much.
+        Varints of one and two bytes are looked up here, because a call costs five times as much.
         """
         data = self._data
         data_end = len(data)
@@ -424,52 +450,59 @@ class _Parser:
         no_headers: Headers = []
         known_headers: dict[bytes, Headers] = {}
         has_gaps = self.has_gaps
+        two_bytes = _short_varints()
+        one_byte = two_bytes[0]
         previous = -1
         at = 0
         for _ in range(self._header.count):
             if at == data_end:
                 break
-            if (length := data[at]) < 0x80:
+            if (low := data[at]) < 0x80:
+                length = one_byte[low]
                 at += 1
             elif (high := data[at + 1]) < 0x80:
-                length += 0x80 * high - 0x80
+                length = two_bytes[high][low]
                 at += 2
             else:
-                length, at = _zigzag(data, at, bits)
-            end = -1 if length % 2 else at + length // 2
+                length, at = _varint(data, at, bits)
+            end = at + length
 
             at = at + 1 if data[at] < 0x80 else self._after_odd_attributes(at)
 
-            if (delay := data[at]) < 0x80:
+            if (low := data[at]) < 0x80:
+                delay = one_byte[low]
                 at += 1
             elif (high := data[at + 1]) < 0x80:
-                delay += 0x80 * high - 0x80
+                delay = two_bytes[high][low]
                 at += 2
             else:
-                delay, at = _zigzag(data, at, long_bits)
+                delay, at = _varint(data, at, long_bits)
 
-            if (offset := data[at]) < 0x80:
+            if (low := data[at]) < 0x80:
+                offset = one_byte[low]
                 at += 1
             elif (high := data[at + 1]) < 0x80:
-                offset += 0x80 * high - 0x80
+                offset = two_bytes[high][low]
                 at += 2
             else:
-                offset, at = _zigzag(data, at, bits)
+                offset, at = _varint(data, at, bits)
 
-            if (size := data[at]) < 0x80:
+            if (low := data[at]) < 0x80:
+                size = one_byte[low]
                 at += 1
             else:
-                size, at = _zigzag(data, at, bits)
-            key = self._null(size) if size % 2 else data[at : (at := at + size // 2)]
+                size, at = _varint(data, at, bits)
+            key = self._null(size) if size < 0 else data[at : (at := at + size)]
 
-            if (size := data[at]) < 0x80:
+            if (low := data[at]) < 0x80:
+                size = one_byte[low]
                 at += 1
             elif (high := data[at + 1]) < 0x80:
-                size += 0x80 * high - 0x80
+                size = two_bytes[high][low]
                 at += 2
             else:
-                size, at = _zigzag(data, at, bits)
-            value = self._null(size) if size % 2 else data[at : (at := at + size // 2)]
+                size, at = _varint(data, at, bits)
+            value = self._null(size) if size < 0 else data[at : (at := at + size)]
 
             if not at < end <= data_end:
                 raise ValueError("its length is not that of its parts")
@@ -480,7 +513,7 @@ class _Parser:
             else:
                 headers = known_headers[packed] = self._headers(packed)
             if has_gaps:
-                previous = self._checked_offset(_signed(offset), previous)
+                previous = self._checked_offset(offset, previous)
             fields += (length, delay, offset, key, value, headers)
             at = end
         return at
@@ -488,26 +521,25 @@ class _Parser:
     def _after_odd_attributes(self, at: int) -> int:
         if self._is_strict:
             raise ValueError("it has attributes that clients do not know")
-        return _zigzag(self._data, at, _ANY_BITS)[1]
+        return _varint(self._data, at, _ANY_BITS)[1]
 
     def _checked_offset(self, offset: int, previous: int) -> int:
         if not previous < offset <= self._header.last_offset_delta:
             raise ValueError("its offset is out of order")
         return offset
 
-    def _null(self, zigzag: int) -> Any:
-        self.has_odd_nulls |= zigzag > 1
+    def _null(self, size: int) -> Any:
+        self.has_odd_nulls |= size < -1
         return None
 
     def _field(self, data: bytes, at: int) -> tuple[bytes | None, int]:
-        size, at = _zigzag(data, at, self._int_bits)
-        end = at + size // 2
-        return (self._null(size), at) if size % 2 else (data[at:end], end)
+        size, at = _varint(data, at, self._int_bits)
+        end = at + size
+        return (self._null(size), at) if size < 0 else (data[at:end], end)
 
     def _headers(self, packed: bytes) -> Headers:
         """Decode the rest of a record."""
-        zigzag, at = _zigzag(packed, 0, self._int_bits)
-        count = _signed(zigzag)
+        count, at = _varint(packed, 0, self._int_bits)
         if not 0 <= count <= len(packed):
             raise ValueError(f"it says that it has {count} headers")
         headers: Headers = []
@@ -537,14 +569,14 @@ def read_columns(header: BatchHeader, body: Bytes) -> RecordColumns:
     _, delays, deltas, keys, values, headers = parser.columns()
     base = header.base_offset
     if parser.has_gaps:
-        offsets = [base + _signed(delta) for delta in deltas]
+        offsets = [base + delta for delta in deltas]
     else:
         offsets = list(range(base, base + len(deltas)))
     if header.attributes & APPEND_TIME_BIT:
         times = [header.max_timestamp] * len(delays)
     else:
         first = header.first_timestamp
-        by_delay = {delay: _wrapped(first + _signed(delay)) for delay in set(delays)}
+        by_delay = {delay: _wrapped(first + delay) for delay in set(delays)}
         times = list(map(by_delay.__getitem__, delays))
     return RecordColumns(offsets, times, keys, values, headers if any(headers) else None)
 
@@ -564,14 +596,13 @@ def validate(header: BatchHeader, body: Bytes) -> Summary:
     parser = _Parser(header, body, is_strict=True)
     lengths, delays, deltas, keys, _, headers = parser.columns()
     names = {name for pairs in filter(None, headers) for name, _ in pairs}
-    signed_delays = [_signed(delay) for delay in set(delays)]
     return Summary(
-        earliest_ms=header.first_timestamp + min(signed_delays, default=0),
-        latest_ms=header.first_timestamp + max(signed_delays, default=0),
-        largest=max(lengths, default=0) // 2,
+        earliest_ms=header.first_timestamp + min(delays, default=0),
+        latest_ms=header.first_timestamp + max(delays, default=0),
+        largest=max(lengths, default=0),
         lacks_keys=None in keys,
         has_reserved_headers=any(name.startswith(PAYLOAD_HEADER) for name in names),
-        is_usual=deltas == list(range(0, 2 * len(deltas), 2)) and not parser.has_odd_nulls,
+        is_usual=deltas == list(range(len(deltas))) and not parser.has_odd_nulls,
     )
 
 
@@ -616,6 +647,10 @@ _ONE_BRACKET: Final = bytes.maketrans(b"{", b"[")
 _NO_BRACKETS: Final = bytes(set(range(256)) - set(b"[{\0"))
 
 
+def expose_slot(kind: type, name: str) -> None:
+    """Speed up a read-only property that returns the slot `_name`. Only the extension can."""
+
+
 def iter_messages(
     kind: type[T], place: object, columns: RecordColumns, start: int, decoders: Decoders
 ) -> Iterator[T]:
@@ -630,14 +665,23 @@ def iter_messages(
     )
     decode_key = decoders.key
     decode_payload = decoders.payload
+    json_headers = [IS_JSON]
     new_instance = object.__new__
     for offset, time_ms, key, value, headers in islice(rows, start, None) if start else rows:
         message: Any = new_instance(kind)
-        if headers or not key or not key.isascii():
+        is_json = headers and headers == json_headers
+        if (headers and not is_json) or not key or not key.isascii():
             message._key = decode_key(key, headers)
         else:
             message._key = key.decode()
-        message._payload = decode_payload(value, headers) if headers else value
+        if is_json and value and len(value.translate(None, _NO_BRACKETS)) <= PAYLOAD_DEPTH_MAX:
+            try:
+                payload = decoders.json(value)
+            except (ValueError, RecursionError):  # the general decoder words the error
+                payload = decode_payload(value, headers)
+        else:
+            payload = decode_payload(value, headers) if headers else value
+        message._payload = payload
         message._headers = headers
         message._time_ms = time_ms
         message._offset = offset

@@ -135,6 +135,14 @@ def test_deep_values_are_left_to_the_general_encoder(codec, depth, is_plain):
     assert codec.is_plain_json(value) is is_plain
 
 
+@codecs
+def test_seconds_are_rounded_to_milliseconds_as_python_rounds(codec):
+    seconds = [0, 1, -1, 0.0005, 0.0015, 0.0025, -0.0015, 1_700_000_000.001, 253_402_300_799]
+    assert codec.seconds_to_ms(seconds, -(2**50), 2**50) == [round(s * 1000) for s in seconds]
+    for refused in (True, "1", None, float("nan"), float("inf"), 2**64, -1, 2.0):
+        assert codec.seconds_to_ms([1, refused], -1000, 2000) is None
+
+
 def test_the_stubs_name_what_both_codecs_have():
     stubs = (ROOT / "aegis_cluster/wire/compiled_codec.pyi").read_text()
     lines = [line.split() for line in stubs.splitlines() if line.startswith(("def ", "class "))]
