@@ -30,7 +30,7 @@ def test_the_pages_are_made_from_the_kept_rows(run):
 
 def test_a_cell_has_one_whole_number(run):
     one = r"([\d,]+|–)"
-    for name in ("load", "faults", "figures"):
+    for name in ("latency", "faults"):
         for row in page.parts(run)[name].splitlines()[2:]:
             assert re.fullmatch(rf"\| [^|]+ (\| {one} )+\|", row)
 
@@ -40,7 +40,9 @@ def test_a_ratio_is_taken_within_each_round(run):
     turns = {side: [{"rate": rate} for rate in its] for side, its in rates.items()}
     rows = {"sum": {"machine": run["scenarios"]["machine"], "turns": turns}}
     cells = "| Kafka Streams on Kafka | 200 | **1.00** (0.75–3.00) | **3.00** (3.00–3.00) |"
-    assert cells in page.parts(run | rows)["ratios"]
+    assert (
+        "| Kafka Streams | 300 | 200 | **1.00** (0.75–3.00) |" in page.parts(run | rows)["features"]
+    )
     assert f"{cells} ≥ 3; 3 |" in page.report({"fsync": rows})
 
 

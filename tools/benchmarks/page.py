@@ -15,15 +15,27 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.bench.report import markdown, number
 from chaos.rolling.programs import ROOT
-from tools.benchmarks.picture import BROKERS, PANELS, plot
-from tools.benchmarks.rows import MAIN, ROWS
-from tools.benchmarks.sides import BUILDS, GATEWAY, KAFKA, KEYS, NATS, OURS, SIDES, TLS, UNSYNCED
+from tools.benchmarks.picture import BROKERS, plot
+from tools.benchmarks.rows import ROWS
+from tools.benchmarks.sides import (
+    BUILDS,
+    GATEWAY,
+    KAFKA,
+    NATS,
+    OURS,
+    SIDES,
+    TLS,
+    TLS_GATEWAY,
+    UNSYNCED,
+)
 from tools.benchmarks.system import RATE
 from tools.benchmarks.whole import median_of, values_of, whole
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from pathlib import Path
+
+    from tools.benchmarks.rows import Line
 
     Rows = Mapping[str, Any]
     """The result of each row that was measured."""
@@ -35,15 +47,15 @@ PAGES: Final = (
     ROOT / "README.md",
 )
 HEADLINES: Final = {
-    "Writing": ("calls", OURS, KEYS),
-    "Writing with lz4": ("lz4_calls", OURS, KEYS),
-    "Reading": ("read", OURS, KEYS),
-    "Reading lz4 in a group": ("lz4_read", OURS, KEYS),
-    "Writing with confluent-kafka": ("calls", GATEWAY, ""),
-    "Reading with confluent-kafka": ("read", GATEWAY, ""),
+    "Writing, records/s": ("calls", OURS),
+    "Writing with lz4": ("lz4_calls", OURS),
+    "Reading in a consumer group": ("group_read", OURS),
+    "One acknowledged write at a time": ("one_write", OURS),
+    "Writing with confluent-kafka": ("calls", GATEWAY),
+    "Reading with confluent-kafka": ("read", GATEWAY),
 }
-"""By title: the row, our side, and our encrypted side if it has one."""
-LOAD: Final = PANELS | {("one_write", "p99"): "p99, µs"}
+"""The README's table. By title: the row, and our side."""
+LATENCY: Final = {("one_write", "p50"): "Median, µs", ("one_write", "p99"): "p99, µs"}
 CPU_ROWS: Final = ("calls", "read", "one_write")
 CPU_KINDS: Final = {
     "client": "Client",
@@ -85,19 +97,13 @@ def _medians(rows: Rows, columns: Mapping[tuple[str, str], str], sides: Iterable
 
 
 def _headlines(rows: Rows) -> str:
-    """The README's table: records a second beside Kafka, and the same with encryption."""
+    """Return the README's table: the default installation beside Kafka."""
     cells = []
-    for title, (row, own, encrypted) in HEADLINES.items():
-        sides = (own, KAFKA, encrypted, encrypted and TLS)
-        cells.append((title, *(_cell(median_of(rows, side, row, RATE)) for side in sides)))
-    heads = (
-        "Records a second",
-        "Aegis Cluster",
-        "Kafka",
-        "Aegis Cluster with keys",
-        "Kafka with TLS",
-    )
-    return _right(markdown(heads, cells), first=1)
+    for title, (row, side) in HEADLINES.items():
+        medians = (_cell(median_of(rows, system, row, RATE)) for system in (side, KAFKA))
+        rounds = (values_of(rows, system, row, RATE) for system in (side, KAFKA))
+        cells.append((title, *medians, ratio(*rounds)))
+    return _right(markdown(("", "Aegis Cluster", "Kafka", "Ratio (range)"), cells), first=1)
 
 
 def _cpu(rows: Rows) -> str:
@@ -149,6 +155,46 @@ def _lines(rows: Rows, names: Iterable[str]) -> list[dict[str, str]]:
     return lines
 
 
+def _section_of(line: Line, peer: str) -> str:
+    """Return the name of the manual's table for a comparison."""
+    if not peer:
+        return "clients"
+    if line.program or peer not in BROKERS:
+        return "queues" if peer.startswith("celery") else "features"
+    if peer == KAFKA:
+        return "gateway" if line.own == GATEWAY else "native"
+    return {TLS: "encrypted", UNSYNCED: "unsynced", NATS: "nats"}[peer]
+
+
+def _is_published(name: str, line: Line, peer: str) -> bool:
+    """Whether a table of ratios shows a comparison. Failover has a table of its own, and earlier
+    releases matter only to developers."""
+    if name == "failover" or (peer and SIDES[peer].build):
+        return False
+    return peer != UNSYNCED or (line.own == OURS and not line.program)
+
+
+def _comparisons(rows: Rows) -> dict[str, str]:
+    """Return the manual's tables of the default installation beside each peer, by name."""
+    sections = defaultdict(list)
+    for name, row in ROWS.items():
+        pairs = [(line, peer) for line in row.lines for peer in line.peers or ("",)]
+        for line, peer in pairs:
+            ours = (rows, line.own, name, line.figure)
+            theirs = (rows, peer or line.own, name, line.divisor or line.figure)
+            if values_of(*ours) and values_of(*theirs) and _is_published(name, line, peer):
+                title = row.lines[0].title if line.title.startswith("The same") else line.title
+                cells = {
+                    "Measurement": title + ", confluent-kafka" * (line.own == TLS_GATEWAY),
+                    "Peer": line.program or SIDES[peer].title,
+                    "Ours": _cell(median_of(*ours)),
+                    "Theirs": _cell(median_of(*theirs)),
+                    "Ratio (range)": ratio(values_of(*ours), values_of(*theirs)),
+                }
+                sections[_section_of(line, peer)].append(cells)
+    return {name: _table(lines) for name, lines in sections.items()}
+
+
 def _table(lines: Sequence[Mapping[str, str]], *without: str) -> str:
     if not lines:
         return ""
@@ -177,8 +223,7 @@ def _runs(rows: Rows, names: Iterable[str]) -> str:
     for name in (name for name in names if name in rows):
         at = rows[name]["machine"]
         runs[
-            f"Commit {at['commit']}, {at['at'][:10]}, {at['cores']} cores of an {at['processor']},"
-            f" Python {at['python']}"
+            f"{at['at'][:10]}, {at['cores']} cores of an {at['processor']}, Python {at['python']}"
         ].append(name)
     items = []
     for run, run_rows in runs.items():
@@ -211,16 +256,15 @@ def report(results: Mapping[str, Rows]) -> str:
 
 def parts(rows: Rows) -> dict[str, str]:
     """The text of each part, by its name."""
-    report, main = rows["scenarios"]["report"], _lines(rows, MAIN)
+    report = rows["scenarios"]["report"]
     scenarios = [
         (f"`{o['scenario']}`: {o['title']}", o["median"], o["unit"]) for o in report["figures"]
     ]
     limits = [(limit["title"], limit["value"], limit["unit"]) for limit in report["limits"]]
     return {
         "run": _runs(rows, ROWS),
-        "ratios": _table(main, "Goals"),
-        "further": _table(_lines(rows, (name for name in ROWS if name not in MAIN)), "Goals"),
-        "load": _medians(rows, LOAD, BROKERS),
+        **_comparisons(rows),
+        "latency": _medians(rows, LATENCY, BROKERS),
         "faults": _medians(rows, FAULTS, BROKERS),
         "frozen": (
             "If a leader of Aegis Cluster freezes (`SIGSTOP`), its connections stay open, and"

@@ -94,7 +94,7 @@ MAIN: Final = {
         Line("The same, encrypted", (TLS,), (2, 2), KEYS),
     ), warm_s=3, rounds=3),
     "dicts": Row("load.dicts", (
-        Line("Dicts written and then read, records/s", _KAFKAS, (1.5, 1.5), program="msgspec"),
+        Line("Dicts written and then read, records/s", _KAFKAS, (1.5, 1.5)),
     ), warm_s=3, rounds=3),
     "one_write": Row("load.one_write", (
         Line("One write at a time, writes/s", _BROKERS, (2, 3)),
