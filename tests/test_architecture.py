@@ -226,9 +226,9 @@ FORBIDDEN_CALLS = {
 }
 
 
-# Only `host/system.py` uses what some system or some build of Python lacks. Of the modules that
+# Only `host/system` uses what some system or some build of Python lacks. Of the modules that
 # differ, the others may use these names. A name that exists everywhere may be added.
-SYSTEM = "aegis_cluster/host/system.py"
+SYSTEM = "aegis_cluster/host/system/"
 PYTHON_INTERNALS = "aegis_cluster/host/python_internals.py"
 SYSTEM_MODULES = {"ctypes", "fcntl", "grp", "msvcrt", "pty", "pwd", "resource", "termios", "tty"}
 EVERYWHERE = {
@@ -272,7 +272,7 @@ PROCESS_STARTERS = re.compile(
     r"Popen|ProcessPoolExecutor|(create_)?subprocess_(exec|shell)"
     r"|subprocess\.(run|call|check_\w+|get\w*output)"
 )
-MAY_START_PROCESSES = {"aegis_cluster/host/children.py", SYSTEM}  # the second one: daemons
+MAY_START_PROCESSES = {"aegis_cluster/host/children.py", f"{SYSTEM}processes.py"}  # daemons
 MAY_RUN_TOOLS = ("bench.", "testing.")
 
 # Only `Backoff` lets a pause grow. These times grow too, and are no pauses.
@@ -540,7 +540,7 @@ def test_only_one_module_depends_on_the_system(modules: list[Module]) -> None:
     def of_the_system(module: Module) -> set[str]:
         return system_names(module.tree) - ALLOWED_SYSTEM_NAMES.get(module.name, set())
 
-    others = [module for module in modules if module.name != SYSTEM]
+    others = [module for module in modules if not module.name.startswith(SYSTEM)]
     assert offenders(others, of_the_system) == {}, f"use {SYSTEM}"
 
 

@@ -18,7 +18,7 @@ from chaos.decoders import DECODERS, try_one
 PACKAGE: Final = Path(aegis_cluster.__file__).parent
 NOT_FUZZED: Final = {
     "backup/log_copy.py": "makes a number of a hash",
-    "host/system.py": "a structure of the kernel, of a fixed size",
+    "host/system/sockets.py": "a structure of the kernel, of a fixed size",
     "broker/events/indexer.py": "only calls decoders that are fuzzed",
     "broker/feeds/table.py": "what a leader has written itself, behind a checksum",
     "broker/groups/positions.py": "what a replica has written itself, behind a checksum",

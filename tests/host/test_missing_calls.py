@@ -18,22 +18,23 @@ import pytest
 from aegis_cluster import sync
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host import system
+from aegis_cluster.host.system import optional
 from aegis_cluster.network import tcp_info
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
 from tests.host import imitations
 from tests.test_architecture import system_names
 from tests.waiting import WAIT_MAX_S, wait_until
 
-SOURCE = ast.parse(Path(system.__file__).read_text())
+SOURCE = ast.parse("".join(path.read_text() for path in Path(system.__file__).parent.glob("*.py")))
 
 
 def asked_for(*functions):
-    """The arguments with which the module calls these functions, as text."""
+    """The arguments with which the package calls these functions, as text."""
     calls = (node for node in ast.walk(SOURCE) if isinstance(node, ast.Call))
     return [
         [getattr(one, "id", None) or getattr(one, "value", None) for one in call.args]
         for call in calls
-        if getattr(call.func, "id", None) in functions
+        if ast.unparse(call.func) in functions
     ]
 
 
@@ -47,7 +48,7 @@ NAMES = sorted(
     - WITH_ANOTHER
     | {
         f"{on}.{name}"
-        for on, name in asked_for("_of_nodes")
+        for on, name in asked_for("optional.for_nodes")
         if on in sys.modules and name != "name"
     }
     | {f"module {name}" for (name,) in asked_for("_optional")}
@@ -61,12 +62,12 @@ ONLY_NODES_NEED = {
 
 def take_away(name, patch):
     if name == "module ctypes":
-        patch.setattr(system, "_c_function", lambda _: None)
+        patch.setattr(optional, "c_function", lambda _: None)
     elif name.startswith("module "):
-        patch.setattr(system, f"_{name.split()[1]}", None)
-        patch.setattr(system, "_msvcrt", SimpleNamespace(locking=imitations.locking, LK_NBLCK=2))
+        patch.setattr(optional, name.split()[1], None)
+        patch.setattr(optional, "msvcrt", SimpleNamespace(locking=imitations.locking, LK_NBLCK=2))
     elif name == "/proc":
-        patch.setattr(system, "_text_of", lambda _: "")
+        patch.setattr(optional, "kernel_text", lambda _: "")
     elif name == "sendmsg":
         patch.setattr(socket.socket, "sendmsg", property(imitations.missing), raising=False)
     else:
@@ -183,7 +184,7 @@ def test_macos_flushes_the_drive_and_hides_no_failure(sync_it, code, calls, monk
         if code:
             raise OSError(code, os.strerror(code))
 
-    monkeypatch.setattr(system, "_fcntl", SimpleNamespace(F_FULLFSYNC=51, fcntl=control))
+    monkeypatch.setattr(optional, "fcntl", SimpleNamespace(F_FULLFSYNC=51, fcntl=control))
     monkeypatch.setattr(os, "fsync", lambda _: made.append("fsync"))
     try:
         sync_it(0)
