@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import json
+import asyncio
 import socket
-import socketserver
-import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler
 from typing import Final
 
 import click
 
 from aegis_cluster.cli.app import CommandFailed
+from aegis_cluster.host.loop_thread import LoopThread
+from aegis_cluster.network.probes import start_probe_server
 
-REQUEST_S: Final = 5.0
 _PORTS: Final = range(1, 65_536)
 
 
@@ -33,42 +31,34 @@ def probe_address(
 
 @contextmanager
 def serving_probes(address: tuple[str, int], problems: Callable[[], list[str]]) -> Iterator[None]:
-    """Answer every GET in other threads until the block ends.
+    """Answer every GET in another thread until the block ends.
 
     problems: the reasons for 503.
     """
 
-    class Answer(BaseHTTPRequestHandler):
-        timeout = REQUEST_S
+    def answer(method: str, _path: str) -> tuple[HTTPStatus, object]:
+        if method != "GET":
+            return HTTPStatus.NOT_IMPLEMENTED, {}
+        reasons = problems()
+        status = HTTPStatus.SERVICE_UNAVAILABLE if reasons else HTTPStatus.OK
+        return status, {"healthy": not reasons, "reasons": reasons}
 
-        def do_GET(self) -> None:
-            reasons = problems()
-            body = json.dumps({"healthy": not reasons, "reasons": reasons}).encode()
-            self.send_response(HTTPStatus.SERVICE_UNAVAILABLE if reasons else HTTPStatus.OK)
-            self.send_header("Content-Type", "application/json")
-            self.send_header("Content-Length", str(len(body)))
-            self.end_headers()
-            self.wfile.write(body)
+    with ExitStack() as stack:
+        listener = stack.enter_context(_listen(*address))
+        thread = LoopThread(name="aegis-probes")
+        stack.callback(thread.stop)
+        starting = start_probe_server(answer, sock=listener)
+        server = asyncio.run_coroutine_threadsafe(starting, thread.loop).result()
+        stack.callback(thread.loop.call_soon_threadsafe, server.close)
+        yield
 
-        def handle(self) -> None:
-            with suppress(OSError):  # the probe has given up
-                super().handle()
 
-        def log_message(self, *_: object) -> None:
-            """Log nothing."""
-
-    class Server(socketserver.ThreadingTCPServer):
-        address_family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
-        allow_reuse_address = daemon_threads = True
-
+def _listen(host: str, port: int) -> socket.socket:
+    """Open the listening socket. Unlike with asyncio's own, `::` also accepts IPv4."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    is_dual = family == socket.AF_INET6 and socket.has_dualstack_ipv6()
     try:
-        server = Server(address, Answer)
+        return socket.create_server((host, port), family=family, dualstack_ipv6=is_dual)
     except OSError as error:
-        where = f"{address[0]}:{address[1]}"
-        raise CommandFailed(f"Probes cannot be answered at {where}: {error.strerror}.") from error
-    with server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        try:
-            yield
-        finally:
-            server.shutdown()
+        reason = str(error.strerror).partition(" (while")[0]  # the rest repeats the address
+        raise CommandFailed(f"Probes cannot be answered at {host}:{port}: {reason}.") from error
