@@ -51,7 +51,7 @@ RELEASED_NAMES = {
     "aegis_cluster/cdc/postgres/reader.py": {"room_after"},
     "aegis_cluster/cdc/source_thread.py": {"room_after"},
     "aegis_cluster/cdc/sqlite/source.py": {"room_after"},
-    "aegis_cluster/event/projection.py": {"fold"},
+    "aegis_cluster/event/projections/base.py": {"fold"},
     "aegis_cluster/http/ui/shapes.py": {"troubled"},
     "aegis_cluster/testing/load/projections.py": {"fold"},
     "aegis_cluster/testing/plan.py": {"wall_patience_ms"},
@@ -69,10 +69,10 @@ VAGUE_OPENINGS = (
 )  # fmt: skip
 CLASSES_WITH_ONE_NAME_MAX = 4
 FILE_LINES = 600
-LONG_FILES_MAX = 22
+LONG_FILES_MAX = 12
 """The number of the package's files with more than `FILE_LINES` lines."""
 CLASS_METHODS = 40
-LARGE_CLASSES_MAX = 20
+LARGE_CLASSES_MAX = 17
 """The number of the package's classes with more than `CLASS_METHODS` methods."""
 
 _PRIVATE_WORD = re.compile(rf"({'|'.join(STANDARD_TERMS)})(s|es|d|ed|ing)?")

@@ -20,7 +20,8 @@ from aegis_cluster.event.log import TOPIC
 from aegis_cluster.event.model import Appended, Event, ExpectedVersion, StreamInfo
 from aegis_cluster.event.outgoing import Outgoing
 from aegis_cluster.event.postgres_target import PostgresTarget
-from aegis_cluster.event.projection import Projection, ProjectionRunner, StateProjection
+from aegis_cluster.event.projection import ProjectionRunner
+from aegis_cluster.event.projections.base import Projection, StateProjection
 from aegis_cluster.event.store import EventStore
 from aegis_cluster.event.subjects import ERASED, SubjectErased, SubjectKeys
 from aegis_cluster.event.subscription import EventSubscription, Position

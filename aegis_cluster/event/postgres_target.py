@@ -131,6 +131,8 @@ class PostgresTarget(OwnTarget):
         tables which they do not create.
     """
 
+    is_remote = True
+
     def __init__(self, dsn: str, *, rebuild_in_place: bool = False) -> None:
         self._address = Address(dsn, True)
         self.rebuilds_in_place = rebuild_in_place
@@ -338,6 +340,8 @@ class PostgresTarget(OwnTarget):
 
     def stage(self, name: str, revision: int, *, anew: bool) -> bool:
         """Begin a rebuild in the open transaction. Returns False if it continues an earlier one."""
+        if self.rebuilds_in_place:
+            return True
         self._staged = self._staging_of(name)
         if not anew and (begun := self.read_row(self._staged)) and begun[0] >= revision:
             return False

@@ -67,6 +67,8 @@ class OwnTarget(Addressed):
 
     has_created_table = False
     """Whether `open` has created the table of positions."""
+    is_remote = False
+    """Whether the database is a server, which may answer slowly or fail over."""
 
     def open(self) -> None:
         raise NotImplementedError
@@ -113,6 +115,11 @@ class OwnTarget(Addressed):
     def stamp(self) -> object:
         """Return a value that changes with each commit of any runner."""
         raise NotImplementedError
+
+    def stage(self, name: str, revision: int, *, anew: bool) -> bool:
+        """Prepare for a rebuild beside the old tables, if the target rebuilds in that way. Return
+        False if this continues an earlier rebuild, whose tables exist."""
+        return True
 
     def _holder(self, name: str) -> str:
         """Return the name of the row with a projection's position."""

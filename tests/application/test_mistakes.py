@@ -8,7 +8,7 @@ from aegis_cluster.broker.groups.reports import Reports
 from aegis_cluster.cdc.targets.rows import RowWriter
 from aegis_cluster.client.subscriptions.notices import Notices
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.event import ProjectionRunner
+from aegis_cluster.event.projections.writer import ProjectionWriter
 from aegis_cluster.security.acl import sets
 from aegis_cluster.stream.deployments import layout
 from aegis_cluster.stream.runtime import active_tasks, state_files
@@ -29,11 +29,11 @@ def state_is_not_restored(patch):
 def new_revision_keeps_the_rows(patch):
     def begin(self, *, force=False):
         with self._target.transaction() as db:
-            if self._target.progress(self._projection.name) is None:
-                self._projection.create(db)
-            self._target.note_progress(self._projection.name, self._projection.revision, "")
+            if self._target.progress(self.projection.name) is None:
+                self.projection.create(db)
+            self._target.note_progress(self.projection.name, self.projection.revision, "")
 
-    patch.setattr(ProjectionRunner, "_begin", begin)
+    patch.setattr(ProjectionWriter, "begin", begin)
 
 
 def mirror_deletes_nothing(patch):

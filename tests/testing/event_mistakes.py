@@ -18,6 +18,7 @@ from aegis_cluster.event import subscription
 from aegis_cluster.event.append_queue import AppendQueue
 from aegis_cluster.event.link import EventLink
 from aegis_cluster.event.projection import ProjectionRunner
+from aegis_cluster.event.projections.writer import ProjectionWriter
 from aegis_cluster.event.reader import EventChunk
 from aegis_cluster.event.shared_requests import SharedRequests
 from aegis_cluster.event.subscription import EventSubscription
@@ -38,23 +39,25 @@ if TYPE_CHECKING:
 
 
 def a_position_is_committed_before_its_rows(patch: pytest.MonkeyPatch) -> None:
-    right = ProjectionRunner._apply
+    right = ProjectionWriter.apply
 
     async def apply(
         self: ProjectionRunner, events: list[Event], begin: Checkpoint, end: Checkpoint
     ) -> bool:
-        if not right(self, [], begin, end):
+        if not right(self._writer, [], begin, end):
             return False
         await asyncio.sleep(0.2)
-        return right(self, events, end, end)
+        return right(self._writer, events, end, end)
 
     patch.setattr(ProjectionRunner, "_apply_as_allowed", apply)
 
 
 def a_projection_does_not_see_that_another_one_has_moved_it(patch: pytest.MonkeyPatch) -> None:
-    right = ProjectionRunner._take_up
+    right = ProjectionWriter.load_position
     patch.setattr(
-        ProjectionRunner, "_take_up", lambda self: bool(self.position.offsets) or right(self)
+        ProjectionWriter,
+        "load_position",
+        lambda self: any(self.checkpoint.offsets.values()) or right(self),
     )
 
 

@@ -7,10 +7,12 @@ committed it then publishes them and clears the note, so only a crash in between
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.message import Message
 from aegis_cluster.errors import MessageTooLarge, UnsupportedPayload
+from aegis_cluster.event.target import OwnTarget, Target, note_name
 
 if TYPE_CHECKING:
     from aegis_cluster.event.model import Event
@@ -44,8 +46,33 @@ class Failed(NamedTuple):
         return f"version {self.version} of stream {self.stream!r} ({self.event_type})"
 
 
-def failed_in(note: str | None) -> list[Failed]:
-    return [Failed(*fields) for fields in json.loads(note or "[]")]
+class UnsentLetters:
+    """The note in a projection's target that lists the dead letters to publish."""
+
+    def __init__(self, target: Target, projection: str) -> None:
+        self._target = target
+        self._builtin = target if isinstance(target, OwnTarget) else None
+        self._projection = projection
+        self._note = note_name("dead letters", projection)
+
+    def read(self) -> list[Failed]:
+        read = self._builtin.read_row if self._builtin else self._target.progress
+        row = read(self._note)
+        return [Failed(*fields) for fields in json.loads(row[1])] if row and row[1] else []
+
+    def add(self, failed: Iterable[Failed]) -> None:
+        """Add events in the open transaction."""
+        self._write([*self.read(), *failed])
+
+    def remove(self, sent: list[Failed]) -> None:
+        """Remove events in a new transaction."""
+        with self._target.transaction():
+            self._target.progress(self._projection)  # for its lock
+            self._write([failed for failed in self.read() if failed not in sent])
+
+    def _write(self, failed: list[Failed]) -> None:
+        write = self._builtin.write_row if self._builtin else self._target.note_progress
+        write(self._note, 0, json.dumps(failed))
 
 
 async def publish(store: EventStore, topic: str, projection: str, failed: list[Failed]) -> None:
