@@ -1,4 +1,4 @@
-"""The division of a node's logs among its shards, and changes of it.
+"""The division of a node's logs among its shards (worker processes), and changes of it.
 
 The idea: segments belong to the node and not to a shard; only journals and checkpoints belong to
 shards. To change the number of shards, every old shard is recovered, which empties its journal.

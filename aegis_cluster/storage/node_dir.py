@@ -1,4 +1,4 @@
-"""Prepares a node's directory for the shards that are about to start.
+"""Prepares a node's directory for the shards (worker processes) that are about to start.
 
 The idea: the number of shards may differ between starts, but journals and checkpoints belong to
 shards. So the supervisor calls `prepare_node_dir` once, before any shard starts. `recovery` does

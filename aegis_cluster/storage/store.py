@@ -1,8 +1,9 @@
 """The store of one shard: it recovers, creates and removes logs, and stages their changes.
 
 The idea: `append`, `truncate` and `set_hard_state` stage work, which readers see at once. The parts
-in `storage.shard` do the rest: `rounds` makes it durable, `checkpoints` frees the journal again,
-`snapshots` and `compactions` replace files, and `space` knows how full the disk is.
+in `storage.shard` do the rest: `rounds` makes it durable in group commits (rounds), `checkpoints`
+frees the journal again, `snapshots` and `compactions` replace files, and `space` knows how full the
+disk is.
 
 Threads: one loop owns the store and its parts. Only methods that are documented to block may run in
 other threads, and they use only their arguments.
@@ -120,7 +121,7 @@ class ShardStore:
             )
         self._shards = shards
         disk.count.measure()
-        disk.reserve.open()
+        disk.reserve.open()  # the ballast file, which frees space on a full disk
         files = ShardFiles(disk, self.node_dir, shard, shards, limits=limits, handles=self.handles)
         if files.journal_ends and disk.reserve.is_nearly_empty:  # recovery may need more than that
             self.space.fill_reserve()
@@ -131,7 +132,7 @@ class ShardStore:
         files.slots.prepare()
         self.rounds.opened_journal = open_journal(files, limits)
         for replica in recovered:
-            runs = RunFiles(disk, replica.log.directory)
+            runs = RunFiles(disk, replica.log.directory)  # the SSTables of its snapshots
             of_snapshot = () if replica.snapshot is None else replica.snapshot.runs
             if replica.log.damage is None:
                 runs.keep_only(of_snapshot)
@@ -253,8 +254,8 @@ class ShardStore:
     # ---- staging
 
     def append(self, log_id: LogId, frames: Sequence[bytes]) -> None:
-        """Stage frames that follow the log's end. They are readable at once and durable after a
-        round."""
+        """Stage frames (log entries) that follow the log's end. They are readable at once and
+        durable after a round."""
         self.append_framed(log_id, [*map(framed, frames)])
 
     def append_framed(self, log_id: LogId, frames: list[Framed]) -> None:
@@ -296,14 +297,14 @@ class ShardStore:
     def drop_before(self, log_id: LogId, index: LogIndex) -> LogIndex:
         """Drop whole segments below `index`. Returns the first remaining index."""
         stored = self.logs.get(log_id)
-        if not stored.held:  # a held truncation may need these segments
+        if not stored.held:  # a deferred truncation may need these segments
             stored.log.drop_before(index)
             self.logs.note_changed(stored)
         return stored.log.first_index
 
 
 def _parts(frames: list[Framed], limits: StoreLimits) -> list[list[Framed]]:
-    """Divide frames into runs that fit the journal, which is nearly always one."""
+    """Divide frames into lists that fit the journal, which is nearly always one."""
     parts: list[list[Framed]] = []
     left = 0
     for frame in frames:

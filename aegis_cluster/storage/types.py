@@ -24,12 +24,12 @@ NO_HARD_STATE: Final = HardState(Term(0), None)
 
 
 class LogPoint(NamedTuple):
-    """The state of a log just after one of its frames."""
+    """The state of a log just after one of its frames (log entries)."""
 
     index: LogIndex  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
     """The index of that frame; 0 before the first."""
     term: Term
-    chain: bytes
+    chain: bytes  # the running hash of all frames so far
     offset: RecordOffset
     """The next offset."""
 
@@ -68,7 +68,8 @@ class Damage(NamedTuple):
 class ReadResult(Value):
     """Whole consecutive frames. Both indexes are inclusive.
 
-    A gap is whole too, so it may begin before `first`, and end after the index that was asked for.
+    A gap (the placeholder for frames that compaction has removed) is whole too, so it may begin
+    before `first`, and end after the index that was asked for.
     """
 
     data: bytes
@@ -79,7 +80,7 @@ class ReadResult(Value):
 
 @dataclass(frozen=True)
 class RunRef:
-    """A snapshot's description of a run (`files/runs.py`), which is kept while this exists."""
+    """A snapshot's description of a run (an SSTable). The file is kept while this exists."""
 
     number: int
     rows: int
@@ -123,7 +124,7 @@ class StoreLimits:
     reserve_bytes: int = limits.RESERVE_BYTES
     """With less free space than this, the disk counts as full."""
     direct_log_bytes: int = 128 * limits.KIB
-    """A log with at least this many bytes in a round may skip the journal."""
+    """A log with at least this many bytes in a round (group commit) may skip the journal."""
     direct_logs: int = 8
     """The most logs that skip the journal in one round."""
     behind_bytes: int = 256 * limits.KIB

@@ -1,5 +1,8 @@
 """The job and the result of one compaction, as values that are sent to another process.
 
+Compaction removes records from frames (log entries), and replaces consecutive obsolete frames by
+one placeholder entry, a gap. New files are written "aside": under temporary names.
+
 The rule it protects: a compaction depends only on its job. If the log has changed in the meantime,
 this is noticed when the rewritten files are put in place.
 """
@@ -41,14 +44,14 @@ class Hidden:
     before_ms: dict[str, int]
     """Events that were appended before this time are hidden."""
     runs: tuple[RunRef, ...] = ()
-    """For streams that are not in `below`: their first shown version and their age limit."""
+    """SSTables with the first visible version and age limit of streams not in `below`."""
     times_ms: dict[int, int] = field(default_factory=dict)
     """The value of `before_ms` for each age limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Shrinking:
-    """Lets frames and segments go, and not only records. A durable snapshot must cover them."""
+    """Settings for removing whole frames and merging segments, if a snapshot covers them."""
 
     held: LogIndex
     """Every member has the frames up to this index, so their terms no longer matter."""
@@ -125,7 +128,7 @@ class CompactionResult:
     last_tombstone: int | None = None
     """The offset of the newest null value that was kept for now."""
     unsettled_bytes: int = 0
-    """The size of the markers and gaps that were kept for other replicas."""
+    """The size of the transaction markers and gaps that were kept for other replicas."""
     removed_events: dict[str, tuple[int, int]] = field(default_factory=dict)
     """For each stream: the first version and the index of its newest frame that has gone."""
     has_space: bool = True

@@ -1,4 +1,4 @@
-"""Numbered piles of bytes, which go to a temporary file when they outgrow their memory."""
+"""Numbered append-only buffers (piles) that spill to a temporary file above a memory limit."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class PilesFull(OSError):
-    """The file would be larger than its space."""
+    """The file would exceed its size limit."""
 
 
 class Piles:

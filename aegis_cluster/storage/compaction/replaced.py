@@ -1,9 +1,9 @@
 """Finds the records that a later one with the same key replaces, in linear time.
 
-The idea, as in a hash join: the hashes of the keys are dealt into piles, so that all records of a
-key are in one pile, and only one pile at a time needs a table. The offsets that lose there are
-dealt into a pile for each span of the log. If the disk has no space for all hashes, the log is read
-again for each share of the piles.
+The idea, as in a hash join: the hashes of the keys are partitioned into piles (buckets that spill
+to disk), so that all records of a key are in one pile, and only one pile at a time needs a table.
+The offsets of replaced records then go into one pile for each span (offset range) of the log. If
+the disk has no space for all hashes, the log is read again for each share of the piles.
 
 The rule it protects: records are named by their offsets throughout, so the last one of a key is
 never taken for replaced.
@@ -71,7 +71,7 @@ class Replaced:
         while first < _HASH_PILES:
             with closing(Piles(self._disk, self._keys_path, *self._limits)) as hashes:
                 try:
-                    self._deal(read(), hashes, first, first + count)
+                    self._partition(read(), hashes, first, first + count)
                 except PilesFull:
                     if count == 1:
                         raise
@@ -81,7 +81,7 @@ class Replaced:
                         self._compare(hashes.chunks(number))
                     first += count
 
-    def _deal(self, batches: Batches, hashes: Piles, first: int, end: int) -> None:
+    def _partition(self, batches: Batches, hashes: Piles, first: int, end: int) -> None:
         """Fill the piles from `first` to before `end`, and cut the log into spans."""
         piles = hashes.open
         pack = _ENTRY.pack
@@ -92,14 +92,14 @@ class Replaced:
                 self._spans.append(offsets[0])
                 left = self._job.memory_bytes // _BYTES_IN_A_SET
             left -= len(offsets)
-            dealt = 0
+            added = 0
             for key, offset in zip(keys, offsets, strict=True):
                 if key is not None:
                     digest = blake2b(key, digest_size=_HASH_BYTES).digest()
                     if first <= (number := digest[0] << 2 | digest[1] >> 6) < end:
                         piles[number] += pack(digest, offset)
-                        dealt += 1
-            hashes.grew(dealt * _ENTRY.size)
+                        added += 1
+            hashes.grew(added * _ENTRY.size)
 
     def _compare(self, pile: Iterable[bytes]) -> None:
         piles = self._offsets.open

@@ -66,9 +66,10 @@ class Rule:
 class Scavenging(Rule):
     """Removes events from an event store's log that its streams no longer show.
 
-    The idea: a frame's annotation has the stream and version of each record, and it stays as long
-    as the frame does. A frame only goes once a snapshot has the tables that are built from it. So
-    these, including event ids, are the same after a restart, and versions and offsets never change.
+    The idea: each frame (log entry) has an annotation, which is metadata beside its batch. That has
+    the stream and version of each record, and it stays as long as the frame does. A frame only goes
+    once a snapshot has the tables that are built from it. So these, including event ids, are the
+    same after a restart, and versions and offsets never change.
 
     The rules it protects: an event is removed only if a committed decision hides it or its
     transaction was aborted. Metadata of streams and snapshots of aggregates (`$$` streams) stay,
@@ -77,7 +78,7 @@ class Scavenging(Rule):
 
     hidden: Hidden
     runs: Sequence[SortedRun] = ()
-    """The runs of `hidden`, opened."""
+    """The opened SSTables of `hidden`, with the limits of further streams."""
 
     def kept(
         self, header: FrameHeader, batch: BatchHeader, records: list[Record], annotation: Bytes
@@ -89,14 +90,14 @@ class Scavenging(Rule):
         self, header: FrameHeader, batch: BatchHeader, annotation: Bytes
     ) -> set[int]:
         try:
-            placed = decode_annotation(annotation)
+            stream_ranges = decode_annotation(annotation)
         except CorruptRecord:
             return set()
-        if sum(events.count for events in placed) != batch.last_offset_delta + 1:
+        if sum(events.count for events in stream_ranges) != batch.last_offset_delta + 1:
             return set()
         offsets: set[int] = set()
         offset = batch.base_offset
-        for events in placed:
+        for events in stream_ranges:
             count = events.count
             below, before_ms = self._limits(events.stream)
             if header.time_ms < before_ms:
@@ -107,7 +108,9 @@ class Scavenging(Rule):
             offset += count
         if len(offsets) == batch.last_offset_delta + 1:
             self.removed_events.update(
-                (events.stream, (events.first, header.index)) for events in placed if events.count
+                (events.stream, (events.first, header.index))
+                for events in stream_ranges
+                if events.count
             )
         return offsets
 

@@ -1,10 +1,11 @@
 """Compaction: rewrites closed segments so that only the latest record of each key is left.
 
-The idea: a frame that stays keeps its index, term, offsets and chain, and only its batch loses
-records. A gap takes the place of each run of frames that nobody needs (`wire/gap.py`), and small
-segments are joined. One compaction reads the closed segments twice: first to find the replaced
-records (`replaced.py`), then to write changed segments under temporary names. The log itself
-puts them in place (`put_compacted`).
+The idea: a frame (log entry) that stays keeps its index, term, offsets and chain (running hash of
+the log), and only its batch loses records. A placeholder entry, called a gap, replaces each
+sequence of obsolete frames (`wire/gap.py`), and small segments are merged; both only if the job's
+`shrinking` is set. One compaction reads the closed segments twice: first to find the replaced
+records (`replaced.py`), then to write changed segments under temporary names. The log itself puts
+them in place (`put_compacted`).
 
 The rules it protects: an offset never changes. A record is removed only if a later one with its key
 is kept, its transaction was aborted, or it is an expired tombstone that hides no older record.
@@ -180,7 +181,7 @@ class _Compacting(Rule):
         return is_tombstone and record.offset < self.end and self._has_expired(record.offset)
 
     def _has_expired(self, offset: int) -> bool:
-        """Whether a tombstone may go. That at the end stays, since it leads readers there."""
+        """Whether a tombstone may go. The last record stays, so that readers reach the end."""
         job = self.job
         # A batch that was left as it is may have an older value, which would come back.
         return offset < min(job.tombstones_to, job.below - 1) and not self.leaves_some
@@ -334,8 +335,9 @@ class _Rewriting:
         return rule.kept(header, batch, records, frame_annotation(frame, header))
 
     def _keeps_marker(self, marker: BatchHeader) -> bool:
-        """Whether a marker stays: with records of its transaction, on this replica or, if they are
-        aborted, on any. That at the end stays too, since it leads readers there."""
+        """Whether a transaction marker stays: with records of its transaction, on this replica or,
+        if they are aborted, on any. One at the log's end stays too, so that readers reach the
+        end."""
         has_records = marker.producer_id in self._with_records
         self._with_records.discard(marker.producer_id)
         if self._rule.decided.is_aborted(marker):

@@ -1,4 +1,8 @@
-"""Writes the file that replaces one or several segments, under a temporary name."""
+"""Writes the file that replaces one or several segments, under a temporary name.
+
+Consecutive frames (log entries) that compaction removes are replaced by one placeholder, a gap. The
+gap records the indexes, offsets and chain (the log's running hash) of what it replaces.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +31,8 @@ def may_share_gap(job: CompactionJob, header: FrameHeader, following: FrameHeade
 
     A gap has a single term, and Raft compares the terms of all frames that some member may lack.
     """
-    held = job.shrinking.held if job.shrinking else 0
-    return header.term == following.term or following.index <= held
+    replicated_by_all = job.shrinking.held if job.shrinking else 0
+    return header.term == following.term or following.index <= replicated_by_all
 
 
 class SegmentWriter:

@@ -1,11 +1,11 @@
-"""Small files that are replaced as a whole: identity, manifest, layout, snapshots, markers.
+"""Small checksummed files, replaced atomically: identity, manifest, layout, snapshots, markers.
 
 The idea: a new version is written to a temporary file, synced and renamed over the old one, and
 then the directory is synced. So a reader finds either the old or the new file, never a part.
 Layout, little endian:
 
     bytes  0..7   magic        b"AEGISCHK"
-    bytes  8..9   format       1, of this frame around the body
+    bytes  8..9   format       1, of this envelope around the body
     bytes 10..11  version      of the body, chosen by its owner
     bytes 12..15  crc          CRC-32C of the rest: size, kind and body, seeded with the version
     bytes 16..23  body size

@@ -1,4 +1,4 @@
-"""The count of all descriptors of a shard's process.
+"""Budgets the file descriptors of a shard, which is one of a node's worker processes.
 
 The idea: there are three kinds. The store's *files* can be closed and opened again, so they use
 what the others leave (`shard_disk`). *Connections* of clients are refused before they take what the

@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 class File(Protocol):
     """An open file. `close` closes it, and so does the end of its last reference.
 
-    The second way is for reads in worker threads: a read keeps the handle in its ticket, even if
+    The second way is for reads in worker threads: a read holds a reference to the file, even if
     the loop drops the file. So a descriptor is never reused during a read.
     """
 

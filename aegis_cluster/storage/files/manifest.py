@@ -40,13 +40,13 @@ class ManifestEntry(NamedTuple):
     topic: str
     partition: int
     voters: tuple[Member, ...]
-    """The first voters. Later changes are frames in the log."""
+    """The first voters. Later changes are entries in the log."""
     removing: bool = False
     """The mark of a removal, as releases up to 0.2 write it."""
 
     @property
     def directory_name(self) -> str:
-        """The name of the log's directory in `partitions/`."""
+        """The name of the log's directory in `partitions/`. `made` shortens a long topic."""
         ending = f"-{self.partition}-g{self.log_id}"
         return made(self.topic, ending, bytes_max=FILE_NAME_BYTES_MAX)
 

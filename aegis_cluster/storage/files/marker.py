@@ -27,7 +27,7 @@ class Marker(NamedTuple):
     """The durable state when the disk failed."""
 
     synced_round: int
-    """The last durable journal round."""
+    """The number of the last durable group commit in the shard's write-ahead journal."""
     durable: Mapping[LogId, LogIndex]
     reason: str
 

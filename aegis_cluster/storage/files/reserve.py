@@ -2,8 +2,8 @@
 
 The idea: free space alone is not a reserve, because other programs use it too. So each shard keeps
 a file of zeros. A write that finds no space shortens this file by what it needs, and is repeated at
-once. Space that becomes free goes back into the file, and the disk counts as full until that is
-whole. This also works with a quota, which does not show in the free space.
+once. Space that becomes free goes back into the file, and the disk counts as full until the file
+has its full size again. This also works with a quota, which does not show in the free space.
 
 The rule it protects: the reserve is not given away before it is needed, because the program that
 has filled the disk would take it.
@@ -47,7 +47,7 @@ class Reserve:
         """The present size of the file."""
         self.is_whole = size == 0
         self._chunk = max(1, size // SLACK)
-        self._left_out = 0
+        self._checks_to_skip = 0
 
     def open(self) -> None:
         """Use the file from an earlier run."""
@@ -95,12 +95,12 @@ class Reserve:
         if self.is_whole and spare < 0:
             self.release_slack()
             return True
-        self._left_out -= 1
-        if self.is_whole or spare <= 0 or self._left_out >= 0:
+        self._checks_to_skip -= 1
+        if self.is_whole or spare <= 0 or self._checks_to_skip >= 0:
             return False
         self.grow(spare)
         if not self.is_whole and free_bytes >= 2 * self._size:
-            self._left_out = LOOKS_LEFT_OUT
+            self._checks_to_skip = LOOKS_LEFT_OUT
         return True
 
     def grow(self, more: int) -> None:

@@ -1,4 +1,4 @@
-"""A *run*: an immutable file of sorted rows, which holds a part of a table that outgrows memory.
+"""A *run*: an immutable file of sorted rows (SSTable), for a table that outgrows memory.
 
 The idea: a key begins with a *rank* of 8 bytes, big endian, which is usually the hash of a name.
 Rows are sorted by key and cut into blocks. The first rank of each block stays in memory, so a

@@ -2,7 +2,8 @@
 
 The idea: a file keeps its descriptor only while there are enough (`descriptors`). The oldest ones
 are closed, and opened again by their names when they are used. An operation that finds no space
-takes what it needs from the `reserve`, and is repeated. So no user of a file has to count anything.
+takes what it needs from the `reserve` (a preallocated ballast file), and is repeated. So no user of
+a file has to count anything.
 
 The rules it protects:
 - A file with unsynced bytes is synced before it is closed, because only its descriptor reports a

@@ -1,12 +1,13 @@
 """The snapshot of a log's state, in a file next to its segments.
 
-The idea: the file also stores the state of the *log* at its index (term, chain, next offset), so a
-log can start just after a snapshot. A replica that is too far behind catches up this way (Raft §7).
-A short body describes the snapshot, and any number of *slices* follow. Each slice is a block with
-its own version and checksum, so a large state is written, sent and checked in chunks. The owner of
-the state defines the content of body and slices. The file is a sequence of checked blocks (see
-`checked_file`): one of kind `snapshot`, which states the number of slices, then the slices. The
-first block also lists the runs that belong to the state (see `runs`), if there are any.
+The idea: the file also stores the state of the *log* at its index (term, running hash, next
+offset), so a log can start just after a snapshot. A replica that is too far behind catches up this
+way (Raft §7). A short body describes the snapshot, and any number of *slices* follow. Each slice is
+a block with its own version and checksum, so a large state is written, sent and checked in chunks.
+The owner of the state defines the content of body and slices. The file is a sequence of checked
+blocks (see `checked_file`): one of kind `snapshot`, which states the number of slices, then the
+slices. The first block also lists the runs (SSTables) that belong to the state (see `runs`), if
+there are any.
 
 The rule it protects: the file is complete and synced before it gets its final name, so a reader
 finds either the old or the new snapshot, never a part.

@@ -1,4 +1,4 @@
-"""Reads the frames of a file that may be damaged, and continues after damaged parts.
+"""Reads the frames (log entries) of a file that may be damaged, and continues after damaged parts.
 
 The idea: recovery stops at the first damaged frame, because later ones may not be trusted. A person
 who inspects a log, or recovers data from it, also needs the later frames. A frame's CRC covers its
@@ -19,16 +19,16 @@ from aegis_cluster.wire.frame import FrameHeader, check_frame, decode_header
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
 
-_LOOKS: Final = re.compile(rb"\x01[\x01-\x1f]..[\x00\x01]\x00{3}", re.DOTALL)
+_HEADER_PATTERN: Final = re.compile(rb"\x01[\x01-\x1f]..[\x00\x01]\x00{3}", re.DOTALL)
 """Matches the version, kind, annotation size and flags in a frame's header."""
-_LOOKS_AT: Final = 8
+_PATTERN_POSITION: Final = 8
 """The position of these fields in the header."""
 
 
 class Good(NamedTuple):
     """A frame whose checksums match.
 
-    continues: whether its chain does too.
+    continues: whether its chain, the running hash over all frames so far, matches too.
     """
 
     position: int
@@ -84,15 +84,15 @@ def _next_good(log_id: LogId, data: bytes, position: int) -> int:
     If the damaged frame's header still shows its size, the position after it is tried first. Then
     no search through users' data is needed.
     """
-    behind = _behind(data, position)
-    if behind is not None and _is_good(log_id, data, behind):
-        return behind
-    match = _LOOKS.search(data, position + 1 + _LOOKS_AT)
+    end = _behind(data, position)
+    if end is not None and _is_good(log_id, data, end):
+        return end
+    match = _HEADER_PATTERN.search(data, position + 1 + _PATTERN_POSITION)
     while match is not None:
-        candidate = match.start() - _LOOKS_AT
+        candidate = match.start() - _PATTERN_POSITION
         if _is_good(log_id, data, candidate):
             return candidate
-        match = _LOOKS.search(data, match.start() + 1)
+        match = _HEADER_PATTERN.search(data, match.start() + 1)
     return len(data)
 
 

@@ -1,9 +1,9 @@
 """Reads all intact batches of one replica, in order, and reports what is missing.
 
-The idea: first, all valid frames are listed from the segments, from the shard's journal and from
-the files that recovery of a damaged log has saved. If two have the same index, the newer term
-counts, as in recovery. Then the batches are returned by index, with a report of every gap between
-them. Nothing is written.
+The idea: first, all valid frames (log entries) are listed from the segments, from the shard's
+journal and from the files that recovery of a damaged log has saved. If two have the same index, the
+newer term counts, as in recovery. Then the batches are returned by index, with a report of every
+gap between them. Nothing is written.
 
 The rule it protects: every batch was once appended here, byte for byte, and every gap between two
 batches is reported with its offsets.
@@ -119,14 +119,14 @@ def _all_sources(replica: LogFiles) -> dict[int, _FrameSource]:
             if isinstance(seen, SeenFrame):
                 _note(sources, seen.header, path, seen.position)
     journal = replica.journal
-    if journal.open_cut is not None:
+    if journal.open_cut is not None:  # a truncation that the segments may not show yet
         sources = {index: source for index, source in sources.items() if index < journal.open_cut}
     for frame in journal.frames.values():
         data = bytes(frame)
-        header = _proved(log_id, data)
+        header = _verified_header(log_id, data)
         if header is not None:
             sources[header.index] = _FrameSource(header.term, "", 0, header.size, data)
-    for path in _put_aside(replica):
+    for path in _salvage_paths(replica):
         for part in walk(log_id, read_file(DISK, path), 0, None):
             if isinstance(part, Good):
                 _note(sources, part.header, path, part.position)
@@ -139,7 +139,7 @@ def _note(sources: dict[int, _FrameSource], header: FrameHeader, path: str, posi
         sources[header.index] = _FrameSource(header.term, path, position, header.size)
 
 
-def _put_aside(replica: LogFiles) -> list[str]:
+def _salvage_paths(replica: LogFiles) -> list[str]:
     """Return the files with journal frames that recovery has saved for a damaged log."""
     directory = replica.home.directory
     return [
@@ -149,7 +149,7 @@ def _put_aside(replica: LogFiles) -> list[str]:
     ]
 
 
-def _proved(log_id: LogId, frame: bytes) -> FrameHeader | None:
+def _verified_header(log_id: LogId, frame: bytes) -> FrameHeader | None:
     try:
         return check_frame(log_id, frame, previous_chain=None)
     except Corruption:
@@ -160,7 +160,7 @@ def _content(log_id: LogId, source: _FrameSource) -> tuple[int, range | None, by
     """Return the first index that a frame stands for, and its offsets and batch if it has any."""
     data = source.data or DISK.open(source.path).pread(source.size, source.position)
     header = check_frame(log_id, data, previous_chain=None)
-    if header.kind is FrameKind.GAP:
+    if header.kind is FrameKind.GAP:  # a placeholder for frames removed by compaction
         gap = decode_gap(data, header)
         return gap.first, range(gap.offset, gap.end_offset), None
     if header.kind is not FrameKind.DATA:

@@ -1,8 +1,8 @@
 """Describes the content of a segment's file without changing it.
 
-The idea: recovery decides which frames count, and repairs the log. Reports read the same files and
-only describe them, damaged or not, frame by frame if requested. They are meant for a directory that
-no node uses. If one does, the end of the report may be slightly out of date.
+The idea: recovery decides which frames (log entries) count, and repairs the log. Reports read the
+same files and only describe them, damaged or not, frame by frame if requested. They are meant for a
+directory that no node uses. If one does, the end of the report may be slightly out of date.
 """
 
 from __future__ import annotations
@@ -172,8 +172,8 @@ def frames_of(segment: Segment) -> Iterator[SeenFrame | Problem | int]:
     """Yield the frames of the log, the problems between them, and finally the number of leftover
     bytes.
 
-    If a frame's chain does not continue the previous one, without damage between them, the frame
-    remains from before a truncation. So does everything after it.
+    If a frame's chain (running hash of the log) does not continue the previous one, without damage
+    between them, the frame remains from before a truncation. So does everything after it.
     """
     header = segment.header
     data = segment.data

@@ -1,4 +1,8 @@
-"""Describes the journals and checkpoints of a stopped node, as recovery assesses them."""
+"""Describes the journals and checkpoints of a stopped node, as recovery assesses them.
+
+A shard's write-ahead journal consists of rounds (group commits). Each checkpoint starts a new
+generation of rounds, and is written to one of two alternating files, the slots.
+"""
 
 from __future__ import annotations
 
@@ -81,15 +85,17 @@ def _describe_journal(files: ShardFiles, name: str) -> dict[str, Any]:
     file = DISK.open(path)
     rounds = scan_journal(read_journal(file), file=path, generation_min=0)
     newest = max((scanned.header.generation for scanned in rounds), default=None)
-    mine = [scanned for scanned in rounds if scanned.header.generation == newest]
+    current = [scanned for scanned in rounds if scanned.header.generation == newest]
     return {
         "file": name,
         "bytes": file.size(),
         "generation": newest,
-        "first_round": min((scanned.header.number for scanned in mine), default=None),
-        "last_round": max((scanned.header.number for scanned in mine), default=None),
-        "rounds": len(mine),
-        "rounds_to_replay": sum(scanned.header.number > files.checkpoint.round for scanned in mine),
-        "unreadable_rounds": sum(scanned.body is None for scanned in mine),
-        "synced_up_to": max((scanned.header.synced_up_to for scanned in mine), default=None),
+        "first_round": min((scanned.header.number for scanned in current), default=None),
+        "last_round": max((scanned.header.number for scanned in current), default=None),
+        "rounds": len(current),
+        "rounds_to_replay": sum(
+            scanned.header.number > files.checkpoint.round for scanned in current
+        ),
+        "unreadable_rounds": sum(scanned.body is None for scanned in current),
+        "synced_up_to": max((scanned.header.synced_up_to for scanned in current), default=None),
     }

@@ -1,8 +1,9 @@
 """Checkpoints of a shard: for each log, what was durable in its segments at one moment.
 
-The idea: a checkpoint states the last journal round that it covers and the next generation, so
-recovery replays only later rounds. Two slots are written in turn, each with a sequence number and a
-CRC, so a torn write leaves the other one intact. Layout of a slot, little endian:
+The idea: a checkpoint states the last journal round (group commit) that it covers and the journal's
+next generation (the rounds between two checkpoints), so recovery replays only later rounds. Two
+files, the slots, are written in turn, each with a sequence number and a CRC, so a torn write leaves
+the other one intact. Layout of a slot, little endian:
 
     bytes  0..7   magic      b"AEGISCKP"
     bytes  8..9   version    1
@@ -60,7 +61,8 @@ class LogState(NamedTuple):
     log_id: LogId
     hard_state: HardState
     durable: LogPoint
-    """The end of the durable frames in the segments: index, term, chain, next offset."""
+    """The end of the durable frames (log entries) in the segments: index, term, running hash, next
+    offset."""
     first_index: LogIndex
     """The first index of the log. Older segments were dropped on purpose."""
     commit_index: LogIndex

@@ -1,4 +1,7 @@
-"""The shard's journal: stores all frames and hard states of a round with one fdatasync.
+"""The shard's write-ahead journal, which makes writes to many logs durable with one fdatasync.
+
+A *round* is one group commit, with the new frames (log entries) and Raft hard states of all logs. A
+log's *chain* is the running hash of its frames.
 
 The idea: two preallocated files are used in turn. A *generation* of rounds fills one of them from
 its start. A checkpoint begins the next generation in the other file, and frees the old file when it

@@ -1,5 +1,9 @@
 """Decides what a shard's journal contributes after a restart, as pure functions.
 
+The write-ahead journal consists of numbered rounds (group commits); each checkpoint starts a new
+generation of them. A round has frames (log entries), truncations ("cuts"), and claims: the durable
+indexes of logs whose segments were synced directly.
+
 The idea: rounds continue the checkpoint's number without a gap. The first missing or damaged round
 ends the replay. If no later `synced up to` reaches it, it is a torn tail, whatever follows it on
 disk; otherwise it is damage. The remaining rounds are combined into one final state per log: its
@@ -63,8 +67,8 @@ def choose_rounds(
     newest = sorted(on_disk, key=lambda scanned: (scanned.header.number, scanned.header.generation))
     by_number = {scanned.header.number: scanned for scanned in newest}
     # A later header may say that a round was synced. If that one is unreadable, it is not torn.
-    claims = [scanned.header.synced_up_to for scanned in by_number.values()]
-    synced = max([checkpoint.round, *claims, trusted or 0])
+    synced_numbers = [scanned.header.synced_up_to for scanned in by_number.values()]
+    synced = max([checkpoint.round, *synced_numbers, trusted or 0])
     chosen: list[ScannedRound] = []
     number = checkpoint.round + 1
     while trusted is None or number <= trusted:

@@ -1,4 +1,4 @@
-"""The tickets of a shard's store for rounds, checkpoints and snapshots.
+"""Tickets: descriptions of the disk work for a round (group commit), checkpoint or snapshot.
 
 The idea: a ticket has every file handle that its sync needs, so the sync can run in a worker thread
 while the loop continues to write. A round covers all rounds since the last one whose sync has
@@ -62,7 +62,7 @@ class JournalCheckpoint:
     removed: list[ManifestEntry]
     """Removed logs whose files are to be deleted."""
     data: bytes = b""
-    """The bytes of the slot."""
+    """The bytes to write to `slot`, which is one of the two alternating checkpoint files."""
     is_whole: bool = True
     """Whether to write the pages that the slot seems to have already, too."""
     files: list[File] = field(default_factory=list)
@@ -81,6 +81,6 @@ class SnapshotTicket:
     aside: str
     """The name of the temporary file."""
     snapshot: Snapshot
-    """The snapshot without its slices."""
+    """The snapshot without its bulk data, which is passed separately."""
     installs: int
     """The number of replacements of the log before. A snapshot of an older log is useless."""

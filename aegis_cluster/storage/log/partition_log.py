@@ -1,5 +1,8 @@
 """The log of one replica: segments on disk, the newest frames in memory, and reads from both.
 
+A frame is a log entry. Each has the chain, a running hash of the log up to there. A gap is a
+placeholder frame for entries that compaction has removed, and a cut is a truncation.
+
 The idea: changes are *operations* (frames, a truncation, a new start). `stage_*` makes an operation
 visible to readers at once, in memory. `write` applies it to the segments' files when the store
 decides so. A truncation overwrites durable bytes, so it is applied to the files only after it is
@@ -259,7 +262,7 @@ class PartitionLog:
         """The segments, oldest first."""
         self._doomed: list[Segment] = []
         """Dropped segments whose files may still exist until the next checkpoint."""
-        self._marks = Landmarks()
+        self._marks = Landmarks()  # the indexes of new terms, log starts and memberships
         self.cuts = 0
         """The number of times that frames at the end, or all frames, were replaced."""
         self._read_hint: tuple[int, Segment, LogIndex, int, bytes] | None = None

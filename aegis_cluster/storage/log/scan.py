@@ -1,8 +1,9 @@
-"""Reads and checks the frames in a segment's file.
+"""Reads and checks the frames (log entries) in a segment's file.
 
 The idea: a scan starts at a point with a known state (a segment's header or an index entry) and
-checks CRC, batch, chain, index and offset of each frame. So every frame it returns was appended to
-this log at that position. It reads parts of the file, never the whole file at once.
+checks CRC, batch, chain (running hash of the log), index and offset of each frame. So every frame
+it returns was appended to this log at that position. It reads parts of the file, never the whole
+file at once.
 """
 
 from __future__ import annotations

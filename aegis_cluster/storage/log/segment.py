@@ -1,8 +1,8 @@
-"""One segment of a log: a header and consecutive frames.
+"""One segment of a log: a header and consecutive frames (log entries).
 
-The idea: a segment's header has the state of the log before it (chain, term, next offset). So each
-file can be checked and read alone, and a log whose first segments were dropped still has its start.
-Layout, little endian, 64 bytes:
+The idea: a segment's header has the state of the log before it (term, next offset, and the chain,
+which is a running hash of all frames). So each file can be checked and read alone, and a log whose
+first segments were dropped still has its start. Layout, little endian, 64 bytes:
 
     bytes  0..7   magic           b"AEGISSEG"
     bytes  8..9   version         1

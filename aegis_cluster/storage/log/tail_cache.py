@@ -1,8 +1,8 @@
 """Keeps the newest frames of all logs of a shard in memory, with a common size limit.
 
-The idea: followers, consumers and the leader nearly always read frames that were just written.
-Frames of all logs are in one queue by age; above the limit, the oldest is removed. A frame that is
-not yet in its segment stays, because it can only be read from memory.
+The idea: followers, consumers and the leader nearly always read frames (log entries) that were just
+written. Frames of all logs are in one queue by age; above the limit, the oldest is removed. A frame
+that is not yet in its segment stays, because it can only be read from memory.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _new_tuple: Final = tuple.__new__
 
 
 class FrameMeta(Value):
-    """A frame's size, time and kind, and the state of the log after it."""
+    """A frame's size, time and kind, and the log's state after it (with `chain`, its hash)."""
 
     after: LogPoint
     size: int
@@ -43,7 +43,7 @@ class FrameMeta(Value):
     appended_ms: int
     """The time of the append, by the leader's clock."""
     first: LogIndex
-    """The first index that it stands for. Only in a gap, this may be below `at`."""
+    """The first index covered: below `at` only in a gap, which replaces compacted frames."""
 
     @property
     def at(self) -> LogIndex:
@@ -250,13 +250,13 @@ class TailCache:
         self._bytes = 0
         self._by_age: deque[Tail] = deque()
         """One reference per frame, by age. Those of truncated frames are removed later."""
-        self._stale_tokens = 0
+        self._stale_references = 0
         self._young_frames = 0
         """The frames that were added in the current generation."""
         self._previous_frames = 0
 
     def __len__(self) -> int:
-        return max(0, len(self._by_age) - self._stale_tokens)
+        return max(0, len(self._by_age) - self._stale_references)
 
     @property
     def size_bytes(self) -> int:
@@ -286,11 +286,11 @@ class TailCache:
         self._note_stale(dropped)
 
     def _note_stale(self, count: int) -> None:
-        self._stale_tokens += count
-        if self._stale_tokens > _COMPACT_AT and self._stale_tokens * 2 > len(self._by_age):
-            self._drop_stale_tokens()
+        self._stale_references += count
+        if self._stale_references > _COMPACT_AT and self._stale_references * 2 > len(self._by_age):
+            self._drop_stale_references()
 
-    def _drop_stale_tokens(self) -> None:
+    def _drop_stale_references(self) -> None:
         """Keep one reference per cached frame: the oldest ones of each log."""
         left: dict[int, int] = {}
         kept: deque[Tail] = deque()
@@ -300,7 +300,7 @@ class TailCache:
                 kept.append(tail)
             left[id(tail)] = max(0, rest - 1)
         self._by_age = kept
-        self._stale_tokens = 0
+        self._stale_references = 0
 
     def next_generation(self) -> None:
         """Let the frames from before the previous call count as old."""

@@ -1,8 +1,9 @@
 """Decides which of a shard's files can be used after a stop, without changing any of them.
 
-The idea: checkpoint, journal and damage marker are read first and assessed by pure functions
-(`journal.replay`). Then each log is checked (`recovery.log`). When a shard starts,
-`recovery.shard` carries the decisions out; reports on a stopped node print them, so the two agree.
+The idea: checkpoint, journal and damage marker (written after a failed sync) are read first and
+assessed by pure functions (`journal.replay`). Then each log is checked (`recovery.log`). When a
+shard starts, `recovery.shard` carries the decisions out; reports on a stopped node print them, so
+the two agree.
 
 The rule it protects: names and journals are synced before they are used. After `kill -9`, they may
 be only in the page cache, and later files that depend on them would be lost with them.
@@ -68,12 +69,12 @@ class LogFiles:
     """After a failed sync, the last index that can be trusted."""
     file_problems: tuple[FileProblem, ...] = ()
     snapshot: Snapshot | None = None
-    """The log's snapshot, which `decide` reads."""
+    """The log's snapshot, which `decide` reads and checks with its runs (SSTables)."""
 
     def decide(self, *, proves_all: bool = False) -> LogRecovery:
         """Assess the log.
 
-        proves_all: read every frame, including those that the checkpoint covers.
+        proves_all: read every frame (log entry), including those that the checkpoint covers.
         """
         directory = self.home.directory
         file_problems = [*self.file_problems]
@@ -143,7 +144,7 @@ class ShardFiles:
         self.strays: list[str] = []
         """Log directories without a manifest."""
         self.journal_ends: dict[str, int] = {}
-        """The end of the rounds that still count in each journal, by its path."""
+        """The end of the rounds (group commits) that still count in each journal, by its path."""
         self.shard = shard
         self._shards = shards
         self._limits = limits

@@ -2,7 +2,7 @@
 
 The idea: the joined file takes the name of the first of its segments in one step, and the others
 are deleted afterwards. So after a crash, a segment that begins inside a compacted one is such a
-rest.
+leftover.
 """
 
 from __future__ import annotations

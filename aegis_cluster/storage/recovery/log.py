@@ -1,8 +1,9 @@
 """Restores one log's segments to the state in checkpoint and journal.
 
-The idea: frames that the checkpoint covers are trusted and found with the sparse index; only later
-ones are scanned. There, the journal's frames replace those in the segment, other frames are checked
-one by one, and they are kept as long as their chain continues.
+The idea: frames (log entries) that the checkpoint covers are trusted and found with the sparse
+index; only later ones are scanned. There, the journal's frames replace those in the segment, other
+frames are checked one by one, and they are kept as long as their chain (running hash of the log)
+continues.
 
 The rule it protects: if the readable log ends below the durable watermark, that is damage. It is
 reported, and nothing is cut or deleted. If the log ends at or above the watermark, the rest is a
@@ -91,7 +92,7 @@ class LogRecovery:
         """Segment files that do not belong to the log, to be deleted."""
         self.asides: list[str] = []
         """Files of an unfinished compaction, to be deleted."""
-        self.marks = Landmarks()
+        self.marks = Landmarks()  # the indexes of new terms, log starts and memberships
         self.appended: Sequence[memoryview] = ()
         self.damage: Damage | None = None
         self.rebuilt: list[Segment] = []
@@ -99,7 +100,7 @@ class LogRecovery:
         self._patches: list[Patch] = []
         self._patched_to: tuple[Segment, int] | None = None
         """The end of the last patch."""
-        self._unsure: dict[Segment, int] = {}
+        self._unsynced_from: dict[Segment, int] = {}
         """The start of the frames in each segment that no known sync covers."""
         self._bases: list[LogIndex] = []
         self._replaced: set[LogIndex] = set()
@@ -200,7 +201,7 @@ class LogRecovery:
             sealed = sealed and not self._proves_all
             if not (sealed and self._adopt(segment, successor)):
                 self._scan(segment, successor)
-            self._check_end_of_trust()
+            self._compare_with_checkpoint()
         raise Stop(self._path(LogIndex(self.point.index + 1)), 0, "the log ends")
 
     def _open(self, base: LogIndex) -> Segment:
@@ -225,12 +226,12 @@ class LogRecovery:
         segment.end = footer.position
         segment.max_time = footer.time
         segment.sealed = True
-        self._note_runs(index)
+        self._note_terms(index)
         self.point = end
         self._files.handles.unpin(segment)
         return True
 
-    def _note_runs(self, index: SparseIndex) -> None:
+    def _note_terms(self, index: SparseIndex) -> None:
         for slot in range(len(index)):
             entry = index[slot]
             if not entry.is_footer:
@@ -253,7 +254,7 @@ class LogRecovery:
             self._step(segment, scanner, index, size)
 
     def _wanted(self, index: LogIndex) -> bool:
-        cut = self._journal.open_cut
+        cut = self._journal.open_cut  # a truncation after which nothing was appended
         ceiling = self._ceiling
         return (cut is None or index < cut) and (ceiling is None or index <= ceiling)
 
@@ -294,7 +295,7 @@ class LogRecovery:
         if scanned is None:
             raise Stop(segment.path, boundary.position, "the file ends")
         if scanned[0].at > self._journal.durable:
-            self._unsure.setdefault(segment, boundary.position)
+            self._unsynced_from.setdefault(segment, boundary.position)
         self._accept(segment, boundary, *scanned)
 
     def _check_known(self, frame: memoryview, boundary: Boundary) -> FrameMeta:
@@ -318,10 +319,10 @@ class LogRecovery:
         self.marks.note_term(meta.first, meta.after.term)
         if meta.at > self._trusted:  # earlier ones are in the checkpoint
             self.marks.note(meta, frame)
-        if self._ends_trust(meta.after.index):
-            self._check_end_of_trust()
+        if self._is_checkpoint_end(meta.after.index):
+            self._compare_with_checkpoint()
 
-    def _ends_trust(self, index: LogIndex) -> bool:
+    def _is_checkpoint_end(self, index: LogIndex) -> bool:
         state = self._state
         return (
             state is not None
@@ -329,9 +330,9 @@ class LogRecovery:
             and index == self._trusted == state.durable.index
         )
 
-    def _check_end_of_trust(self) -> None:
+    def _compare_with_checkpoint(self) -> None:
         """Compare the log with the checkpoint, which detects intact but older files."""
-        if self._ends_trust(self.point.index) and self._state is not None:
+        if self._is_checkpoint_end(self.point.index) and self._state is not None:
             want = self._state.durable
             if self.point.chain != want.chain or self.point.offset != want.offset:
                 wrong = self.point
@@ -360,7 +361,7 @@ class LogRecovery:
             return False  # the end of the file was lost
         state = self._state
         before = boundary.before
-        if state is not None and self._ends_trust(before.index):
+        if state is not None and self._is_checkpoint_end(before.index):
             return before.chain == state.durable.chain and before.offset == state.durable.offset
         try:
             return self._scanner(segment, boundary, size).next() is not None
@@ -369,7 +370,7 @@ class LogRecovery:
 
     def _enter(self, segment: Segment, boundary: Boundary) -> Boundary:
         """Start at an entry. The term before it is that of the previous entry."""
-        self._note_runs(segment.index)
+        self._note_terms(segment.index)
         last = segment.index.last
         term = last.term if last else segment.header.before.term
         before = boundary.before._replace(term=term)
@@ -377,8 +378,8 @@ class LogRecovery:
         segment.grow_from(
             boundary.position, boundary.max_time, self._files.limits.index_interval_bytes
         )
-        if self._ends_trust(before.index):
-            self._check_end_of_trust()
+        if self._is_checkpoint_end(before.index):
+            self._compare_with_checkpoint()
         return boundary._replace(before=before)
 
     def _end(self, stop: Stop) -> None:
@@ -465,7 +466,7 @@ class LogRecovery:
             if segment.base_index > self._trusted:
                 segment.file.pwrite(encode_segment_header(segment.header), 0)
                 log.dirty.add(segment.file)
-        for segment, start in self._unsure.items():
+        for segment, start in self._unsynced_from.items():
             for position in range(start, segment.end, _COPY_BYTES):
                 size = min(_COPY_BYTES, segment.end - position)
                 segment.file.pwrite(segment.file.pread(size, position), position)

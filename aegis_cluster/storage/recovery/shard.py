@@ -3,8 +3,8 @@
 The idea: each log is restored to the state in checkpoint and journal, everything is synced,
 and a new checkpoint completes the recovery. After a crash before that, recovery simply runs again.
 
-The rule it protects: a change to a segment must not survive without the journal round that requires
-it, so nothing is changed before the journal is synced.
+The rule it protects: a change to a segment must not survive without the journal round (group
+commit) that requires it, so nothing is changed before the journal is synced.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def recover_shard(shard: ShardFiles, cache: TailCache) -> list[RecoveredLog]:
     """Repair all logs of a shard. The caller must then write a checkpoint."""
     for entry in shard.removing:
         finish_removal(shard.disk, shard.node_dir, entry)
-    for name in shard.strays:
+    for name in shard.strays:  # log directories without a manifest
         quarantine(shard.disk, shard.node_dir, name)
     index_files: list[File] = []
     logs = [_recover_log(shard.files_of(entry), cache, index_files) for entry in shard.entries]
@@ -108,7 +108,8 @@ def _set_aside_journals(disk: Disk, directory: str) -> None:
 
 
 def _at_least(state: HardState, term: Term) -> HardState:
-    """Raise the term to that of the last frame. This voter has not voted in that term."""
+    """Raise the term to that of the last frame (log entry). This voter has not voted in that
+    term."""
     return state if state.term >= term else HardState(term, None)
 
 
@@ -188,8 +189,8 @@ def _extended(journal: File, size: int, free_bytes: int) -> int:
 
 
 def shorten_journals(shard: ShardFiles, limits: StoreLimits, reserve: Reserve) -> None:
-    """Make a reserve of the journals' unused ends, as the last resort of a start without one. They
-    grow again when there is space."""
+    """Give the journals' unused space to the reserve (the ballast file for a full disk), as a last
+    resort at a start. The journals grow again when there is space."""
     short = min(limits.new_journal_bytes, limits.journal_bytes) // SHORT_JOURNAL
     for path, used in shard.journal_ends.items():
         file = shard.disk.open(path)
@@ -198,7 +199,7 @@ def shorten_journals(shard: ShardFiles, limits: StoreLimits, reserve: Reserve) -
 
 
 def remove_marker(disk: Disk, directory: str) -> None:
-    """Remove the marker. Call this after a checkpoint that takes it into account is durable."""
+    """Remove the record of a failed sync, once a checkpoint that reflects it is durable."""
     if disk.exists(marker_path(directory)):
         disk.remove(marker_path(directory))
         disk.sync_dir(directory)

@@ -1,5 +1,9 @@
 """Syncs the segments from time to time, so that the journal's space can be used again.
 
+The write-ahead journal consists of rounds (group commits). A checkpoint covers all rounds so far,
+starts the journal's next generation, and goes to one of two alternating files, the slots. Its
+ticket lists the disk work for a worker thread.
+
 The rule it protects: a checkpoint is written after the files that it describes are synced, and
 dropped segments are deleted after that.
 """
@@ -86,11 +90,13 @@ class Checkpoints:
                 self._space.look(now_ms)
         rounds = self._rounds
         logs = self._logs
-        if self._current is not None or rounds.held:  # only the journal has what is held
+        # Held writes wait for a truncation to be durable, and are only in the journal.
+        if self._current is not None or rounds.held:
             return False
         if rounds.blocked or rounds.journal.is_half_full:
             return True
         is_old = self.is_urgent or now_ms - self._ended_ms >= self._interval_ms
+        # Claims are durable indexes that the journal has not recorded yet.
         return is_old and bool(logs.changed or rounds.claims or logs.removed)
 
     def begin(self) -> JournalCheckpoint:
@@ -139,7 +145,7 @@ class Checkpoints:
     def _sync(self, ticket: JournalCheckpoint) -> None:
         for entry in ticket.removed:  # first, because the rest may need their space
             finish_removal(self._disk, self._node_dir, entry)
-            self._space.fill_reserve()
+            self._space.fill_reserve()  # the ballast file for a full disk
         for file in {id(file): file for file in ticket.files}.values():
             file.fdatasync()
         self._disk.sync_dirs(ticket.directories)
@@ -148,7 +154,8 @@ class Checkpoints:
         else:
             write_changed_pages(ticket.slot, ticket.data)
         ticket.slot.fdatasync()
-        for segment in ticket.doomed:  # last, because the checkpoint before still names them
+        # Dropped segments go last, because the previous checkpoint still names them.
+        for segment in ticket.doomed:
             segment.remove()
             self._space.fill_reserve()
         ticket.synced = True
@@ -163,7 +170,7 @@ class Checkpoints:
         logs = self._logs
         taken = self._taken
         self._taken = []
-        for log_id, stored in list(logs.cut.items()):
+        for log_id, stored in list(logs.cut.items()):  # logs truncated in the round `cut_round`
             if stored.cut_round <= ticket.round:
                 stored.cut_round = 0
                 del logs.cut[log_id]

@@ -25,7 +25,7 @@ class Compactions:
 
     _disk: ShardDisk
     _bare_disk: Disk
-    """The disk for the new files, which must take nothing from the reserve."""
+    """The disk for the new files, which must not use the space reserved for a full disk."""
     _health: Health
     _logs: StoredLogs
     _rounds: Rounds
@@ -33,7 +33,7 @@ class Compactions:
     def roll(self, log_id: LogId) -> None:
         """End the last segment of a log, so that it can be compacted."""
         stored = self._logs.get(log_id)
-        self._rounds.write_behind()
+        self._rounds.write_behind()  # flushes what group commits wrote only to the journal
         with self._health.guard(f"end a segment of log {log_id}"):
             stored.log.roll()
         self._logs.note_changed(stored)
@@ -44,8 +44,8 @@ class Compactions:
             return compact(self._bare_disk, job)
 
     def put(self, job: CompactionJob, olds: Sequence[Segment], new: Rewritten) -> bool:
-        """Replace consecutive segments by their compacted file. Returns False if the log has
-        changed since.
+        """Replace consecutive segments by their compacted file, which is still `aside` (under a
+        temporary name). Returns False if the log has changed since.
 
         Call `sync` before the next segment. Otherwise a power loss could keep the removal of a
         tombstone and lose that of the older values.

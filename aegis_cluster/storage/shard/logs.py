@@ -1,4 +1,8 @@
-"""The logs of a running store, and which of them the next round and checkpoint have to take."""
+"""The logs of a running store, and which of them the next round and checkpoint have to take.
+
+A round is a group commit to the shard's write-ahead journal. A log has frames (its entries), and
+may have runs (SSTables that belong to its snapshot).
+"""
 
 from __future__ import annotations
 

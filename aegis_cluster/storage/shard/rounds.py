@@ -1,5 +1,8 @@
 """Makes the staged work of many logs durable with few syncs.
 
+A round is one such group commit. The work consists of frames (log entries), truncations ("cuts")
+and Raft hard states.
+
 The idea: `begin` writes all of it to the journal and to the segments, or only to the segments if
 that is cheaper (`sync_plan`). A small round costs one write for all its logs: their frames go to
 the segments later, with those of the next rounds (`write_behind`). `sync` makes a round durable,
@@ -303,17 +306,17 @@ class Rounds:
             return {}  # it has ended with a later one
         count = ticket.number - self.open[0].number + 1
         ended = self.open[:count]
-        proved = ticket.number + 1
+        synced_from = ticket.number + 1
         for written in ended[::-1]:  # a round may be synced by a later one that covers it
             if written.synced:
-                proved = min(proved, written.number - written.covers)
-            elif written.number < proved:
+                synced_from = min(synced_from, written.number - written.covers)
+            elif written.number < synced_from:
                 raise InvariantBroken("a round ends after its sync", at=written.number)
         del self.open[:count]
         durable: dict[LogId, LogIndex] = {}
         for written in ended:
             self._note_durable(written, durable)
-        self._health.check()  # a marker from another thread may not include these rounds
+        self._health.check()  # another thread may have recorded a failure before these rounds
         if self.held:
             with self._health.guard("write what waited for a truncation"):
                 self._release_held(ticket.number)

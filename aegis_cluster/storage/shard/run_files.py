@@ -1,4 +1,4 @@
-"""The runs in the directory of one log: which exist, which are durable, and which may be deleted.
+"""Tracks the runs (SSTables) of one log: which exist, are durable, or may be deleted.
 
 The idea: a run is needed while a snapshot that a restart may find refers to it, or while a table,
 a transfer or a compaction uses it. Each of these holds the run's `RunRef`, so weak references show

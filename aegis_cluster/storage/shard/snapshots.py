@@ -3,6 +3,9 @@
 The idea: a snapshot is written to a temporary file in a helper thread, and then renamed. The
 replica's own one takes `begin`, `write`, `put`, `sync` and `finish`. One from another replica
 replaces the whole log, and takes `begin_install`, `write` and `install`.
+
+A snapshot has a small body, slices (chunks of the bulk state), and references to runs (SSTables).
+`Rounds` does the shard's group commits.
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ class Snapshots:
     def begin(
         self, log_id: LogId, index: LogIndex, body: Any, runs: tuple[RunRef, ...] = ()
     ) -> SnapshotTicket:
-        """Prepare a snapshot of the state after the frame `index`.
+        """Prepare a snapshot of the state after the frame (log entry) `index`.
 
         That frame must be durable here. At the next start, a log that ends before its own snapshot
         counts as damaged.

@@ -1,5 +1,8 @@
 """The free space of a shard's disk, and what may use it.
 
+The reserve is a preallocated ballast file, which shrinks to let essential writes succeed. It is
+"whole" while it has its full size.
+
 The rule it protects: users' appends stop while there is still space, so that deletes, offset
 commits and membership changes work on a full disk.
 """
@@ -25,13 +28,13 @@ class Space:
         self.free_bytes = 0
         """The free space at the last check, minus the bytes written since then."""
         self.snapshot_space = 0
-        """The bytes that the largest snapshot needs. No log can be cut without a snapshot, so they
-        stay free."""
+        """The bytes that the largest snapshot needs. No log can be trimmed without a snapshot, so
+        they stay free."""
         self.coordinator_space = 0
         """The bytes for a snapshot of the logs of coordinators, which go on when users' logs have
         stopped."""
-        self._looked_ms: int | None = None
-        self._full_looks = 0
+        self._checked_ms: int | None = None
+        self._full_checks = 0
         """The number of checks in a row that have found the disk full."""
 
     @property
@@ -64,15 +67,15 @@ class Space:
         """Whether a snapshot of `size` bytes may be written.
 
         Twice its size must be free, because logs grow in the meantime. Half of the reserve counts
-        as free, because a log is cut only after a snapshot.
+        as free, because a log is trimmed only after a snapshot.
         """
         free = max(0, self.free_bytes) if self._reserve.is_whole else 0
         return 2 * size <= free + self._reserve.left // 2
 
     def takes_last_frames(self, size: int) -> bool:
-        """Whether the full disk takes users' frames that a log cannot go on without. A leader that
-        has had time to hear of the full disk sends no others."""
-        return self._full_looks > 2 and self.has_space_for(size)
+        """Whether the full disk takes users' log entries that a log cannot go on without. A leader
+        that has had time to hear of the full disk sends no others."""
+        return self._full_checks > 2 and self.has_space_for(size)
 
     def can_spare(self, size: int) -> bool:
         """Whether `size` bytes are at most half of the free space above the reserve. The rest is
@@ -88,8 +91,8 @@ class Space:
 
     def is_due(self, now_ms: int) -> bool:
         """Whether it is time to `look`."""
-        looked_ms = self._looked_ms
-        return looked_ms is None or now_ms - looked_ms >= self._limits.checkpoint_interval_ms
+        checked_ms = self._checked_ms
+        return checked_ms is None or now_ms - checked_ms >= self._limits.checkpoint_interval_ms
 
     def look(self, now_ms: int) -> None:
         """Measure the free space and the free descriptors. Raises `OSError`."""
@@ -98,8 +101,8 @@ class Space:
             self.free_bytes = self._measure()
         self._disk.count.look()
         self._disk.trim()
-        self._full_looks = self._full_looks + 1 if self.is_full else 0
-        self._looked_ms = now_ms
+        self._full_checks = self._full_checks + 1 if self.is_full else 0
+        self._checked_ms = now_ms
 
     def _measure(self) -> int:
         return self._disk.free_bytes(self._directory)
