@@ -9,13 +9,13 @@ How a shell drives a `Replica`
 Start. Call `Replica(config, me, term=, vote=, log=RaftLog(...), membership=, membership_entries=,
 commit_index=, rng=random.Random(seed), damaged=)` with the state that storage recovered.
 `membership` is the one in effect at the start of the log (from the manifest or snapshot),
-`membership_entries` are the membership frames found in the log, committed or not. `rng` must differ
-between replicas.
+`membership_entries` are the membership frames (encoded log entries) found in the log, committed or
+not. `rng` must differ between replicas.
 
-Each round. Pass the inbox to `receive(sender, message)`, call `propose`, `read_index` and so on,
-and call `tick()` if a tick is due (after a stall, pass the inbox first and then call it *once*;
-missed ticks are not made up). Then, while `has_effects`, take `effects = replica.take_effects()`
-and carry them out from top to bottom:
+Each round (iteration of the shell's loop). Pass the inbox to `receive(sender, message)`, call
+`propose`, `read_index` and so on, and call `tick()` if a tick is due (after a stall, pass the inbox
+first and then call it *once*; missed ticks are not made up). Then, while `has_effects`, take
+`effects = replica.take_effects()` and carry them out from top to bottom:
 
 1. Stage for the disk, in this order: `durable` (term and vote), `install` (replace log and state by
    the received snapshot), `truncate_from` (drop entries from there on), `append`. The shell has the
@@ -49,20 +49,20 @@ stand for a run of committed ones whose bytes are gone (`Entry.skipped`), and ma
 range; the receiver's shell stores only the part that its log lacks.
 
 Links. Call `link_lost(member)` when the connection to its shard breaks, or that shard is silent for
-too long, after passing on the messages that it delivered. Quiet logs send nothing, so only this
-shows that a leader died or is stuck. Call `link_up(member)` when there is a new connection, or the
-shard is heard again. Both are hints, as is the argument of `tick`: wrong ones cost time, not
+too long, after passing on the messages that it delivered. Quiet (idle) logs send nothing, so only
+this shows that a leader died or is stuck. Call `link_up(member)` when there is a new connection, or
+the shard is heard again. Both are hints, as is the argument of `tick`: wrong ones cost time, not
 safety.
 
-Leading. Compare `role`, `term` and `leader` before and after a round to see changes; drop overlays
-when `truncate_from` is set or the role changes. `serving` means that a leader may answer, because
-its own no-op is committed and applied. To stop gracefully, call `transfer_leadership()` and
-continue until `role` is no longer leader or `transferring` is false. `propose` raises NotLeader
-(also while transferring) or Throttled; in both cases nothing was appended. While `relies_on_few`
-holds for longer than a commit should take, call `hurry()` (only with `lazy_entries`; a tick does
-it too). If `damaged` becomes true, alert the operator: the replica has lost entries that it had
-acknowledged. It does not vote or acknowledge until the shell has restored them from others and
-opened a new replica.
+Leading. Compare `role`, `term` and `leader` before and after a round to see changes; drop state
+derived from uncommitted entries when `truncate_from` is set or the role changes. `serving` means
+that a leader may answer, because its own no-op is committed and applied. To stop gracefully, call
+`transfer_leadership()` and continue until `role` is no longer leader or `transferring` is false.
+`propose` raises NotLeader (also while transferring) or Throttled; in both cases nothing was
+appended. While `relies_on_few` (entries went only to a bare majority) holds for longer than a
+commit should take, call `hurry()` (only with `lazy_entries`; a tick does it too). If `damaged`
+becomes true, alert the operator: the replica has lost entries that it had acknowledged. It does not
+vote or acknowledge until the shell has restored them from others and opened a new replica.
 
 Recovery. After a majority is lost for good, call `take_over` on the most complete replica, and
 `fence` on the others, with a term that is `TERM_LEAP` above theirs.

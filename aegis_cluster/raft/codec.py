@@ -1,7 +1,7 @@
 """Conversion of messages to plain lists for the wire, and back with checks.
 
 The idea: one table gives each message type a permanent number and the types of its fields. Entries
-are not part of it: the receiver's shell reads them from the raw frames and adds them with
+are not part of it: the receiver's I/O layer reads them from their encoded form and adds them with
 `request._replace(entries=...)`.
 
 The rule it protects: on any input, decoding returns a valid message or raises `PeerViolation`.
@@ -45,7 +45,7 @@ _Members = Annotated[list[_Member], Meta(max_length=MEMBERS_MAX)]
 
 
 def membership_to_fields(membership: Membership) -> list[Any]:
-    """Return [voters, learners], which is also the payload of a membership frame."""
+    """Return [voters, learners], which is also the payload of a membership entry."""
     return [list(map(list, membership.voters)), list(map(list, membership.learners))]
 
 

@@ -63,7 +63,7 @@ class RaftConfig:
     leader.
     """
     noop_bytes: int = 48
-    """Size of a leader's no-op frame."""
+    """Size of a leader's no-op entry."""
 
     def __post_init__(self) -> None:
         invariant(self.heartbeat_ticks >= 1, "heartbeats take time")

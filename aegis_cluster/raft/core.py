@@ -7,6 +7,8 @@ durable.
 The rule it protects: a message that depends on a term, vote or entry is sent only when that is on
 disk. So `say` sends at once only if the current term and vote are durable, and `_promise` always
 waits.
+
+The caller, which does all I/O, is called the shell.
 """
 
 from __future__ import annotations
@@ -140,8 +142,9 @@ class Core:
 
     @property
     def predates_recovery(self) -> bool:
-        """Whether it has heard of a recovery, and has no entry from since then. Its log may differ
-        from the recovered one even where it is committed."""
+        """Whether it has heard of a forced recovery from a lost majority, which shows as a leap (a
+        very large increase) of the term, and has no entry from since then. Its log may differ from
+        the recovered one even where it is committed."""
         return self.log.last_term != self.term and is_leap(self.log.last_term, self.term)
 
     def _set_hard_state(self, term: Term, vote: Member | None) -> None:
@@ -248,7 +251,7 @@ class Core:
     # -- log --------------------------------------------------------------------------------------
 
     def append_entry(self, entry: Entry) -> None:
-        if entry.skipped:
+        if entry.skipped:  # a placeholder for entries that compaction has removed
             self.log.append_gap(entry.index, entry.term)
         else:
             self.log.append(entry.index, entry.term, entry.size)

@@ -1,5 +1,8 @@
 """The disk writes and messages that the shell has to carry out after a step.
 
+The shell is the I/O layer that drives the Raft state machine (the core). A round is one batch of
+effects, like `Ready` in etcd's Raft.
+
 The idea: the core decides and keeps state. All work on disks and sockets is returned as data.
 
 The rule it protects: a reply is sent only when the state that it depends on is on disk (Raft §5).

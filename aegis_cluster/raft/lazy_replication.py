@@ -6,7 +6,7 @@ that make a majority together with the leader; the others get it with the next f
 batches go to all members at once.
 
 The rule it protects: this must not make commits slow. No member lags by more than a few entries and
-one tick. If a commit takes long, the shell calls `hurry`, and the entries go to all members. If
+one tick. If a commit takes long, the I/O layer calls `hurry`, and the entries go to all members. If
 that happens often, entries go to all members at once for a while, which gets longer each time.
 """
 
@@ -88,11 +88,11 @@ class LazyReplication:
             return False
         log = self._log
         config = self._config
-        held = LogIndex(progress.next_index - 1)
+        last_sent = LogIndex(progress.next_index - 1)
         waits = (
-            self.slow_commits.ask_all_until <= log.last_index < held + config.lazy_entries
+            self.slow_commits.ask_all_until <= log.last_index < last_sent + config.lazy_entries
             and progress.next_index >= log.tail_first
-            and log.bytes_between(held, log.last_index) < config.lazy_bytes
+            and log.bytes_between(last_sent, log.last_index) < config.lazy_bytes
         )
         self.holds_back |= waits
         return waits

@@ -8,6 +8,9 @@ figure 8), and counts a replica, itself included, only for entries on that repli
 membership change is in progress at a time, and none before the leader's own no-op is committed.
 Otherwise two leaders could each have an uncommitted change and form majorities without a common
 voter (the bug in the thesis's single-server change, raft-dev 2015).
+
+The shell is the caller that does all I/O, as the effects describe it. A quiet log is idle, and has
+stopped its heartbeats. With lazy replication, members that no majority needs get entries later.
 """
 
 from __future__ import annotations
@@ -151,7 +154,7 @@ class Leadership:
             self.wake()
 
     def read_index(self, context: int) -> None:
-        """Queue a strict read until a heartbeat round confirms this leadership."""
+        """Queue a linearizable read until a heartbeat round confirms this leadership."""
         self.reads.waiting.append(context)
         self._active()
 
@@ -263,7 +266,7 @@ class Leadership:
             self._replicate_soon()
 
     def hold(self, member: Member, *, held: bool) -> None:
-        """See `Replica.hold`."""
+        """Pause or resume sending entries to a member, whose disk is full."""
         progress = self.progress.get(member)
         if progress is None or progress.held == held:
             return
@@ -625,7 +628,8 @@ class Leadership:
             and core.commit_index == core.durable_index == last_index
             and sum(not each.link_lost for each in self._voters) + core.is_voter >= core.quorum
             and all(each.matched == each.commit_known == last_index for each in self._linked())
-            # A lost probe is sent again only at a beat, and until then its member is not caught up.
+            # A lost probe is sent again only with a heartbeat, and until then its member is not
+            # caught up.
             and not any(each.waiting for each in self._linked())
         )
 

@@ -1,5 +1,8 @@
 """The messages between replicas of one log, and the entries that they name.
 
+The core is the Raft state machine, and the shell is its caller, which does all I/O. A frame is an
+entry as the shell encodes it.
+
 The idea: every message is a value with the sender's term, so a receiver recognises old
 messages (Raft §5.1). Messages refer to entries by index and term; the core never sees the bytes of
 an entry.
@@ -66,7 +69,7 @@ class VoteRequest(Value):
     last_index: LogIndex
     last_term: Term
     transfer: bool
-    """The current leader asked for this election, so voters ignore loyalty (thesis §4.2.3)."""
+    """The current leader asked for this election, so leader stickiness is off (thesis §4.2.3)."""
 
 
 class VoteReply(Value):

@@ -55,14 +55,14 @@ class MemberProgress:
     had_all: bool = False
     """The member was sent the whole log since the last probe."""
     waiting: bool = False
-    """The one append has no reply yet or, in SNAPSHOT, the shell was asked for one."""
+    """The one append has no reply yet or, in SNAPSHOT, a snapshot was requested."""
     resends: int = 0
     """How often the one append of CATCH_UP was sent again."""
     probed_at: int = -1
     """The tick in which a refusal last ended REPLICATE."""
     commit_known: LogIndex = NO_INDEX
-    read_round: int = 0
-    is_quiet: bool = False
+    read_round: int = 0  # the newest round of ReadIndex heartbeats that it has answered
+    is_quiet: bool = False  # the member has agreed that heartbeats stop while the log is idle
     link_lost: bool = False
     is_needed: bool = False
     """The member gets new entries at once; see `lazy_replication`."""

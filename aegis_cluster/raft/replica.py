@@ -16,6 +16,9 @@ Only `take_over` breaks them, on an operator's word. Replicas from before it nev
 one that has committed other entries counts as damaged. A disk that has gone back in time breaks
 them too; a replica that finds its committed entries contradicted without a recovery keeps them, and
 stops.
+
+The shell is the caller, which does all I/O. A quiet replica is idle and needs no heartbeats. A
+recovery (`take_over`) raises the term by a leap, far more than elections do.
 """
 
 from __future__ import annotations
@@ -640,7 +643,7 @@ class Replica(Core):
         return self._require_no_transfer().propose(kind, size)
 
     def read_index(self, context: int) -> None:
-        """Request the index that a strict read has to wait for. Raises `NotLeader`.
+        """Request the index that a linearizable read has to wait for. Raises `NotLeader`.
 
         The answer is in `Effects.read_ready`, or in `read_failed` if leadership is lost.
         """
