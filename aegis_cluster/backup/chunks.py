@@ -1,4 +1,7 @@
-"""The chunks of an archive, as one run of `create` knows them."""
+"""The chunks of a backup archive, as one run of `aegis backup create` knows them.
+
+A chunk is a data file that is named by its hash, so that backups can share it.
+"""
 
 from __future__ import annotations
 

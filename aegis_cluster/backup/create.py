@@ -1,4 +1,9 @@
-"""Takes a backup: a cut, then the frames and the state of each log, and at last the manifest.
+"""Takes a backup: a cut, then the entries and the state of each Raft log, and last the manifest.
+
+A cut is a consistent point across all logs, whose data the nodes pin against deletion. Log entries
+(frames) are stored in runs of consecutive ones, each in a chunk: a file named by its hash. A state
+is a snapshot, sent as a header (package) and parts (slices) by the broker process (shard) that
+leads the log. A `Presence` is a heartbeat file that keeps removals out of the archive meanwhile.
 
 The idea: if the cluster loses a part of the cut meanwhile, as when a node restarts, a later cut is
 taken. What was copied counts towards it, just as an earlier backup does.
@@ -168,7 +173,7 @@ class _Copying:
         for _ in range(CUTS_MAX):
             cut = await self._cutter.cut(self._deadline())
             await self._cluster.refresh(None, self._deadline(), cut.metadata_index)
-            self._aim_at(cut)
+            self._plan_copies(cut)
             await self._progress(0)
             saved: list[SavedLog] = []
             left = iter(cut.logs)
@@ -185,7 +190,7 @@ class _Copying:
             " their disks have room."
         )
 
-    def _aim_at(self, cut: Cut) -> None:
+    def _plan_copies(self, cut: Cut) -> None:
         earlier = self._copies
         self._copies = {}
         self._lost = None

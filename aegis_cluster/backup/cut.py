@@ -1,6 +1,10 @@
-"""Gets one instant of all logs from the shards; see `broker.maintenance.backups`.
+"""Takes a cut: a consistent point across all Raft logs; see `broker.maintenance.backups`.
 
-    pin all ──▶ hold all ──all have answered──▶ cut all ──▶ judge ──▶ a cut, or the next attempt
+Each shard (a worker process of a node) gets three requests. A pin protects its logs' data from
+removal, a hold briefly stops it from applying entries, and the cut records the end of each log and
+ends the hold.
+
+    pin all ──▶ hold all ──all have answered──▶ cut all ──▶ check ──▶ a cut, or the next attempt
 
 The rule it protects: a cut only counts if, at one moment, the true leader of every log was held.
 """

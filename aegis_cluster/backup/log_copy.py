@@ -1,4 +1,8 @@
-"""The copy of one log: what of an earlier one stays, and how new frames are divided into runs.
+"""The incremental copy of one Raft log, up to a backup's consistent point (the cut).
+
+New log entries (frames) are divided into runs of consecutive ones, each stored as one file (a
+chunk). A frame's `chain` is a hash chained over the log so far, and a gap frame stands for entries
+that compaction has removed.
 
 The idea: frames that an earlier backup has are not read again, even if the cluster has compacted
 them since. The copy is then like a replica that compacts late. But the cluster does not wait for
@@ -50,7 +54,10 @@ def point_of(point: Point) -> LogPoint:
 
 @dataclass(slots=True)
 class LogCopy:
-    """A `SavedLog` that is being made. Only stored runs are in `runs`."""
+    """A `SavedLog` that is being made. Only stored runs are in `runs`.
+
+    doubtful_from: no record below this offset is aborted or in an open transaction.
+    """
 
     begin: LogPoint
     runs: list[FrameRun] = field(default_factory=list)
@@ -139,7 +146,9 @@ class Runs:
         return self.end.index == self._last.index
 
     def add(self, data: bytes, trusted_to: int) -> list[tuple[FrameRun, bytearray]]:
-        """Return the runs that these frames complete. Raises `Diverged`, `CutLost`."""
+        """Return the runs that these frames complete. Raises `Diverged`, `CutLost`. Up to the index
+        `trusted_to`, compaction has used nothing that came after the cut.
+        """
         complete = []
         position = 0
         view = memoryview(data)

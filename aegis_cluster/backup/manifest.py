@@ -1,11 +1,14 @@
 """The manifest, which lists all that belongs to one backup.
 
-    backups/000007-3fa9c2d1     a manifest: a checked file around compressed msgpack
+    backups/000007-3fa9c2d1     a manifest: a checksummed file around compressed msgpack
     chunks/9b/9b1c…             frames or a part of a state, named by their SHA-256
     running/create-5e0b77aa     a command that is at work
 
 The rules it protects: a manifest is written after all its chunks, and needs no other manifest. A
 chunk never changes, so any number of backups can share it.
+
+A backup holds each Raft log up to the cut, a consistent point across all logs: its entries
+(frames), and a snapshot of its state in parts (slices).
 """
 
 import hashlib
@@ -54,7 +57,7 @@ class FrameRun(BackupChunk, frozen=True):
 class SavedState(msgspec.Struct, array_like=True, frozen=True):
     """The state of a log up to the index `state_index`.
 
-    package: see `broker.replica.snapshots`.
+    package: the encoded header of the snapshot.
     chunks: each a compressed list of slices.
     """
 
@@ -67,7 +70,7 @@ class SavedLog(msgspec.Struct, array_like=True, frozen=True):
     """One log up to the cut. The cluster's own logs have only their state.
 
     begin: the log before the first run.
-    compacted_to: no later index is rewritten or a gap, and the state includes it.
+    compacted_to: compaction has rewritten or removed no later index, and the state includes it.
     doubtful_from: no record below this offset is aborted or undecided.
     """
 
@@ -102,7 +105,7 @@ class Manifest(msgspec.Struct, array_like=True, omit_defaults=True, frozen=True)
     """One backup.
 
     time_ms: of the cut.
-    release: that at which the cluster was finalized.
+    release: the release whose formats the cluster wrote.
     program: the version that took it.
     written_bytes: the size of the chunks that it has added.
     logs: by id.

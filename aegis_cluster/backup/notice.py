@@ -1,7 +1,7 @@
 """Lets a cluster show that a backup is being taken: the program holds a lease meanwhile.
 Afterwards it reports the outcome to the controller, for `status` and the metrics.
 
-The rule it protects: a backup does not wait for its lease, and fails for no notice.
+The rule it protects: a backup does not wait for its lease, and does not fail if a report does.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ async def note_failed(cluster: ClusterClient) -> None:
 
 
 def backups_in(leases: Iterable[Sequence[Any]]) -> list[tuple[str, str]]:
-    """The id and the host of each backup, from the leases of a cluster view."""
+    """The id and the host of each backup, from the list of a cluster's leases."""
     return [
         (name.removeprefix(BACKUP_LEASES), holder.rpartition("#")[0])
         for name, holder, *_ in leases

@@ -1,10 +1,10 @@
-"""How the commands that change an archive keep out of each other's way, without a lock.
+"""Heartbeat files, by which commands that change a backup archive exclude each other.
 
 The idea: each writes a file of its own, renews it, and only then looks for those of the others. So
 of two commands, at least one sees the other. The file of a killed command grows old. Ages are taken
 from the archive's clock.
 
-The rule it protects: no chunk is removed while a backup that may use it is being taken.
+The rule it protects: no data file is removed while a backup that may use it is being taken.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ REMOVING: Final = "remove"
 RENEW_S = 3.0
 DEAD_S = 30.0
 LOOK_S: Final = 0.5
+"""The interval at which the files of other commands are polled."""
 
 log = logging.getLogger(__name__)
 
@@ -101,13 +102,13 @@ class Presence:
         """Return the living commands of a kind, each with the time of its file."""
         times = {entry.name: entry.modified_s for entry in self._archive.entries(FOLDER)}
         now_s = times.pop(self._name, float("-inf"))
-        here_s = time.monotonic()
+        local_s = time.monotonic()
         living = {}
         dead = []
         for name, time_s in times.items():
             if name.startswith((f"{FOLDER}/{CREATING}-", f"{FOLDER}/{REMOVING}-")):
                 # Without a file of our own the archive's time is unknown, so we watch the others.
-                unchanged_s = here_s - self._seen.setdefault((name, time_s), here_s)
+                unchanged_s = local_s - self._seen.setdefault((name, time_s), local_s)
                 if now_s - time_s > DEAD_S or (unchanged_s > DEAD_S and not self.is_announced):
                     dead.append(name)
                 elif name.startswith(f"{FOLDER}/{kind}-"):

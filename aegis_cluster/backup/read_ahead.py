@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class ReadAhead:
-    """A `ArchiveSource` that keeps up to `width` of the next files in flight or in memory.
+    """An `ArchiveSource` that keeps up to `width` of the next files in flight or in memory.
 
     The caller may skip files. One that it asks for out of order, or again, is read directly.
     """

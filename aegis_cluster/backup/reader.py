@@ -2,6 +2,10 @@
 
 The rule it protects: every byte is checked before it is given out, and a damaged backup is never
 passed over for an earlier one unless the caller names that.
+
+A backup holds each Raft log up to the cut, a consistent point across all logs. Its entries (frames)
+are stored in runs of consecutive ones, and linked by a chained hash. A snapshot of its state is
+stored as a header (package) and parts (slices).
 """
 
 from __future__ import annotations
@@ -190,7 +194,8 @@ class Backup:
 
     def package(self, log: SavedLog) -> Package:
         """Return the start of the log, and what describes its state. The state may be older than
-        the cut; no frame after `state_index` is then rewritten or a gap."""
+        the cut; no frame after `state_index` has then been changed by compaction.
+        """
         with self.checking(log):
             package = decode_package(log.state.package)
             begin = log.begin

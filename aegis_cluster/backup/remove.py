@@ -1,10 +1,12 @@
-"""Removes backups, and then the chunks that no other one uses.
+"""Removes backups, and then the chunks (data files) that no other one uses.
 
 The idea: a plan says what goes, before anything does. A dry run ends there.
 
 The rules it protects: manifests go first, so a kill leaves only chunks that nobody needs, and the
 next removal takes them. Only files that a backup has written are removed. A removal works in an
 archive that is too full for any write.
+
+Running commands see each other by their `Presence`, a heartbeat file in the archive.
 """
 
 from __future__ import annotations
@@ -27,9 +29,9 @@ from aegis_cluster.errors import BackupDamaged, CorruptLog, NotReady
 if TYPE_CHECKING:
     from aegis_cluster.backup.archive import Archive
 
-_ASIDE: Final = rf"\.[0-9a-f]{{8}}{re.escape(UNFINISHED)}"
+_TEMPORARY_SUFFIX: Final = rf"\.[0-9a-f]{{8}}{re.escape(UNFINISHED)}"
 _OURS: Final = re.compile(
-    rf"{CHUNKS}/[0-9a-f]{{2}}/[0-9a-f]{{32}}({_ASIDE})?|{MANIFESTS}/{NAME.pattern}{_ASIDE}"
+    rf"{CHUNKS}/[0-9a-f]{{2}}/[0-9a-f]{{32}}({_TEMPORARY_SUFFIX})?|{MANIFESTS}/{NAME.pattern}{_TEMPORARY_SUFFIX}"
 )
 BATCH_FILES = 1_000
 """S3 deletes so many objects with one request."""
@@ -118,7 +120,7 @@ async def remove(
     deleted: dict[str, int] = {}
     async with Presence(archive, REMOVING).kept(is_optional=True) as presence:
         for _ in range(ATTEMPTS):
-            await _be_alone(archive, presence)
+            await _wait_for_exclusive_access(archive, presence)
             plan = await asyncio.to_thread(make_plan, archive)
             await asyncio.to_thread(archive.delete, *(f"{MANIFESTS}/{n}" for n in plan.removed))
             removed += [name for name in plan.removed if name not in removed]
@@ -157,7 +159,7 @@ async def _delete_files(
         yield batch
 
 
-async def _be_alone(archive: Archive, presence: Presence) -> None:
+async def _wait_for_exclusive_access(archive: Archive, presence: Presence) -> None:
     """Wait until the files of killed commands are old. Raises `NotReady` if one is alive."""
     first = await asyncio.to_thread(presence.others, CREATING)
     if first:

@@ -1,4 +1,7 @@
-"""The description of a backup that users get."""
+"""The public description of a backup, which is made from its manifest.
+
+A backup's point is the instant of the cluster that it holds. Its place is the directory or bucket.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Reads backups back, and checks every byte as a restore does."""
+"""Reads backups back, and checks every byte as a restore does.
+
+Each log is stored in files (chunks), which hold a run of log entries or parts (slices) of a state
+snapshot. The snapshot's header (package) is in the manifest.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,8 @@ def verify_backups(
 ) -> dict[str, str | None]:
     """Return the damage of each backup by its name, or None if it is whole.
 
-    wanted: see `choose`. A chunk that several backups share is read once.
+    wanted: the number or name of one backup; None: all. A chunk that several backups share is read
+    once.
     """
     names = choose(archive, wanted)
     sizes: dict[str, int] = {}

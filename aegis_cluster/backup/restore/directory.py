@@ -1,8 +1,7 @@
-"""Makes an empty directory that of a new local cluster, or of an embedded engine, from a backup.
+"""Restores a backup into an empty directory, for a new local cluster or an embedded engine.
 
-The new cluster has an id of its own, which all links check. Like that of a copy
-(`node.directory.copies`), it begins with the id of the first cluster, by which databases recognise
-their feeds.
+The new cluster has an id of its own, which every connection checks. The id begins with that of the
+original cluster, by which databases recognise their CDC feeds.
 """
 
 from __future__ import annotations
@@ -58,7 +57,7 @@ class Restored(NamedTuple):
     """A new cluster.
 
     resumed_bytes: what earlier attempts had read.
-    has_keys: its nodes have.
+    has_keys: its nodes have key pairs.
     """
 
     cluster_id: str
@@ -81,7 +80,7 @@ def restore_directory(
     """Restore a backup into a directory, or resume that.
 
     wanted: the nodes, by default as many as the backup's cluster had; None for an embedded engine.
-    replicas: see `NewCluster`.
+    replicas: the replication factor of users' topics; None: as close to the old one as possible.
     without_keys: make none although the ACLs need them.
 
     Raises `ConfigError`, `BackupDamaged`, `DiskFull`, `StorageFailed`.
@@ -137,7 +136,9 @@ def _configs(folder: Path, wanted: Wanted | None) -> list[NodeConfig]:
 
 
 def reclaim(backup: Backup, disk: Disk, folder: str) -> None:
-    """Keep the frames of an unfinished restore as downloads, from one replica of each log."""
+    """Move the log entries that an unfinished restore has written back into the download cache,
+    from one replica of each log.
+    """
     downloads = Downloads(backup.archive, disk, f"{folder}/{DOWNLOADS}")
     data = f"{folder}/{DATA_DIRECTORY}"
     nodes = [f"{data}/{name}" for name in disk.list_dir(data)] if disk.exists(data) else [folder]
@@ -160,7 +161,7 @@ def fill(
 ) -> Restored:
     """Write the data directories of these nodes, their identities last.
 
-    folder: see `staged`.
+    folder: the staging folder, in which the result is built.
     grows_to: the number of nodes once the others have joined.
     """
     count = max(len(configs), grows_to)

@@ -1,7 +1,8 @@
-"""The chunks that a restore has read, on the local disk, so that its next attempt reads none again.
+"""A local cache of a backup's data files (chunks), so that a resumed restore reads none again.
 
-The idea: a chunk stays here until its frames are in a replica's segments. Frames keep their bytes,
-so the next attempt cuts those segments into chunks again, whatever nodes it restores to.
+The idea: a chunk stays here until its log entries (frames) are in a replica's segments. Frames keep
+their bytes, so the next attempt cuts those segments into chunks again, whatever nodes it restores
+to.
 
 The rule it protects: a local file counts only if it has its chunk's digest. So none needs a sync.
 """
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class Downloads:
-    """A `ArchiveSource` of chunks that keeps them in a folder. Its calls also raise `OSError`."""
+    """An `ArchiveSource` of chunks that keeps them in a folder. Its calls also raise `OSError`."""
 
     def __init__(self, source: ArchiveSource, disk: Disk, folder: str) -> None:
         self._source = source

@@ -5,6 +5,9 @@ log gets its markers here, and not from the coordinator, whose log was cut at an
 not know that this one takes part.
 
 The rule it protects: nothing in the new cluster waits for a client of the old one.
+
+A `Replay` is one log of the backup with its state, to which entries (frames) can be added. A
+`POSITION` frame holds a command for a state machine, and an annotation is metadata beside a batch.
 """
 
 from __future__ import annotations

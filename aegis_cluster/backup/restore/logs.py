@@ -1,7 +1,11 @@
 """Writes all logs of a backup into the directories of new nodes, one log at a time.
 
-Users' logs keep their frames. The cluster's own logs begin behind their state, so a replica that
-joins later copies that state, and never applies a command about the old cluster.
+Users' logs keep their entries (frames). The cluster's own logs (table topics) keep only a snapshot
+of their state, so a replica that joins later copies that state, and never applies a command about
+the old cluster.
+
+A `Replay` computes the state of one saved log, and `Endings` ends its open transactions. An event
+store keeps its table of streams in sorted files (runs), which every replica gets.
 """
 
 from __future__ import annotations
@@ -68,7 +72,7 @@ class NewCluster:
     """The logs of a backup, placed on new nodes.
 
     replicas: for all topics of users; None: as near to what they had as the nodes allow.
-    grows_to: see `table_for`.
+    grows_to: the number of nodes once the others have joined.
     """
 
     def __init__(

@@ -1,6 +1,9 @@
 """Writes the replicas of one log into the directories of new nodes, as a checkpoint leaves them.
 
-No journal is needed, because the next attempt writes them anew; see `downloads`.
+No write-ahead log is needed, because the next attempt writes them anew; see `downloads`.
+
+A frame is a log entry. Runs are the sorted files in which an event store keeps its table of
+streams, and scavenging removes its deleted events.
 """
 
 from __future__ import annotations
