@@ -1,6 +1,6 @@
-"""The recent changes of a table, so that its followers need not scan the whole table.
+"""The recent changes of a table, so that code with a copy of it need not scan the whole table.
 
-The idea: no more changes are kept than the table has entries. Whoever is further behind looks at
+The idea: no more changes are kept than the table has entries. A reader that is further behind scans
 the whole table, which then costs no more than the changes would.
 """
 
@@ -18,7 +18,7 @@ KEPT_MIN: Final = 8
 class Changes(Generic[K]):
     """The keys of a table's latest changes.
 
-    version: that of the table, which only rises.
+    version: the table's version, which only rises.
     """
 
     def __init__(self, version: int = 0) -> None:
@@ -51,7 +51,7 @@ class Changes(Generic[K]):
 
 
 class Follower:
-    """How far somebody has followed the changes of a table."""
+    """A cursor: the last version of a table that one reader has seen."""
 
     def __init__(self) -> None:
         self._version = -1

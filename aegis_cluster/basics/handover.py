@@ -1,4 +1,4 @@
-"""The next step of one member towards its target (KIP-848), for our groups and for Kafka's.
+"""Moves one member of a consumer group a step towards its target assignment (KIP-848).
 
     holds too much ──► asked to give it up (revoking) ──► has given it up ──► reaches the epoch
                                                                         ──► gets what is free

@@ -8,8 +8,10 @@ from operator import attrgetter
 from typing import Any, ClassVar
 
 
-class _Earlier:
-    """One such name. A `__getattr__` instead would slow down every attribute of its class."""
+class _LegacyAttribute:
+    """A descriptor for one legacy name. A `__getattr__` instead would slow down every attribute of
+    its class.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -23,7 +25,9 @@ class _Earlier:
 def _listed(names: Iterable[str], kind: type) -> list[str]:
     """The names of a class or of its object, without the earlier ones."""
     defined = {name for base in kind.__mro__ if base is not LegacyMethods for name in vars(base)}
-    earlier = {name for name, value in vars(LegacyMethods).items() if isinstance(value, _Earlier)}
+    earlier = {
+        name for name, value in vars(LegacyMethods).items() if isinstance(value, _LegacyAttribute)
+    }
     return [name for name in names if name in defined or name not in earlier]
 
 
@@ -41,7 +45,7 @@ class LegacyMethods(metaclass=_Unlisted):
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         for name in cls._EARLIER:
-            setattr(LegacyMethods, name, _Earlier(name))
+            setattr(LegacyMethods, name, _LegacyAttribute(name))
 
     def __dir__(self) -> list[str]:
         return _listed(super().__dir__(), type(self))

@@ -1,8 +1,8 @@
 """Options with checked values, for files, the environment and programs.
 
-An option is a field of a frozen dataclass with a `OptionKind`: a description of the allowed values,
-and the function that checks one. So files and programs have the same limits, and every error names
-the option, its value and the allowed values.
+An option is a field of a frozen dataclass with an `OptionKind`: a description of the allowed
+values, and the function that checks one. So files and programs have the same limits, and every
+error names the option, its value and the allowed values.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, TypeAlias, TypeGuard
 Seconds: TypeAlias = "float | str | timedelta"
 """A duration: 30, "30s", or a `timedelta`."""
 Span: TypeAlias = "str | timedelta"
-"""A duration in the place of a moment, where a number could mean either."""
+"""A duration that needs a unit, because a bare number could also be a timestamp."""
 Timeout: TypeAlias = "Seconds | None"
 """The longest time that a call may take; None: its default."""
 Size: TypeAlias = "int | str"

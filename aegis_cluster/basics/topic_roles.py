@@ -2,6 +2,8 @@
 
 A new internal topic is one row of `NAMED`. If applications choose its name, it is one row of
 `STORED` instead, and is created with that role.
+
+A shard is a worker process of a node, and a feed is the topic to which a CDC connector writes.
 """
 
 from __future__ import annotations
@@ -25,13 +27,17 @@ LATER_TOPIC: Final = "__later+"
 CDC_TOPIC: Final = "aegis.cdc"
 """The statuses of connectors, their commands, and records of the changes that they have skipped."""
 CDC_TOPIC_PREFIX: Final = "aegis.cdc-control."
-"""Begins the name of a topic that has the same for one feed; see `cdc.control_topic`."""
+"""Begins the name of a topic that holds the records of `CDC_TOPIC` for one feed; see
+`cdc.control_topic`.
+"""
 SCHEDULES_PREFIX: Final = "aegis.schedules."
 """Followed by the name of a topic, it names the store of the schedules that publish there."""
 CHAOS_PREFIX: Final = "aegis-chaos-"
 """Followed by twelve hexadecimal digits, it names a scratch topic of `aegis cluster chaos`."""
 AUDIT_TOPIC: Final = "__audit"
-"""Refusals and administrative acts. Clients may read it as any topic, and only shards write."""
+"""Denied requests and administrative changes. Clients may read it as any topic, and only shards
+write.
+"""
 SCHEMAS_TOPIC: Final = "_schemas"
 """The records of the schema registry. Clients may read and add to them, but none is ever removed,
 by compaction either: a later record with the same key could make an id stand for another schema."""
@@ -46,7 +52,7 @@ class Role(NamedTuple):
     needs_exact_acl: it reveals all users' resources, so no wildcard or prefix grants access.
     replicas: whether their number follows the user, the size of the cluster, or users' topics.
     is_transactional: it can take part in a transaction.
-    is_table: its snapshots hold all that its frames have said.
+    is_table: a snapshot of its state replaces all earlier log entries.
     keeps_records: neither retention, compaction nor a request removes a record.
     """
 
@@ -77,8 +83,9 @@ NAMED: Final = {
     CDC_TOPIC: Role("connectors"),
 }
 STORED: Final = {role.name: role for role in (USER, PROCESSOR, SCHEDULES)}
-"""The roles that begin the token of a topic's creation, as `ROLE:`. All releases store that
-token."""
+"""The roles that are stored as the prefix `ROLE:` of the idempotency token with which a topic was
+created. All releases store that token.
+"""
 
 INTERNAL_TOPICS: Final = tuple(
     name for name, role in NAMED.items() if not role.is_readable and name != METADATA_TOPIC

@@ -1,4 +1,4 @@
-"""The base of small values that are made for every frame or request.
+"""The base of small values that are made for every log entry or request.
 
 A named tuple or a dataclass runs Python code to make an instance, which takes five times as long.
 """

@@ -1,5 +1,4 @@
-"""The pauses between attempts: they grow, they differ by chance, and a node may ask for longer
-ones.
+"""Exponential backoff with jitter, which also honors the delay that a node asks for.
 
 The rule it protects: clients that failed at the same moment do not all come back at the same
 moment, and none comes back earlier than a node has asked for.
@@ -18,8 +17,8 @@ from aegis_cluster.errors import AegisError
 ASKED_S_MAX: Final = 300.0
 """The longest delay that a node can ask for. After it, the node may ask again."""
 _RAISES_MAX: Final = 100
-"""Keeps the power finite after any number of failures."""
-_CHANCE: Final = random.SystemRandom()
+"""The largest exponent, which keeps the power finite after any number of failures."""
+_JITTER_SOURCE: Final = random.SystemRandom()
 """The simulator replaces its source. The functions of `random` would take numbers from the
 program's own sequence, and give the same ones to all programs with the same seed."""
 
@@ -29,7 +28,7 @@ class Backoff:
     """How pauses grow. It has no state and no clock, so it is usually a constant.
 
     factor: by how much each failure lengthens the pause.
-    jitter: the largest share by which chance shortens it.
+    jitter: the largest fraction by which a pause is randomly shortened.
     """
 
     first_s: float
@@ -44,7 +43,7 @@ class Backoff:
         error: the failure, in which a node may ask for a delay.
         """
         grown_s = min(self.first_s * self.factor ** min(failures, _RAISES_MAX), self.longest_s)
-        share = self.jitter * _CHANCE.random() if self.jitter else 0.0
+        share = self.jitter * _JITTER_SOURCE.random() if self.jitter else 0.0
         return max(grown_s * (1 - share), asked_s(error) * (1 + share))
 
 
@@ -58,7 +57,7 @@ def asked_s(error: BaseException | None) -> float:
 
 @dataclass(slots=True)
 class Restarts:
-    """The pauses before restarts, which begin again after a run of `calm_s`. It has no clock."""
+    """The backoff between restarts. A run of `calm_s` seconds without a failure resets it."""
 
     backoff: Backoff
     calm_s: float

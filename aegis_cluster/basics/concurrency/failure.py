@@ -1,4 +1,4 @@
-"""The failure of work that runs in the background of a block.
+"""The failure of work that runs in the background of an `async with` block.
 
 The rule it protects: such a failure is logged immediately, shows in the state of the work, and is
 raised at the end of the block unless a call has raised it before.
@@ -22,7 +22,7 @@ class Failure:
     """Holds the first error of one unit of work.
 
     reason: a sentence about it, or "".
-    unseen: has this object while no call has raised its error; see `Session.failures`.
+    unseen: a shared set, which contains this object while no call has raised its error.
     """
 
     def __init__(

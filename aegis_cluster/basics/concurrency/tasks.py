@@ -69,7 +69,8 @@ class Tasks:
         return task
 
     def _forget(self, key: Hashable, task: asyncio.Task[Any]) -> None:
-        # This is called one turn after the end, in which `once` may have used the key again.
+        # This is called one iteration of the event loop after the end, in which `once` may have
+        # used the key again.
         if self._running.get(key) is task:
             del self._running[key]
 

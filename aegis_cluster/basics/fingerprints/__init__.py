@@ -1,5 +1,5 @@
-"""Fingerprints of an application's functions, by which snapshots, projections and live tables
-notice an edit.
+"""Fingerprints of an application's functions, by which snapshots, projections and materialized
+tables notice an edit.
 
 - `walker`: computes a fingerprint from the functions and the values that they use.
 - `bytecode`: reads the instructions of one function.

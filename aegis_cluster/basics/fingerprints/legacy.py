@@ -2,6 +2,9 @@
 
 They are a stored format, so no result may change. With them, the first start after an upgrade still
 notices what the earlier release would have noticed, and that release reads what this one writes.
+
+The digests detect edits of the code behind an event store's snapshots, a projection's upcasters,
+and the operators (steps) of a stream processor's materialized (live) tables.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ TABLE_VERSION: Final = f"{sys.implementation.cache_tag} "
 """The beginning of a `table_digest`."""
 
 _PLAIN: Final = (bool, int, float, complex, str, bytes, type(None))
-_DEEP: Final = 20
+_DEPTH_MAX: Final = 20
 _FIXED: Final = sys.stdlib_module_names | {"aegis_cluster"}
 _TABLE_PLAIN: Final = (str, bytes, int, float, Decimal, date, time, timedelta, Enum, type(None))
 _STANDARD: Final = sysconfig.get_path("stdlib")
@@ -34,7 +37,7 @@ _STANDARD: Final = sysconfig.get_path("stdlib")
 
 
 def snapshot_digest(value: Any) -> str:
-    """Return the `made_from` of a snapshot."""
+    """Return the digest that a snapshot stores of the functions that computed it."""
     digest = blake2b(digest_size=16)
     for part in _parts(value, {}, 0):
         digest.update(part.encode("utf-8", "surrogatepass") + b"\0")
@@ -46,7 +49,7 @@ def _parts(value: Any, seen: dict[int, Any], depth: int) -> Iterator[str]:
     yield type(value).__qualname__
     if isinstance(value, _PLAIN):
         yield repr(value)
-    elif depth < _DEEP and id(value) not in seen:
+    elif depth < _DEPTH_MAX and id(value) not in seen:
         seen[id(value)] = value
         for part in _inside(value):
             yield from _parts(part, seen, depth + 1)
@@ -130,7 +133,7 @@ def _is_ours(value: Any) -> bool:
     return str(getattr(value, "__module__", "")).startswith("aegis_cluster.")
 
 
-def _is_near(value: Any, function: FunctionType) -> bool:
+def _is_same_application(value: Any, function: FunctionType) -> bool:
     """Whether a module, or a function or class, is of the same application as a function."""
     name = value.__name__ if isinstance(value, ModuleType) else str(value.__module__)
     package = name.partition(".")[0]
@@ -181,7 +184,7 @@ class _TableReader:
     def _function(self, function: FunctionType) -> Iterator[str]:
         captured = list(cells_of(function).values())
         if _is_ours(function):  # a release may change it, but not the functions that it calls
-            yield from self._theirs(captured)
+            yield from self._user_supplied(captured)
             return
         yield from self.words((function.__code__, function.__defaults__, *captured))
         yield from self.words(tuple((function.__kwdefaults__ or {}).values()))
@@ -203,17 +206,19 @@ class _TableReader:
             value = names[name]
             value = value.__func__ if isinstance(value, staticmethod | classmethod) else value
             if isinstance(value, ModuleType | type):
-                if _is_near(value, function) and not any(value is outer for outer in within):
+                if _is_same_application(value, function) and not any(
+                    value is outer for outer in within
+                ):
                     yield from self._named(function, vars(value), *within, value)
             elif isinstance(value, FunctionType):
-                yield from self.words(value) if _is_near(value, function) else ()
+                yield from self.words(value) if _is_same_application(value, function) else ()
             else:
                 yield from self.words(value, is_constant=name.isupper())
 
-    def _theirs(self, values: Any) -> Iterator[str]:
+    def _user_supplied(self, values: Any) -> Iterator[str]:
         for value in values:
             if isinstance(value, list | tuple | dict):
-                yield from self._theirs(value.values() if isinstance(value, dict) else value)
+                yield from self._user_supplied(value.values() if isinstance(value, dict) else value)
             elif isinstance(value, (str, self._aggregator_class)) or callable(value):
                 yield from self.words(value)
 
@@ -223,7 +228,7 @@ class _TableReader:
         )
         names = sorted({*getattr(aggregator, "__dict__", ()), *slots})
         values = tuple(getattr(aggregator, name, None) for name in names)
-        yield from self._theirs(values) if _is_ours(aggregator) else self.words(values)
+        yield from self._user_supplied(values) if _is_ours(aggregator) else self.words(values)
         for kind in type(aggregator).__mro__[:-1]:
             methods = (each for each in vars(kind).values() if isinstance(each, FunctionType))
             yield from self.words(() if _is_ours(kind) else tuple(methods))

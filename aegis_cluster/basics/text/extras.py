@@ -5,7 +5,9 @@ import sys
 
 
 def install(extra: str) -> str:
-    """The command that adds an extra to this installation. `pip` would miss that of a tool."""
+    """The command that adds an extra to this installation. Plain `pip` would miss the environment
+    of a uv or pipx tool.
+    """
     wanted = f"'aegis-cluster[{extra}]'"
     if os.path.exists(os.path.join(sys.prefix, "uv-receipt.toml")):
         return f"uv tool install --force {_with_origin(extra)}"

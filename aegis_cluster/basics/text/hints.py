@@ -1,4 +1,4 @@
-"""Words the end of a message about a name that does not exist."""
+"""Builds the "did you mean" ending of an error about a name that does not exist."""
 
 from __future__ import annotations
 
@@ -12,8 +12,11 @@ SHOWN: Final = 10
 
 def like(name: str, there: Iterable[str]) -> list[str]:
     """Return existing names that are similar to a mistyped one, the most similar first."""
-    by_small = {table.lower(): table for table in sorted(there)}
-    return [by_small[small] for small in difflib.get_close_matches(name.lower(), by_small, n=3)]
+    by_lowercase = {table.lower(): table for table in sorted(there)}
+    return [
+        by_lowercase[lowercase]
+        for lowercase in difflib.get_close_matches(name.lower(), by_lowercase, n=3)
+    ]
 
 
 def hint(name: str, there: Iterable[str]) -> str:

@@ -15,6 +15,6 @@ _CUT_OFF: Final = re.compile(r"(://[^\s:/@]*:)(?!\d+(?:[/?'\".,;)]|$))[^\s@]+$")
 
 
 def without_passwords(text: str) -> str:
-    """Put `***` for that of `scheme://user:password@host`, and of `password=…`."""
+    """Put `***` for the password of `scheme://user:password@host`, and of `password=…`."""
     text = _AS_OPTION.sub(r"\1***", _IN_URL.sub(r"\1***", text))
     return _CUT_OFF.sub(r"\1***", text)

@@ -10,17 +10,17 @@ import json
 import re
 from typing import Final
 
-_ACTS: Final = re.compile(
+_UNSAFE_CHARACTERS: Final = re.compile(
     r"[\x00-\x1f\x7f-\x9f"  # control characters
     r"\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069"  # the direction of writing
-    r"\u2028\u2029\ud800-\udfff]"  # ends of lines and paragraphs, halves of characters
+    r"\u2028\u2029\ud800-\udfff]"  # ends of lines and paragraphs, lone surrogates
 )
 
 
 def visible(text: str) -> str:
     r"""Escape control characters as JSON does: `\n` for a new line, `\u001b` for an escape. The
     result is one line. JSON text keeps its meaning."""
-    return text if text.isprintable() else _ACTS.sub(_escaped, text)
+    return text if text.isprintable() else _UNSAFE_CHARACTERS.sub(_escaped, text)
 
 
 def visible_lines(text: str) -> str:
@@ -29,5 +29,5 @@ def visible_lines(text: str) -> str:
 
 
 def _escaped(match: re.Match[str]) -> str:
-    sign = match[0]
-    return json.dumps(sign)[1:-1] if sign != "\x7f" else "\\u007f"
+    character = match[0]
+    return json.dumps(character)[1:-1] if character != "\x7f" else "\\u007f"

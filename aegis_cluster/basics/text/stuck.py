@@ -1,4 +1,7 @@
-"""The words for a stuck shard, which the log, the health checks and the status share."""
+"""The message about a shard (a worker process of a node) whose event loop has stalled.
+
+The log, the health checks and the status all use it.
+"""
 
 from __future__ import annotations
 

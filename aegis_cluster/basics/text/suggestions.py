@@ -50,7 +50,7 @@ def is_series(value: Any) -> bool:
     if any(base.__name__ == "ndarray" for base in kind.__mro__):
         array: Any = value
         return bool(array.ndim == 1 and array.dtype == object)
-    return hasattr(kind, "tolist") or _way(value, _TABLES | _RECORDS) is None
+    return hasattr(kind, "tolist") or _suggestion_for(value, _TABLES | _RECORDS) is None
 
 
 def many_instead(value: Any) -> str | None:
@@ -61,13 +61,17 @@ def many_instead(value: Any) -> str | None:
         return "collect it first: [one async for one in …]"
     if isroutine(value):
         return "call it"
-    return _way(value, _TABLES | _NUMBERS)
+    return _suggestion_for(value, _TABLES | _NUMBERS)
 
 
 def json_instead(value: Any) -> str:
     """Suggest how to replace a value that JSON does not support."""
     kind = type(value)
-    advice = _BY_NAME.get(kind.__name__) or many_instead(value) or _way(value, _RECORDS | _OTHERS)
+    advice = (
+        _BY_NAME.get(kind.__name__)
+        or many_instead(value)
+        or _suggestion_for(value, _RECORDS | _OTHERS)
+    )
     if advice is not None:
         return advice
     if isinstance(value, Enum):
@@ -79,5 +83,8 @@ def json_instead(value: Any) -> str:
     return "give text, a number, a list or a dict"
 
 
-def _way(value: object, ways: Mapping[str, str]) -> str | None:
-    return next((way for method, way in ways.items() if hasattr(type(value), method)), None)
+def _suggestion_for(value: object, suggestions: Mapping[str, str]) -> str | None:
+    return next(
+        (suggestion for method, suggestion in suggestions.items() if hasattr(type(value), method)),
+        None,
+    )
