@@ -1,4 +1,4 @@
-"""The log of a shard or gateway: lines on standard error, which its parent reads from a pipe.
+"""The log of a node's child process: lines on standard error, which the parent reads from a pipe.
 
 The rule it protects: a parent that is paused does not stop its children. Lines that don't fit the
 pipe are dropped and counted.

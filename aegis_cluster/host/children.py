@@ -33,17 +33,21 @@ LARGE_BUFFERS: Final = {
 }
 """Settings for glibc's allocator, unless the environment has others. Batches have a few hundred
 kilobytes. By default, glibc returns such memory to the kernel and requests it again page by page
-for each batch, which took a tenth of a shard's CPU time.
+for each batch, which took a tenth of a broker process's CPU time.
 """
 
 
 _SHARE_FOR_LARGE_BUFFERS: Final = 1 / 8
-"""Below this, the holes between batches in the heap would cost more memory than there is."""
+"""Below this `share`, the holes between batches in the heap would cost more memory than there is.
+"""
 _GLIBC_THRESHOLD: Final = 128 * limits.KIB
 
 
 def keep_less_memory(share: float) -> None:
-    """Let the servers that start from now on keep less of what they have freed; see `sizing`."""
+    """Let the servers that start from now on keep less of the memory that they have freed.
+
+    share: the factor, up to 1, by which a node with little memory scales its buffers.
+    """
     if share < 1:
         for name, size in LARGE_BUFFERS.items():
             kept = int(int(size) * share) if share >= _SHARE_FOR_LARGE_BUFFERS else _GLIBC_THRESHOLD

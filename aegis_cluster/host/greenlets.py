@@ -1,4 +1,5 @@
-"""Lets the threads of an engine work when gevent's monkey patching has made them greenlets.
+"""Lets the threads of a client (an engine) work when gevent's monkey patching has made them
+greenlets.
 
 Greenlets differ from threads in three ways, which this module undoes:
 
@@ -22,7 +23,7 @@ from typing import Any, Final
 from aegis_cluster.host import python_internals, system
 
 _PROCESS: Final = "aegis_cluster.process"
-_ASIDE: Final[weakref.WeakKeyDictionary[Any, Any]] = weakref.WeakKeyDictionary()
+_SUSPENDED_LOOPS: Final[weakref.WeakKeyDictionary[Any, Any]] = weakref.WeakKeyDictionary()
 """The loop, task and generator hooks of each greenlet that waits within an event loop."""
 
 
@@ -81,13 +82,13 @@ def _swap_loops(origin: Any, target: Any) -> None:
     loop: Any = python_internals.running_loop()
     if loop is not None:
         task = asyncio.current_task(loop)
-        _ASIDE[origin] = loop, task, sys.get_asyncgen_hooks()
+        _SUSPENDED_LOOPS[origin] = loop, task, sys.get_asyncgen_hooks()
         if task is not None:
             python_internals.leave_task(loop, task)
         python_internals.set_running_loop(None)
         sys.set_asyncgen_hooks(None, None)
-    if target in _ASIDE:
-        loop, task, hooks = _ASIDE.pop(target)
+    if target in _SUSPENDED_LOOPS:
+        loop, task, hooks = _SUSPENDED_LOOPS.pop(target)
         sys.set_asyncgen_hooks(*hooks)
         python_internals.set_running_loop(loop)
         if task is not None:
@@ -95,8 +96,9 @@ def _swap_loops(origin: Any, target: Any) -> None:
 
 
 def _freeze(frame: Any, event: str, _: object) -> None:
-    """Stop an inherited greenlet for good, once gevent has ended its watches. An exception would
-    run its `finally` blocks, which write to files."""
+    """Stop an inherited greenlet for good, once gevent has stopped its I/O watchers. An exception
+    would run its `finally` blocks, which write to files.
+    """
     gevent = _gevent()
     if not _is_inherited(gevent.getcurrent()):
         sys.setprofile(None)

@@ -1,7 +1,9 @@
-"""Ends a child process with its parent. As a program, it runs a module so: PARENT MODULE ….
+"""Ends a child process with its parent.
+
+As a program, it takes the arguments PARENT_PID MODULE …, and runs the module as such a child.
 
 The kernel sends SIGKILL when the parent dies (PR_SET_PDEATHSIG). No code of ours has to run, so
-this also holds for a frozen child after `kill -9`: at most one process writes a shard's files.
+this also holds for a frozen child after `kill -9`: at most one process writes each data file.
 """
 
 from __future__ import annotations
@@ -22,10 +24,10 @@ _POLL_SECONDS: Final = 0.2
 def die_with_parent(parent: int) -> None:
     """Let this process die with its parent process, and ignore SIGINT and SIGHUP.
 
-    The kernel watches the *thread* that started this process. So a supervisor starts shards only
-    from its main thread, and each gateway from a thread that lives as long as the gateway. Ctrl-C
-    and the end of a terminal send their signal to the whole process group. Only the parent reacts
-    to it, and stops its children in order.
+    The kernel watches the *thread* that started this process. So a supervisor starts its broker
+    processes only from its main thread, and each Kafka or HTTP gateway from a thread that lives as
+    long as the gateway. Ctrl-C and the end of a terminal send their signal to the whole process
+    group. Only the parent reacts to it, and stops its children in order.
     """
     for number in system.signals("SIGINT", "SIGHUP"):
         signal.signal(number, lambda *_: None)  # its own children would inherit `SIG_IGN`

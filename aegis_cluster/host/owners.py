@@ -17,11 +17,11 @@ from aegis_cluster.host import system
 
 AnyPath: TypeAlias = "str | os.PathLike[str]"
 
-_MODELS: Final[dict[str, os.stat_result]] = {}
+_REFERENCE_FILES: Final[dict[str, os.stat_result]] = {}
 """By folder, the file whose owner counts instead of the folder's."""
 
 
-class _Turns:
+class _Creation:
     """A new folder is root's for a moment. Another thread that creates something in it waits for
     this lock, or its entry would stay root's."""
 
@@ -32,19 +32,20 @@ class _Turns:
         cls.lock = threading.RLock()
 
 
-system.after_fork(_Turns.renew)
+system.after_fork(_Creation.renew)
 
 
 def owner_of(folder: AnyPath, model: str) -> int:
-    """Return the user whose data a folder holds: the owner of its file `model`, or else its own.
+    """Return the user whose data a folder holds: the owner of the reference file in it that `model`
+    names, or else the folder's owner.
 
     The folder of a mounted volume is often root's. From now on, `give` follows this result.
     """
     path = os.path.abspath(folder)
-    _MODELS.pop(path, None)
+    _REFERENCE_FILES.pop(path, None)
     with suppress(OSError):
         if (status := os.lstat(os.path.join(path, model))).st_uid:
-            _MODELS[path] = status
+            _REFERENCE_FILES[path] = status
             return status.st_uid
     return os.stat(path).st_uid
 
@@ -53,8 +54,8 @@ def give(path: AnyPath) -> None:
     """As root, give a new file or folder to the owner of the folder in which it is."""
     if system.is_root():
         folder, name = os.path.split(os.path.abspath(path))
-        with _Turns.lock, suppress(OSError):  # some file systems have no owners
-            system.give_entry(folder, name, _MODELS.get(folder))
+        with _Creation.lock, suppress(OSError):  # some file systems have no owners
+            system.give_entry(folder, name, _REFERENCE_FILES.get(folder))
 
 
 def give_all(folder: AnyPath, but: Container[str] = ()) -> None:
@@ -63,7 +64,7 @@ def give_all(folder: AnyPath, but: Container[str] = ()) -> None:
         return
     with suppress(OSError):
         status = os.stat(folder)
-        is_roots = not status.st_uid and os.path.abspath(folder) not in _MODELS
+        is_roots = not status.st_uid and os.path.abspath(folder) not in _REFERENCE_FILES
         if is_roots or status.st_mode & stat.S_ISVTX:
             return
         for parent, folders, files in os.walk(folder):
@@ -78,7 +79,7 @@ def creating(path: AnyPath) -> Iterator[None]:
     if not system.is_root() or os.path.lexists(path):
         yield
         return
-    with _Turns.lock:
+    with _Creation.lock:
         try:
             yield
         finally:

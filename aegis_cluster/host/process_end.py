@@ -1,10 +1,10 @@
-"""Runs last steps at every end of a process at which Python code can still run.
+"""Runs exit hooks (steps) at every end of a process at which Python code can still run.
 
 `atexit` knows only one of them. A worker of `multiprocessing` that was forked ends without it, and
 so does a process that SIGTERM or SIGHUP ends, as a pool does to its workers when its block is left.
 
 The rule it protects: a program's own signal handlers stay as they are, and a signal that would have
-ended the process still does, with the same exit code, unless a worker is there to stop.
+ended the process still does, with the same exit code, except within `stopped_by_sigterm`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class LastWork(Protocol):
         """Give up what is not done."""
 
 
-class _Ends:
+class _ExitHooks:
     """The steps that this process takes at its end."""
 
     def __init__(self) -> None:
@@ -60,7 +60,7 @@ class _Ends:
         """The event loop that a signal has interrupted."""
 
 
-_ENDS: Final = _Ends()
+_ENDS: Final = _ExitHooks()
 
 
 def at_exit(step: Callable[[], object]) -> None:
@@ -182,7 +182,7 @@ def _end_by(number: int) -> None:
         _ENDS.loop = None
 
 
-def _finalize_worker(ends: _Ends) -> None:
+def _finalize_worker(ends: _ExitHooks) -> None:
     util = sys.modules["multiprocessing.util"]
     ends.finalizer = util.Finalize(None, _worker_ends, exitpriority=_AFTER_ALL_OTHERS)
 

@@ -23,8 +23,8 @@ import psutil
 from aegis_cluster.host import children, system
 
 _REAPER: Final = children.python_command(__name__, outlives_parent=True)
-_LOOK_S: Final = 0.01
-_LOOKS_MAX: Final = 1_000
+_POLL_S: Final = 0.01
+_POLLS_MAX: Final = 1_000
 """A killed process that waits for a disk runs no more code, so the wait for its end is limited."""
 
 
@@ -32,7 +32,7 @@ class ProcessTree(NamedTuple):
     """A process with its descendants.
 
     variable: set in their environment.
-    since_ticks: none of them is older.
+    since_ticks: the earliest start time among them, in clock ticks since boot.
     session: the id of their session; 0 if they have none of their own.
     """
 
@@ -71,10 +71,10 @@ class ProcessTree(NamedTuple):
         """Kill all its processes, and wait for their end."""
         if self.session:
             system.kill_rest_of_group(self.session)  # most of them, without a search
-        for _ in range(_LOOKS_MAX):
+        for _ in range(_POLLS_MAX):
             if not kill_with_descendants(member.pid for member in self.members()):
                 return
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
 
     def close(self) -> None:
         """Let the reaper forget the tree."""
@@ -147,8 +147,8 @@ class _Reaper:
 
     def _start(self) -> None:
         self._close()
-        theirs, self._pipe = os.pipe()
-        with open(theirs, "rb") as lines:
+        read_end, self._pipe = os.pipe()
+        with open(read_end, "rb") as lines:
             reaper = children.start(
                 _REAPER,
                 stdin=lines,

@@ -3,6 +3,9 @@
 The idea: each process needs some memory whatever it does. Caches and buffers have the sizes in
 `limits`, and if the rest of the memory does not hold these, all shrink by the same factor: the
 *share*. Clients then wait sooner, and readers go to the disk sooner.
+
+A node consists of a supervisor, shards (the worker processes that hold partitions), and gateway
+processes for Kafka and HTTP.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from aegis_cluster.limits import MIB, SHARDS_PER_NODE_MAX
 
 # Measured at rest, and rounded up; see "Hardware requirements" in the manual.
 NODE_BYTES: Final = 50 * MIB
-"""The supervisor and the cluster view."""
+"""The supervisor, and the process that tracks the cluster's nodes and leases."""
 SHARD_BYTES: Final = 40 * MIB
 GATEWAY_BYTES: Final = 40 * MIB
 

@@ -73,7 +73,7 @@ class ThreadWatcher:
                     target=self._run, args=ends, name="aegis-watch", daemon=True
                 ).start()
             else:
-                with suppress(OSError):  # it has rung often enough
+                with suppress(OSError):  # a wake-up is already pending
                     self._wakeup.send(b"\0")
 
     def _run(self, wakeup_writer: socket.socket, wakeup_reader: socket.socket) -> None:

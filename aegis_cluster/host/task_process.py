@@ -1,4 +1,4 @@
-"""Whether this process runs tasks, which may freeze it or get it killed."""
+"""Whether this process runs the tasks of a work queue, which may freeze it or get it killed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ class TaskLoad(IntEnum):
     SOME = 1
     """The process consumes a queue, perhaps beside other work."""
     ONLY = 2
-    """A command has started it for tasks, and may kill or replace it at any time."""
+    """An `aegis` command has started the process for tasks, and may kill or replace it at any time.
+    """
 
 
 def task_load() -> TaskLoad:
