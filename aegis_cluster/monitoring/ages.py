@@ -1,8 +1,10 @@
 """The age of the first record that a consumer has not read.
 
 The idea: a leader reports the age of any offset by its own clock, so neither a producer's
-timestamps nor this machine's clock matter. Each collection asks a limited number of times, keeps
-the answers, and estimates the rest from the ends that it has seen.
+timestamps nor this machine's clock matter. Each collection of metrics asks a limited number of
+times, keeps the answers, and estimates the rest from the end offsets that it has seen.
+
+A leader's answer has the record's fingerprint, an identifier that contains its append time.
 """
 
 from __future__ import annotations
@@ -92,9 +94,9 @@ class Ages:
                 found = await self._look_up(at, range(position, row.bounds.end), deadline)
         if found is not None:
             self._found[key] = found
-        offset, born_ms = found or (position, ends.first_ms if estimate is None else estimate)
+        offset, appended_ms = found or (position, ends.first_ms if estimate is None else estimate)
         is_bound = found is None and estimate is None
-        return Age(max(0, self._now_ms() - born_ms) / 1000, offset, is_bound)
+        return Age(max(0, self._now_ms() - appended_ms) / 1000, offset, is_bound)
 
     async def _look_up(
         self, at: TopicPartition, offsets: range, deadline: float

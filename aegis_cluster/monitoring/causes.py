@@ -1,4 +1,8 @@
-"""Explains the state of a consumer, also by those that write its input."""
+"""Explains the state of a consumer, including failures upstream that starve it of input.
+
+A consumer is "overtaken" if retention has deleted its position. A parked task has failed and is
+kept for a replay. A `Finding` blocks if it names something that stops progress.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +67,7 @@ def remarks(consumer: ConsumerSummary, others: Sequence[ConsumerSummary]) -> Ite
     if error := consumer.last_error:
         ago = seconds(round(1000 * error.age_seconds))
         yield Finding("last_error", f"Its last error, {ago} ago: {error}")
-    for topic, writer in _down_before(consumer, others):
+    for topic, writer in _failed_upstream(consumer, others):
         yield Finding(
             "starved",
             f"The input of the {consumer.label} depends on {topic}, and the {writer.label} that"
@@ -117,27 +121,29 @@ def state_in_words(consumer: ConsumerSummary) -> str:
 def _state(consumer: ConsumerSummary) -> Finding:
     waiting = waiting_in_words(consumer.kind, consumer.lag, consumer.lag_seconds)
     what = f"The {consumer.label} {state_in_words(consumer)}, and {waiting}. {consumer.why}"
-    do = _ADVICE.get(consumer.cause, "")
+    advice = _ADVICE.get(consumer.cause, "")
     if consumer.state == "failed" and consumer.last_error:
         what += f" {consumer.last_error}"
     if consumer.cause == "queue_paused":
-        do = f"`{_queue_command(consumer, 'resume')}` ends the pause."
+        advice = f"`{_queue_command(consumer, 'resume')}` ends the pause."
     elif consumer.state == "stopped":
-        do = (
+        advice = (
             "Start it, or see in its log why its process ends. If it is retired, run"
             f" `{retiring(consumer)}`."
         )
         if consumer.kind == "group":
-            do += f" {EXPIRING}"
+            advice += f" {EXPIRING}"
     elif consumer.cause == "no_progress" and consumer.client:
-        do = f"{do.removesuffix('.')}, {consumer.client}."
+        advice = f"{advice.removesuffix('.')}, {consumer.client}."
     if consumer.cause == "no_progress" and (details := _DETAILED.get(consumer.kind)):
-        do += f" `aegis explain {details} {shlex.quote(consumer.name)}` says which one it is."
+        advice += f" `aegis explain {details} {shlex.quote(consumer.name)}` says which one it is."
     if consumer.cause == "overtaken" and (details := _DETAILED.get(consumer.kind)):
-        do = f"See `aegis explain {details} {shlex.quote(consumer.name)}` first. {do}"
+        advice = f"See `aegis explain {details} {shlex.quote(consumer.name)}` first. {advice}"
     is_idle = consumer.cause == "no_process" and consumer.lag == 0
     blocks = consumer.state in (*_DOWN, "unknown") and not is_idle
-    return Finding(consumer.cause, what, do, blocks, (consumer.client,) if consumer.client else ())
+    return Finding(
+        consumer.cause, what, advice, blocks, (consumer.client,) if consumer.client else ()
+    )
 
 
 def _queue_command(consumer: ConsumerSummary, verb: str) -> str:
@@ -155,7 +161,7 @@ def given_up(consumer: ConsumerSummary) -> Iterator[Finding]:
         )
 
 
-def _down_before(
+def _failed_upstream(
     consumer: ConsumerSummary, others: Sequence[ConsumerSummary]
 ) -> Iterator[tuple[str, ConsumerSummary]]:
     """The writers upstream that are not working, the nearest first."""

@@ -2,6 +2,10 @@
 
 Every step has a short deadline, because the result matters most while a part of the cluster is
 down. Consumers that were known before and cannot be listed now stay, in the state `unknown`.
+
+A `Subject` identifies a consumer by kind, topic and name. Consumers send status reports to a
+coordinator (`Reported`), and `Stillness` tracks how long they have made no progress. A feed is the
+topic of a CDC connector, and a mirror applies a feed to another database.
 """
 
 from __future__ import annotations
@@ -67,7 +71,7 @@ class ConsumerList(NamedTuple):
 
 
 class ConsumerCollector:
-    """Collects the consumers repeatedly, and remembers what the next round needs."""
+    """Collects the consumers repeatedly, and remembers what the next collection needs."""
 
     def __init__(self, session: Session, groups: GroupCollector | None = None) -> None:
         self._session = session
@@ -152,11 +156,11 @@ class ConsumerCollector:
         rows = {}
         silent = set[int]()
 
-        homes = snapshot.topics.get(GROUPS_TOPIC, ())
+        coordinator_partitions = snapshot.topics.get(GROUPS_TOPIC, ())
 
         async def ask(partition: int) -> None:
             try:
-                _require_leaders(homes[partition : partition + 1])
+                _require_leaders(coordinator_partitions[partition : partition + 1])
                 async for row in _pages(cluster, partition, deadline):
                     rows[row.subject] = row
             except UnsupportedVersion:  # a node of release 0.4 has none
@@ -165,21 +169,23 @@ class ConsumerCollector:
                 self._is_whole = False
                 silent.add(partition)
 
-        await together(ask, range(len(homes)))
+        await together(ask, range(len(coordinator_partitions)))
         unlisted = [
             subject
             for subject, observed in self._last.items()
             if silent
             and observed.reported
             and observed.reported.report
-            and subject.partition_of(len(homes)) in silent
+            and subject.partition_of(len(coordinator_partitions)) in silent
         ]
         return {subject: row for subject, row in rows.items() if subject.kind in KINDS}, unlisted
 
     async def _in_groups(
         self, readers: LagMeter, rows: Rows, groups: Groups, unlisted: Iterable[Subject]
     ) -> list[ObservedConsumer]:
-        """A group is shown as what reads by it. The queues of a share group stand for it."""
+        """Show a group as the processor or other consumer that uses it. The queues of a share group
+        stand for it.
+        """
         subjects = [
             subject for subject in rows if subject.kind in IN_GROUP and subject.kind != "group"
         ]

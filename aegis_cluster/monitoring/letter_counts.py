@@ -1,4 +1,4 @@
-"""The numbers of dead letters, which are counted in the background: that reads their topics."""
+"""Counts the dead letters of queues, in the background, because counting reads their topics."""
 
 from __future__ import annotations
 

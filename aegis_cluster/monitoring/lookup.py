@@ -1,4 +1,8 @@
-"""Finds one consumer by its name, to explain or to forget it."""
+"""Finds one consumer by its name, to explain its state or to remove it from the monitoring.
+
+A `Subject` identifies a consumer by kind, topic and name, also in the status reports that it sends.
+The topic of a CDC connector is its feed.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,9 @@ if TYPE_CHECKING:
     from aegis_cluster.monitoring.model import ConsumerSummary, ObservedConsumer
 
 STUCK_S_MIN = 5.0
-"""`explain` is asked when something seems wrong, so it is less patient than the monitoring."""
+"""`explain` is asked when something seems wrong, so it calls a consumer stuck sooner than the
+monitoring does.
+"""
 _SAME: Final = {"view": "processor", "subscription": "queue"}
 
 
@@ -70,7 +76,7 @@ async def explain(
 ) -> dict[str, Any]:
     """Explain a consumer of any kind.
 
-    watch_s: the time between two looks, if it has a lag.
+    watch_s: the time between two observations, if it has a lag.
     """
     async with collector_of(engine.session) as collector:
         found = await _look_for(collector, name, kind)

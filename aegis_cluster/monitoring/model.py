@@ -1,4 +1,9 @@
-"""The observed state of a consumer, and the summary that every interface shows."""
+"""The observed state of a consumer, and the summary that every interface shows.
+
+A `Subject` identifies a consumer by kind, topic and name, and `Reported` has the last status report
+that it has sent. A mirror applies captured changes to another database. A parked task has failed
+and is kept for a replay.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,7 @@ class Behind(NamedTuple):
 
     seconds: the age of the first record that waits.
     still_s: the time for which it has not moved.
-    obstacle: a key of `states.OBSTACLES`.
+    obstacle: a code for what blocks it, such as "no_leader"; see `states.OBSTACLES`.
     is_overtaken: retention has deleted its position. What is gone is not among the records.
     """
 

@@ -1,4 +1,10 @@
-"""Measures the lag of those that read topics: by a group, a queue, or offsets of their own."""
+"""Measures the lag of consumer groups, of queues, and of readers that store their own offsets.
+
+A `Subject` identifies a consumer, and `Reported` has its last status report. `Behind` is its lag in
+one partition: `still_s` is the time without progress, and `is_overtaken` means that retention has
+deleted its position. A queue's `ahead` counts the tasks that are done beyond its position, and a
+parked task has failed and is kept for a replay.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +66,7 @@ class LagMeter:
     async def of_group(
         self, subject: Subject, row: Reported | None, group: GroupFigures | None
     ) -> ObservedConsumer:
-        """A group, or what reads by one.
+        """Measure a group, or a consumer that uses one, such as a stream processor.
 
         group: None if there is none yet.
         """
@@ -115,7 +121,7 @@ class LagMeter:
         time_ms = group.committed_ms.get(at) if group else None
         return max(0, self._ages.time_ms() - time_ms) / 1000 if time_ms else None
 
-    # ---- projections and mirrors
+    # ---- projections, and mirrors of a database
 
     async def of_offsets(self, row: Reported) -> ObservedConsumer:
         """A reader that stores its offsets in its target, and so has to report them."""
@@ -154,7 +160,7 @@ class LagMeter:
         dead: int | None,
         oldest_letter_ms: int | None = None,
     ) -> ObservedConsumer:
-        mark = (
+        progress_state = (
             state.token,
             [
                 (partition_progress.position, partition_progress.ahead, partition_progress.parked)
@@ -162,7 +168,7 @@ class LagMeter:
             ],
         )
         youngest_s = state.running[-1].for_ms / 1000 if state.running else 0.0
-        still_s = self._stillness.of(subject, mark).at_least(youngest_s)
+        still_s = self._stillness.of(subject, progress_state).at_least(youngest_s)
         if not {"rate_limit", "rate_limit_per_key"}.isdisjoint(state.limits):
             still_s = youngest_s  # it waits as it should
         is_limited = not {"unsettled", "parked", "results"}.isdisjoint(state.limits)
@@ -215,7 +221,9 @@ class LagMeter:
         behind: list[Behind],
         oldest_letter_ms: int | None,
     ) -> list[_Expiry]:
-        """Return when the oldest work of a queue expires, in each partition and in the letters."""
+        """Return when the oldest work of a queue expires, in each partition and in its dead
+        letters.
+        """
         if state.rules.keep_unfinished:
             return []
         ages = [(topic, row.seconds) for row in behind if row.records]

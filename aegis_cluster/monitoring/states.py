@@ -1,4 +1,9 @@
-"""Decides the state of a consumer, by the same rules for all kinds."""
+"""Decides the state of a consumer, by the same rules for all kinds.
+
+The inputs are the consumer's own status report and its lag in each partition (`Behind`), where
+`still_s` is the time without progress. A parked task has failed and is kept for a replay, and a
+tick is one due run of a schedule.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +60,9 @@ def summary_of(observed: ObservedConsumer, stuck_s: float | None = None) -> Cons
     lag, lag_s = _lag(observed.behind, is_partial=bool(observed.missing))
     processes = _processes(observed, report)
     verdict = _verdict(observed, report, processes, STUCK_S if stuck_s is None else stuck_s)
-    is_left = verdict.state == "stopped" and bool(lag or lag_s or verdict.cause == "overtaken")
+    has_work_left = verdict.state == "stopped" and bool(
+        lag or lag_s or verdict.cause == "overtaken"
+    )
     has_given_up = bool(tasks and (tasks.parked or tasks.dead))
     is_at_risk = has_given_up or bool(expiry_in_words(tasks))
     fault = row and row.fault
@@ -64,7 +71,7 @@ def summary_of(observed: ObservedConsumer, stuck_s: float | None = None) -> Cons
         kind_of(observed),
         name_of(observed.subject),
         *verdict,
-        needs_attention=verdict.state in ("stuck", "failed") or is_left or is_at_risk,
+        needs_attention=verdict.state in ("stuck", "failed") or has_work_left or is_at_risk,
         processes=processes,
         client=report.client or None,
         lag=lag,

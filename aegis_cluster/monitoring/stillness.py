@@ -1,4 +1,4 @@
-"""Notices for how long something has stood still, by comparing one look with the next."""
+"""Measures how long a consumer has made no progress, by comparing successive observations."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ class Still(NamedTuple):
 
 
 class Stillness:
-    """The marks of the last look. What a look leaves out is forgotten."""
+    """The last observed progress value (mark) of each key, such as an offset. A key that an
+    observation leaves out is forgotten.
+    """
 
     def __init__(self) -> None:
         self._now_s = 0.0

@@ -1,4 +1,8 @@
-"""Measures the lag of those at which records begin: schedules and connectors."""
+"""Measures the lag of the sources of records: schedules and CDC connectors.
+
+A tick is one due run of a schedule, and a feed is a connector's topic. A `Subject` identifies the
+source, `Reported` has its last status report, and `Behind` is its lag in records and seconds.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Words for the processes of a node that have died; `node.deaths` describes the records."""
+"""Messages about the processes of a node that have died; `node.deaths` describes the records."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The parts of an explanation, and functions that put them into words."""
+"""The parts of a diagnosis by `aegis explain`, and functions that put them into words."""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
 """Asks the cluster for the descriptions that explanations are made from.
 
-Nothing here waits for the broken part. Each shard reports on its own partitions (`aegis cluster
-status`), and a coordinator has a few seconds to answer.
+Nothing here waits for the broken part. Each shard (a worker process of a node) reports on its own
+partitions (`aegis cluster status`), and a coordinator has a few seconds to answer.
+
+Progress is measured between two observations (looks). In a status, "group" is a Raft log's id.
 """
 
 from __future__ import annotations
@@ -101,10 +103,10 @@ def partitions_of(status: Mapping[str, Any]) -> Partitions:
                         lost[report["group"]] = report["why"]
                     case None:
                         damages[node["name"], report["group"]] = report["why"]
-    said = [
+    majority_problems = [
         s.get("no_majority") for node in status["nodes"] for s in node["shards"] if s.get("alive")
     ]
-    no_majority = said[0] if said and all(said) else None
+    no_majority = majority_problems[0] if majority_problems and all(majority_problems) else None
     metadata_status = status.get("metadata")
     if metadata_status and metadata_status["replicas"] and metadata_status["leader"] is None:
         able = sum(
@@ -113,7 +115,7 @@ def partitions_of(status: Mapping[str, Any]) -> Partitions:
         if (
             2 * able <= len(metadata_status["replicas"]) or metadata_status["group"] in lost
         ):  # else it is being elected
-            no_majority = next(filter(None, said), "The cluster has no controller.")
+            no_majority = next(filter(None, majority_problems), "The cluster has no controller.")
     partitions: Partitions = {}
     for topic in (*status["topics"], *metadata_topic(status)):
         for report in topic["partitions"]:

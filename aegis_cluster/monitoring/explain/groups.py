@@ -1,4 +1,4 @@
-"""Explains why a consumer group makes no progress, from two looks at it a moment apart."""
+"""Explains why a consumer group makes no progress, from two observations (looks) of it."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class ObservedGroup:
     """A group at the second look.
 
     topics: all that exist.
-    unknown: see `GroupLag`.
+    unknown: why the lag is not fully known.
     """
 
     group: GroupDescription

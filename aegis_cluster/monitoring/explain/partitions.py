@@ -130,8 +130,12 @@ def _no_quorum(
         names = listed(replica.node for replica in dead)
         verb = "does" if len(dead) == 1 else "do"
         reasons.append(f"{names} {verb} not answer")
-        is_own = observed.no_majority or is_internal_topic(observed.name.partition("/")[0])
-        command = "cluster recover" if is_own else f"partition recover {observed.name}"
+        needs_cluster_recovery = observed.no_majority or is_internal_topic(
+            observed.name.partition("/")[0]
+        )
+        command = (
+            "cluster recover" if needs_cluster_recovery else f"partition recover {observed.name}"
+        )
         do = (
             f"{_start(names)} After a permanent loss,"
             f" `aegis {command}` goes on with the replicas that are left. This is the view from"
@@ -193,7 +197,7 @@ def _with_leader(observed: ObservedPartition) -> Iterator[Finding]:
         return
     for replica in observed.replicas:
         if replica.node != observed.leader:
-            yield from _weak(observed, replica, spare=len(held) - observed.majority)
+            yield from _follower_problems(observed, replica, spare=len(held) - observed.majority)
 
 
 def _start(nodes: str) -> str:
@@ -212,7 +216,7 @@ def _about(missing: list[ObservedReplica]) -> str:
     return "They are alive and catch up automatically; if they do not, look at their logs."
 
 
-def _weak(
+def _follower_problems(
     observed: ObservedPartition, replica: ObservedReplica, *, spare: int
 ) -> Iterator[Finding]:
     """Explain why a follower does not count.

@@ -1,4 +1,8 @@
-"""Explains why a persistent subscription delivers nothing."""
+"""Explains why a persistent subscription (a work queue) delivers nothing.
+
+A message is settled once it is acknowledged or given up. One that is given up is parked until a
+replay, or written to the dead-letter topic (`to_bury` counts those still to be written).
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ class ObservedSubscription:
     """The observed state of a subscription.
 
     partitions: those of its topic.
-    settled: the number of messages settled between the two looks.
+    settled: the number of messages settled between two observations.
     """
 
     state: SubscriptionDescription
