@@ -5,8 +5,8 @@ ZeroMQ then asks this handler whether the key may connect to that listener. Each
 *domain*: one is for peers, the other for clients, and no key is valid for both.
 
 The rule it protects: without a valid answer, no connection is accepted. The handler refuses
-requests that it does not understand. If the handler does not answer, because the shard has ended or
-failed, ZeroMQ refuses every connection (`ZAP_ENFORCE_DOMAIN`).
+requests that it does not understand. If the handler does not answer, because its process has ended
+or failed, ZeroMQ refuses every connection (`ZAP_ENFORCE_DOMAIN`).
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ class ZapHandler(Authenticator):
         self.socket.bind(ENDPOINT)
 
     def answer_waiting(self) -> None:
-        """Answer waiting requests, up to a limit for each turn."""
+        """Answer waiting requests, up to a limit for each iteration of the event loop."""
         for _ in range(_HANDSHAKES_PER_TURN):
             try:
                 request = self.socket.recv_multipart(zmq.DONTWAIT)

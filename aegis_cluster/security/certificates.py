@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 from aegis_cluster.errors import ConfigError
 
 LOOK_S: Final = 1.0
+"""The interval at which the files are polled."""
 _HAS_EXPIRED: Final = 10
 """OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED."""
 
@@ -106,12 +107,16 @@ def _require_unexpired(files: TlsFiles, server: ssl.SSLContext) -> None:
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
     client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    there = ssl.MemoryBIO()
-    back = ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     try:
         client.load_verify_locations(files.certificate)
-        asking = client.wrap_bio(back, there)
-        for end in (asking, server.wrap_bio(there, back, server_side=True), asking):
+        client_end = client.wrap_bio(to_client, to_server)
+        for end in (
+            client_end,
+            server.wrap_bio(to_server, to_client, server_side=True),
+            client_end,
+        ):
             with suppress(ssl.SSLWantReadError):
                 end.do_handshake()
     except OSError as error:  # all else is for the real clients to judge

@@ -1,8 +1,9 @@
 """Encryption of ZeroMQ sockets with CURVE, and the results of its handshakes.
 
-The idea: a process that opens a link has to know the public key of the other end. But people copy
-keys by name and not by address. So the process tries the keys that it trusts, one after the other,
-until one fits, and then keeps using that one. It finds a replaced key in the same way.
+The idea: a process that opens a connection (a link) has to know the public key of the other end.
+But people copy keys by name and not by address. So the process tries the keys that it trusts, one
+after the other, until one fits, and then keeps using that one. It finds a replaced key in the same
+way.
 
 The rule it protects: links to other machines are encrypted, unless the configuration has `insecure
 = true`. And a failed handshake is reported with its reason, instead of a silent wait.
@@ -33,7 +34,9 @@ is stopped or stuck. That says nothing about keys."""
 UNDECIDED: Final = -2
 """The node refuses our key for now, because it does not know all credentials yet."""
 UNDECIDED_STATUS: Final = 500
-"""The status of ZAP for that. With 300, "temporary error", ZeroMQ would not answer the client."""
+"""The status for `UNDECIDED` in ZeroMQ's authentication protocol (ZAP). With 300, "temporary
+error", ZeroMQ would not answer the client.
+"""
 BACKOFF: Final = Backoff(0.05, 0.5)
 """The pauses between attempts at an address where nothing answers."""
 NEXT_KEY_S: Final = 0.01
@@ -41,8 +44,9 @@ REST_S: Final = 0.5
 """Seconds before the next attempt at an address where no trusted key fits, or that refuses our
 key."""
 ROUNDS_BEFORE_REPORT: Final = 2
-"""The number of failed rounds before an error is reported. A process that dies during a handshake
-looks like a wrong key once."""
+"""The number of failed passes through all trusted keys before an error is reported. A process that
+dies during a handshake looks like a wrong key once.
+"""
 
 
 def needs_keys(endpoint: str) -> bool:

@@ -1,4 +1,4 @@
-"""The identity of a message's sender, as a listener with keys knows it."""
+"""The identity of a message's sender, as a listener that authenticates by public key knows it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ CLIENTS_DOMAIN: Final = "clients"
 class KeyFile(NamedTuple):
     """An accepted public key.
 
-    name: that of its owner, from inside the file.
+    name: the owner's name, from inside the file.
     """
 
     name: str
@@ -21,8 +21,8 @@ class KeyFile(NamedTuple):
 class KeyOwner(NamedTuple):
     """The owner of a key.
 
-    name: that in the key's file.
-    key: the public one; empty for the node's operator.
+    name: the name in the key's file.
+    key: the public key; empty for the node's operator, to whom no ACL applies.
     host: the address of the connection.
     """
 

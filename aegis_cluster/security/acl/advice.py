@@ -1,6 +1,9 @@
 """Advice on denied requests: the grant that allows one, also after the application's restart.
 
 The rule it protects: no advice contains a name that the library has drawn at random.
+
+A `Need` is a required permission: an operation on a resource. A `Grant` holds the options of one
+`aegis acl add` command, which adds a single ACL or a preset, the set of ACLs for a role.
 """
 
 from __future__ import annotations
@@ -33,7 +36,9 @@ _OF_PRESETS: Final = (
     ("connector", Kind.TRANSACTIONAL_ID, [_WRITE], _PUBLISHER),
     ("backup", Kind.GROUP, [_READ], rf"{re.escape(implied.BACKUP_LEASES)}().*"),
 )
-"""The needs that only one job has. The group of a pattern is the value of the preset's option."""
+"""The permissions that only one preset has. The capture group of a pattern is the value of the
+preset's option.
+"""
 _RANDOM_ID: Final = re.compile(r"(.+[-/])[0-9a-f]{32}")
 
 

@@ -1,4 +1,7 @@
-"""The authorizer of a listener, which applies the cluster's ACL mode and reports to the audit."""
+"""The authorizer of a listener, which applies the cluster's ACL mode and reports to the audit.
+
+A `Need` is the permission that a request requires: an operation on a resource.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ class Authorizer:
     """Decides about requests.
 
     acls: returns the present ones.
-    listeners: each gets every `AuditEvent`, at any rate.
+    listeners: each gets every `AuditEvent`, without a rate limit.
     """
 
     def __init__(self, acls: Callable[[], Acls]) -> None:
@@ -75,7 +78,7 @@ class Authorizer:
     def allows(self, caller: Caller, request: str, need: Need, *instead: Need) -> bool:
         """Whether to serve a request. A refusal is reported.
 
-        instead: each of them will do, too.
+        instead: other permissions, any of which is also sufficient.
         """
         acls = self.acls()
         if acls.mode is Mode.OFF:

@@ -1,4 +1,7 @@
-"""Names the control topic that a feed has for itself under rules; see `cdc.control_topic`."""
+"""Names the control topic of a change feed, which holds its CDC connector's status and commands.
+
+Under ACLs a feed can have a control topic of its own, instead of the one that all feeds share.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
 """Grants: what an administrator has asked for, such as a preset, and the ACLs that follow from it.
 
-Grants may share ACLs. So the cluster records the presets, and the single ACLs that overlap with
-one. The rule it protects: removing a preset leaves the ACLs that another grant needs.
+A preset is the set of ACLs for a role, such as `--producer`. Each of them allows one `Need`, an
+operation on a resource. Grants may share ACLs. So the cluster records the presets, and the single
+ACLs that overlap with one. The rule it protects: removing a preset leaves the ACLs that another
+grant needs.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ _SIGNS: Final = {
     (Operation.WRITE, Kind.SUBJECT): "producer",
     (Operation.READ, Kind.TOPIC): "consumer",
 }
+"""The permissions that indicate a producer or consumer preset."""
 
 
 class Grant(NamedTuple):
@@ -135,8 +138,10 @@ def to_record(
 
 def _is_recent(rule: Rule) -> bool:
     """Whether a preset of release 0.3 may lack this ACL."""
-    is_catalog = rule.operation is Operation.READ and rule.name.startswith(CDC_TOPIC_PREFIX)
-    return is_catalog or rule.kind is Kind.TRANSACTIONAL_ID
+    reads_control_topic = rule.operation is Operation.READ and rule.name.startswith(
+        CDC_TOPIC_PREFIX
+    )
+    return reads_control_topic or rule.kind is Kind.TRANSACTIONAL_ID
 
 
 def _parts(grant: Grant) -> list[Grant]:

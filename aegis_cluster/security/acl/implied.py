@@ -1,4 +1,7 @@
-"""Permissions on names that the native client makes up, which follow from a user's other ACLs."""
+"""Implied permissions on the transactional ids and leases that the Python client generates.
+
+They follow from a user's other ACLs. A `Need` is a permission: an operation on a resource.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,9 @@ WRITE_ANY: Final = Need(Operation.WRITE, Kind.TOPIC, ANY)
 """The permission to write some topic, which a producer needs to get its id."""
 DEAD_LETTERS: Final = re.compile(r"dead-letters/([^/]+)/(.+)/(?:[0-9a-f]{32}|replay)", re.DOTALL)
 EVENTS: Final = re.compile(r"events-[0-9a-f]{32}")
-"""Nobody can guess that of another writer, and it is listed only for those with a rule for it."""
+"""The transactional id of an event store's writer. Nobody can guess another writer's id, and only
+users with an ACL for it can list it.
+"""
 _FORMER_WORKER: Final = re.compile(r"(.+-)([0-9a-f]{32})")
 """The worker name of a processor whose state directory is from a release up to 0.3."""
 

@@ -22,7 +22,9 @@ class OpenListener(NamedTuple):
 
 
 def open_listeners(machine: Mapping[str, Any]) -> Iterator[OpenListener]:
-    """Yield the listeners without authentication, from the result of `node.diagnostics`."""
+    """Yield the listeners without authentication, from a node's diagnostics (`machine`), which list
+    all listeners under the key "doors".
+    """
     for listener in machine.get("doors", ()):
         kind = listener["kind"]
         at = HostPort(listener["host"], listener["port"])

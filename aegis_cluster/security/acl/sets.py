@@ -1,4 +1,6 @@
-"""ACL presets: what each job needs, also for the topics and ids that it makes up itself.
+"""ACL presets: the permissions of each role, also on the topics and ids that its client generates.
+
+A `Need` is one permission: an operation on a resource. A feed is the topic of a CDC connector.
 
 Names are written as for people: `orders`, the prefix `orders*`, or `*`.
 """
@@ -79,7 +81,9 @@ def processor(
     dead_letters: Sequence[str] = (),
 ) -> list[Need]:
     """A processor's changelogs, repartition topics and so on have the names that
-    `stream.deployments.layout` gives. The control topic of a feed has its catalog."""
+    `stream.deployments.layout` gives. The processor reads the table schemas of a feed from that
+    feed's control topic.
+    """
     return [
         *consumer(sources, [application_id], (), dead_letters),
         *_each([READ], Kind.TOPIC, map(control_topic_of, sources)),

@@ -1,4 +1,7 @@
-"""The ACLs of a cluster, and their mode. `__cluster` has them, and gateways a copy."""
+"""The ACLs of a cluster, and their mode: off, audit or enforce.
+
+The metadata log `__cluster` stores them, and the Kafka and HTTP gateways keep a copy.
+"""
 
 from __future__ import annotations
 
