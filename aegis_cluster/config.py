@@ -110,6 +110,7 @@ class CdcSettings:
 
 PARTITIONS: Final = integer(1, limits.TOPIC_PARTITIONS_MAX)
 FIRST_JOIN: Final = duration(0, 60_000)
+"""The wait for further members before a new Kafka group's first rebalance."""
 GROUP_RETENTION: Final = or_unlimited(duration(1_000, 3_650 * 86_400_000))
 
 
@@ -222,8 +223,10 @@ def load_streaming_config(
         if value is not None
     }
     for layer in (_short_variables(environ), _written_in_environment(environ), given):
-        if layer.keys() & _PROOFS:  # a secret here must not lose against an earlier credential
-            layers = {key: value for key, value in layers.items() if key not in _PROOFS}
+        if (
+            layer.keys() & _AUTH_SETTINGS
+        ):  # a secret here must not lose against an earlier credential
+            layers = {key: value for key, value in layers.items() if key not in _AUTH_SETTINGS}
         if layer.keys() & _CREDENTIALS:  # nor a credential against an administrator's key files
             layers = {key: value for key, value in layers.items() if key not in _KEY_FILES}
         layers |= layer
@@ -237,7 +240,7 @@ def load_streaming_config(
     return config
 
 
-_PROOFS: Final = {
+_AUTH_SETTINGS: Final = {
     f"streaming.security.{name}": f"AEGIS_{name.upper()}"
     for name in ("credential", "credential_file", "secret", "secret_file")
 }
@@ -249,7 +252,7 @@ _KEY_FILES: Final = {"streaming.security.key", "streaming.security.servers"}
 def _short_variables(environ: Mapping[str, str]) -> dict[str, Written]:
     return {
         key: Written(environ[name], ENVIRONMENT, name)
-        for key, name in _PROOFS.items()
+        for key, name in _AUTH_SETTINGS.items()
         if environ.get(name)
     }
 
@@ -302,6 +305,7 @@ def _bracketed(host: str) -> str:
 
 
 PORTS_PER_SHARD: Final = 10
+"""The ports reserved for each shard, which is one worker process of a node."""
 _VIEW = 0
 _CONTROL = 1
 _DATA = 2
@@ -311,7 +315,9 @@ PORT_MAX: Final = 65_535
 
 
 def view_endpoint(host: str, base_port: int) -> str:
-    """The address where a node's supervisor receives the cluster view of other nodes."""
+    """The address where a node's supervisor replicates the cluster view: the table of nodes and
+    leases.
+    """
     return _endpoint(host, base_port, 0, _VIEW)
 
 

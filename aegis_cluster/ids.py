@@ -1,7 +1,8 @@
 """Types for identifiers and positions, so that type checkers find swapped numbers.
 
-The rule it protects: an index (one for each frame) is never used in place of an offset (one for
-each record), and votes are counted by node and incarnation, never by node alone.
+The rule it protects: an index (one for each Raft log entry, called a frame) is never used in place
+of an offset (one for each record), and votes are counted by node and incarnation, never by node
+alone.
 """
 
 from __future__ import annotations
@@ -36,8 +37,9 @@ METADATA_LOG: Final = LogId(0)
 """The Raft log of `__cluster/0`."""
 
 METADATA_VOTERS: Final = 3
-"""The number of voters with which `__cluster/0` is founded: the first shards of the first three
-nodes. Then they follow the size of the cluster; see `cluster.internal_logs`."""
+"""The number of voters with which `__cluster/0` is bootstrapped: the first shards of the first
+three nodes. Then they follow the size of the cluster; see `cluster.internal_logs`.
+"""
 
 TERM_LEAP: Final = 1 << 20
 """A recovery from a lost majority raises a log's term by this much. Elections never get half as
@@ -81,6 +83,7 @@ class TopicPartition(NamedTuple):
 
 
 def origin_of(cluster_id: str) -> str:
-    """The id with which a cluster was created. That of a copy has an ending; see
-    `node.directory.copies`."""
+    """The id with which a cluster was created. The id of a copied cluster adds a suffix; see
+    `node.directory.copies`.
+    """
     return cluster_id.partition("-")[0]

@@ -2,6 +2,10 @@
 
 The rule it protects: every queue, retry, cache, message and batch has a limit, so memory is limited
 whatever clients and other nodes do. Numbers are bytes unless the name says otherwise.
+
+A shard is a worker process of a node, and a turn is one iteration of its event loop. A frame is a
+Raft log entry, and its annotation is metadata beside its batch. The journal is a shard's
+write-ahead log. A step is an operator of a stream processor.
 """
 
 from __future__ import annotations
@@ -58,7 +62,7 @@ PRODUCER_ID_BLOCK: Final = 1_000
 
 # Change feeds
 FEED_MARK_BYTES_MAX: Final = 16 * KIB
-"""The mark that a source stores with its position, in the annotation of a frame."""
+"""The metadata that a CDC source stores with its position, in the annotation of a frame."""
 CONNECTOR_SILENT_S: Final = 15.0
 """A connector that has not published its status for this long counts as dead."""
 
@@ -144,8 +148,9 @@ SUBSCRIPTION_UNSETTLED_MAX: Final = 100_000
 """Messages of one subscription that were delivered and are not settled."""
 SUBSCRIPTION_PARKED_MAX: Final = 100_000
 SUBSCRIPTION_READY_MAX: Final = 20_000
-"""Messages that a coordinator knows before it delivers them. One more report for each partition may
-exceed this."""
+"""Messages that a coordinator knows before it delivers them. One more announcement of prefetched
+messages for each partition may exceed this.
+"""
 SUBSCRIPTION_REPORT_OFFSETS_MAX: Final = 4_096
 SUBSCRIPTION_CONSUMERS_MAX: Final = 1_000
 SUBSCRIPTION_SESSIONS_KEPT: Final = 1_000
@@ -202,7 +207,7 @@ READ_AHEAD_LOOK_MS: Final = 20
 
 # A shard
 CONNECTIONS_MAX: Final = 10_000
-"""Connections that one shard remembers. The longest idle clients have to greet again."""
+"""Connections that one shard remembers. The longest idle clients have to repeat the handshake."""
 UNMARKED_BYTES_MAX: Final = 32 * KIB
 """Replies to one connection that may wait in ZeroMQ without being counted below."""
 
@@ -303,7 +308,7 @@ SNAPSHOT_CAPTURES_MAX: Final = 16
 SYNC_BEHIND_MS: Final = 100
 """The time between two syncs with `durability = "memory"`. A power cut loses about as much."""
 ROUNDS_BEHIND_MAX: Final = 128
-"""Rounds of writes that may wait for such a sync."""
+"""Group commits that may wait for such a sync."""
 
 # A node and its supervisor
 SHARDS_PER_NODE_MAX: Final = 32
@@ -332,7 +337,7 @@ NODE_LOG_BYTES_MAX: Final = 8 * MIB
 NODE_LOG_LINE_BYTES_MAX: Final = 16 * KIB
 NODE_LOG_QUEUE_LINES: Final = 4_096
 
-# The cluster view and its leases
+# The cluster view: the replicated table of nodes and leases
 VIEW_OP_BYTES_MAX: Final = 32 * KIB
 """One command in the log of the cluster view. PySyncObj splits larger ones, and mishandles the
 parts."""
@@ -409,7 +414,7 @@ STREAM_BATCH_TERMS_MAX: Final = 500_000
 """The limit on terms within one batch, whose records may each be in thousands of hopping
 windows."""
 STREAM_PAGE_ROWS: Final = 1_000
-"""Rows of a live table that a step reads or passes on at once."""
+"""Rows of a materialized table that a step reads or passes on at once."""
 STREAM_VIEW_BEHIND_BYTES: Final = 32 * MIB
 """Committed rows that wait to be written to the file of a task, in a processor with views."""
 STREAM_VIEW_BYTES_MIN: Final = 64 * MIB

@@ -1,4 +1,7 @@
-"""The settings of a node, from its file or the environment; see `config`, which clients load."""
+"""The settings of a node, from its file or the environment; see `config`, which clients load.
+
+A node runs shards, the worker processes that hold partitions, and gateways for Kafka and HTTP.
+"""
 
 from __future__ import annotations
 
@@ -371,7 +374,7 @@ def node_config_of(text: str, file: Path) -> NodeConfig:
 def _node_config(written: dict[str, Written], file: Path | None) -> NodeConfig:
     if not written:
         raise ConfigError(f"{file}: there are no settings in it; a node needs `[node]`.")
-    config = build_table(NodeConfig, "node", written | _found_out(written, file))
+    config = build_table(NodeConfig, "node", written | _inferred_defaults(written, file))
     if config.shards == AUTO_SHARDS:
         shards = sizing.shards_for(ControlGroup().cores(), config.memory_limit)
         config = replace(config, shards=shards)
@@ -392,7 +395,7 @@ def _node_config(written: dict[str, Written], file: Path | None) -> NodeConfig:
     return replace(config, data=data, security=security, tls=tls, secret_file=secret_file)
 
 
-def _found_out(written: dict[str, Written], file: Path | None) -> dict[str, Written]:
+def _inferred_defaults(written: dict[str, Written], file: Path | None) -> dict[str, Written]:
     """Return the defaults that let all nodes have the same settings. Raises `ConfigError`."""
     kinds = kinds_of(NodeConfig, "node")
     source = next(iter(written.values())).source
