@@ -16,11 +16,13 @@ from aegis_cluster import (
     ConfigError,
     Misuse,
     StreamingEngine,
+    Task,
     TaskFailed,
     TaskQueue,
     UnsupportedPayload,
     sync,
 )
+from aegis_cluster.background.task_queue.handle import BlockingTaskHandle, TaskHandle
 from aegis_cluster.testing import Sandbox, simulated
 
 
@@ -221,3 +223,31 @@ def test_without_an_engine_it_uses_the_environment_from_any_event_loop():
         task = asyncio.run(double.enqueue(4))
         aegis.run_until_idle(tasks)
         assert asyncio.run(task.result()) == double.handle_blocking(task.id).result() == 8
+
+
+@pytest.mark.parametrize("blocks", [True, False])
+def test_a_handle_retries_and_dismisses_its_failed_task(blocks):
+    tasks = TaskQueue("reports")
+    attempts = []
+
+    @tasks.task(max_deliveries=1)
+    def fail() -> None:
+        attempts.append(1)
+        raise ValueError
+
+    def outcome(call):
+        return call if blocks else asyncio.run(call)
+
+    with Sandbox() as aegis:
+        task = outcome(fail.enqueue_blocking() if blocks else fail.enqueue())
+        for resolve in task.retry, task.dismiss:
+            aegis.run_until_idle(tasks, allow_failures=True)
+            assert outcome(resolve())
+        assert outcome(task.status()).state == "cancelled"
+    assert len(attempts) == 2
+
+
+@pytest.mark.parametrize("handle", [TaskHandle, BlockingTaskHandle])
+def test_a_typed_handle_has_every_call_of_a_task(handle):
+    calls = {name for name, member in vars(Task).items() if callable(member)}
+    assert {name for name in calls if not name.startswith("_")} <= set(dir(handle))

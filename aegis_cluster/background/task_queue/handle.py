@@ -49,6 +49,14 @@ class TaskHandle(_Handle, Generic[R_co]):
         """See `Task.cancel`."""
         return await self._connection.call(partial(self._task.cancel, timeout=timeout))
 
+    async def retry(self, *, timeout: Timeout = None) -> bool:
+        """See `Task.retry`."""
+        return await self._connection.call(partial(self._task.retry, timeout=timeout))
+
+    async def dismiss(self, *, timeout: Timeout = None) -> bool:
+        """See `Task.dismiss`."""
+        return await self._connection.call(partial(self._task.dismiss, timeout=timeout))
+
 
 class BlockingTaskHandle(_Handle, Generic[R_co]):
     """A `TaskHandle` for code that blocks, made by `function.enqueue_blocking`."""
@@ -69,3 +77,11 @@ class BlockingTaskHandle(_Handle, Generic[R_co]):
     def cancel(self, *, timeout: Timeout = None) -> bool:
         """See `Task.cancel`."""
         return self._connection.call_blocking(partial(self._task.cancel, timeout=timeout))
+
+    def retry(self, *, timeout: Timeout = None) -> bool:
+        """See `Task.retry`."""
+        return self._connection.call_blocking(partial(self._task.retry, timeout=timeout))
+
+    def dismiss(self, *, timeout: Timeout = None) -> bool:
+        """See `Task.dismiss`."""
+        return self._connection.call_blocking(partial(self._task.dismiss, timeout=timeout))
