@@ -157,7 +157,7 @@ def project(tmp_path, monkeypatch):
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["tests.tiers", "tests.planted"]')
     (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -p xdist")
     (tmp_path / "test_sample.py").write_text(SAMPLE)
-    for name in ("ruff", "mypy", "tools/__init__", "tools/prose", "tools/site"):
+    for name in ("ruff", "mypy", "tools/__init__", "tools/site"):
         (tmp_path / f"{name}.py").touch()
     real = tool.pytest
     monkeypatch.setattr(tool, "ROOT", tmp_path)

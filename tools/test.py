@@ -132,9 +132,8 @@ def stages(chosen: Sequence[str], installs: bool, is_narrowed: bool = False) -> 
         yield Stage("lint", [format_, Step("ruff check", python("ruff", "check", "."))], True)
     if "static" in chosen:
         mypy = Step("mypy", python("mypy"), is_beside=True)
-        prose = Step("prose", python("tools.prose"))
         site = Step("site", python("tools.site"), is_beside=True)
-        yield Stage("static", [mypy, site, pytest(["static"], workers=0), prose], is_gate=True)
+        yield Stage("static", [mypy, site, pytest(["static"], workers=0)], is_gate=True)
     shared = [tier for tier in chosen if tier not in ("static", "compiled", "kubernetes")]
     if "base" in shared and not is_narrowed:
         shared.remove("base")

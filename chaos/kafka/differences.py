@@ -390,7 +390,7 @@ _BROKERS: Final = (
     Difference(
         "a broker that is down or cut off",
         "Leaves the metadata after about 5 s. librdkafka is told of it for 20 more minutes, to"
-        " avoid [its bug 5511](../guides/kafka.md#failures).",
+        " avoid [its bug 5511](kafka-clients.md#failures).",
         "Leaves the metadata after 9 s.",
     ),
     Difference(

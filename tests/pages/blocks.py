@@ -1,10 +1,9 @@
-"""Runs the programs and commands of a page as a reader does: one after another, in one directory.
+"""Runs the programs and commands of a page as a reader does: one after another, in one shell.
 
 - A `python` block that begins with `# name.py` is saved under that name for later commands; any
-  other one is run at once.
-- In a `console` block, each line after `$ ` is a command for one shell, and the lines after it are
-  its expected output. `…` stands for any text. The output of a command without such lines is not
-  checked.
+  other one is run at once. `sql` and `toml` blocks that begin with a name are saved too.
+- In a `console` block, each line after `$ ` is a command, and the lines after it are its expected
+  output. `…` stands for any text. The output of a command without such lines is not checked.
 - Blocks without a language or in other languages are not run; `py` and `sh` mark fragments.
 """
 
@@ -25,6 +24,9 @@ AEGIS: Final = Path(sys.executable).with_name("aegis")
 MARK: Final = "=== command "
 UNNAMED: Final = "block.py"
 ANYTHING: Final = "…"
+END_JOBS: Final = "trap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT"
+LEADER: Final = re.compile(r"^(\d+ +node-)\d", re.MULTILINE)
+"""The leader in a row of `aegis topic describe`. Any replica may have won the election."""
 
 
 class Block(NamedTuple):
@@ -44,8 +46,8 @@ def blocks(page: str) -> Iterator[Block]:
 def moved(page: str, base_port: int) -> str:
     """Return the page with other ports, because a cluster may already run on the default ones."""
     page = page.replace("aegis cluster up", f"aegis cluster up --base-port {base_port}")
-    page = page.replace("aegis kafka up", f"aegis kafka up --port {base_port + 199}")
-    page = page.replace(":9092", f":{base_port + 199}")
+    page = page.replace("aegis kafka up", f"aegis kafka up --port {base_port + 190}")
+    page = page.replace(":9092", f":{base_port + 190}")
     return re.sub(r":7(\d\d\d)\b", lambda found: f":{base_port + int(found[1])}", page)
 
 
@@ -54,19 +56,37 @@ def run_page(page: str, directory: Path, left_out: Collection[str] = ()) -> None
 
     left_out: commands of the page that are not run.
     """
+    steps = [(command, shown) for command, shown in _steps(page) if command not in left_out]
+    lines = [f"echo '{MARK}{number}'\n{command}" for number, (command, _) in enumerate(steps)]
+    script = directory / ".page.sh"
+    script.write_text("\n".join([END_JOBS, *lines]), encoding="utf-8")
+    printed = run(["bash", "-e", str(script)], directory)
+    outputs = re.split(rf"^{MARK}\d+\n", printed, flags=re.MULTILINE)[1:]
+    for (command, wanted), found in zip(steps, outputs, strict=True):
+        assert not wanted or matches(wanted, found), f"$ {command}\n{found}\nshould be\n{wanted}"
+
+
+def _steps(page: str) -> Iterator[tuple[str, str]]:
+    """Return the shell commands that do what a reader does, each with its expected output."""
     for block in blocks(page):
         if block.language == "console":
-            _run_commands(block, directory, left_out)
-        elif block.language == "python" and save(block, directory) == UNNAMED:
-            run([sys.executable, UNNAMED], directory, f"line {block.line}")
+            yield from commands(block)
+        elif block.language == "python" or file_name(block) != UNNAMED:
+            yield f"cat > {file_name(block)} <<'END_OF_FILE'\n{block.text}END_OF_FILE", ""
+            if file_name(block) == UNNAMED:
+                yield f"python {UNNAMED}", ""
+
+
+def file_name(block: Block) -> str:
+    """Return the name that a block's first line gives it, or `UNNAMED`."""
+    named = re.match(r"(?:#|--) (\w+\.(?:py|sql|toml))\n", block.text)
+    return named[1] if named and block.language in {"python", "sql", "toml"} else UNNAMED
 
 
 def save(block: Block, directory: Path) -> str:
     """Write a program to its file, and return the name."""
-    named = re.match(r"# (\w+\.py)\n", block.text)
-    name = named[1] if named else UNNAMED
-    (directory / name).write_text(block.text, encoding="utf-8")
-    return name
+    (directory / file_name(block)).write_text(block.text, encoding="utf-8")
+    return file_name(block)
 
 
 def run(command: list[str], directory: Path, place: str = "") -> str:
@@ -77,7 +97,7 @@ def run(command: list[str], directory: Path, place: str = "") -> str:
         env=environment(),
         capture_output=True,
         text=True,
-        timeout=300,
+        timeout=540,
         check=False,
     )
     assert done.returncode == 0, f"{place}\n{command}\n{done.stdout}\n{done.stderr}"
@@ -90,17 +110,9 @@ def commands(block: Block) -> list[tuple[str, str]]:
     return [(part.partition("\n")[0], part.partition("\n")[2]) for part in parts]
 
 
-def _run_commands(block: Block, directory: Path, left_out: Collection[str]) -> None:
-    typed = [(command, shown) for command, shown in commands(block) if command not in left_out]
-    lines = [f"echo '{MARK}{number}'; {command}" for number, (command, _) in enumerate(typed)]
-    printed = run(["bash", "-ec", "\n".join(lines)], directory, f"line {block.line}")
-    outputs = re.split(rf"^{MARK}\d+\n", printed, flags=re.MULTILINE)[1:]
-    for (command, wanted), found in zip(typed, outputs, strict=True):
-        assert not wanted or matches(wanted, found), f"$ {command}\n{found}\nshould be\n{wanted}"
-
-
 def matches(wanted: str, found: str) -> bool:
     """Return whether an output is the one that a page shows."""
+    wanted = LEADER.sub(rf"\1{ANYTHING}", wanted)
     pattern = re.escape(wanted).replace(re.escape(ANYTHING), ".*")
     return re.fullmatch(pattern, found, re.DOTALL) is not None
 

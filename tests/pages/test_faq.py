@@ -66,7 +66,8 @@ def terms(text):
 def sections():
     """Return the terms of each section; those of its heading count three times."""
     pages = [page for page in ROOT.glob("docs/**/*.md") if "internals" not in page.parts]
-    texts = [text for page in sorted(pages) for text in page.read_text("utf-8").split("\n##")]
+    written = [page.read_text("utf-8").partition("<!-- generated")[0] for page in sorted(pages)]
+    texts = [text for page in written for text in page.split("\n##")]
     return {text: Counter(terms(text) + 2 * terms(text.partition("\n")[0])) for text in texts}
 
 

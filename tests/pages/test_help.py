@@ -1,4 +1,4 @@
-"""The examples in the help of each command are valid."""
+"""The examples in the help of each command, and the commands that pages do not run, are valid."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import click
 import pytest
 
 from aegis_cluster.cli.app import app
+from tests.pages.blocks import ROOT, blocks
 
 
 def commands(group, path):
@@ -41,3 +42,21 @@ def test_a_command_has_examples_with_its_own_arguments_and_options(path: str) ->
             assert isinstance(value, str | list | tuple) or not one.required, (example, one.name)
             if isinstance(value, str) and isinstance(one.type, click.Choice):
                 one.type.convert(value, one, None)
+
+
+def test_commands_in_fragments_have_only_existing_options() -> None:
+    fragments = "".join(
+        block.text.replace("\\\n", "")
+        for page in ROOT.glob("docs/**/*.md")
+        for block in blocks(page.read_text("utf-8"))
+        if block.language == "sh"
+    )
+    lines = re.findall(r"""^aegis (?:"[^"]*"|'[^']*'|[^\n|<>&#])*""", fragments, re.MULTILINE)
+    assert lines
+    for line in lines:
+        paths = [path for path in COMMANDS if f"{line} ".startswith(f"{path} ")]
+        assert paths, line
+        command = COMMANDS[paths[0]]
+        parser = command.make_parser(click.Context(command))
+        _, left, _ = parser.parse_args(shlex.split(line.removeprefix(paths[0])))
+        assert left == [], line

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 LANGUAGES = {"python", "console"}
 STARTS_NODES = re.compile(r"aegis (cluster|kafka) up|test_failover")
-WHOLE_IN_CI = {"README": [pytest.mark.base], "quickstart": []}
+WHOLE_IN_CI = {"README": [pytest.mark.base], "quickstart": [], "cluster": [], "kafka": []}
 RUN_ELSEWHERE = {
     "flights_exactly_once",
     "from_kafka",

@@ -11,7 +11,6 @@ theme:
 
 markdown_extensions:
   - attr_list
-  - mkdocs-click
   - pymdownx.highlight
   - pymdownx.superfences
   - tables
@@ -26,28 +25,15 @@ plugins:
         |[Mm]y|[Tt]he|[Ii]|an?|any|and|as|be|for|from|happens|have|if|in|it|must|of|offer|on|or\
         |possible|seems|some|support|that|there|to|use|using|with)(?:n?'t)?\\b\
         |(?<=[A-Za-z]{4})(?:ing|ed|es|e|(?<!s)s)\\b"
-  - mkdocstrings:
-      handlers:
-        python:
-          options:
-            extensions: [tools.site.docstrings]
-            docstring_style: null
-            filters: ["!^_", "!^(as_service|check_together|is_idle|end_idle_timeout|due_in_ms|send_row)$"]
-            inherited_members: true
-            merge_init_into_class: true
-            separate_signature: true
-            show_bases: false
-            show_root_full_path: false
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
 
 nav:
   - Home: README.md
   - Getting started:
       - docs/README.md
       - docs/quickstart.md
+      - docs/cluster.md
       - docs/concepts.md
+      - docs/choosing.md
       - docs/faq.md
       - docs/comparison.md
       - Examples: examples/README.md
@@ -94,6 +80,25 @@ nav:
       - docs/reference/configuration.md
       - docs/reference/errors.md
       - docs/reference/limits.md
+      - docs/reference/installation.md
+      - docs/reference/guarantees.md
+      - docs/reference/messaging.md
+      - docs/reference/queues.md
+      - docs/reference/tasks.md
+      - docs/reference/streams.md
+      - docs/reference/views.md
+      - docs/reference/tables.md
+      - docs/reference/events.md
+      - docs/reference/connectors.md
+      - docs/reference/serialization.md
+      - docs/reference/background.md
+      - docs/reference/web.md
+      - docs/reference/django.md
+      - docs/reference/celery.md
+      - docs/reference/databases.md
+      - docs/reference/sql.md
+      - docs/reference/testing.md
+      - docs/reference/kafka-clients.md
       - docs/reference/cdc.md
       - docs/reference/dialects.md
       - docs/reference/kafka.md

@@ -64,8 +64,8 @@ def test_the_table_keeps_the_longest_pause_and_has_a_place_in_the_manual(tmp_pat
     table.note("cut", {"producer": 5.24, "Java": 9.0})
     table.note("cut", {"producer": 1.0, "queue": 2.0})
     assert table.above(5) == ["cut: producer has paused for 5.2 s, more than 5 s"]
-    page = tmp_path / "concepts.md"
-    page.write_text((ROOT / "docs" / "concepts.md").read_text())
+    page = tmp_path / "guarantees.md"
+    page.write_text((ROOT / "docs/reference/guarantees.md").read_text())
     table.write_into(page)
     assert table.markdown().splitlines()[::2] == [
         "| fault | producer | queue | Java |",
