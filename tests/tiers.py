@@ -25,6 +25,7 @@ BY_FILE = {
     "static": {
         *(f"tests/test_{name}.py" for name in ("architecture", "docs")),
         *(f"tests/pages/test_{name}.py" for name in ("faq", "help", "limits", "links", "types")),
+        "tests/pages/test_reference.py",
     },
     "base": base.FILES,
 }

@@ -28,7 +28,7 @@ def build() -> int:
         shutil.copy(file, copy)
     shutil.copy(Path(__file__).with_name("mkdocs.yml"), BUILD)
     command = [sys.executable, "-m", "zensical", "build", "--strict"]
-    return subprocess.call(command, cwd=BUILD, env=os.environ | {"PYTHONPATH": str(ROOT)})
+    return subprocess.call(command, cwd=BUILD)
 
 
 def main() -> None:

@@ -1,29 +1,70 @@
-"""The commands for mkdocs-click, which neither loads lazy ones nor knows click's `\\b`."""
+"""Renders the help of every command as Markdown."""
 
 from __future__ import annotations
 
-import copy
 import inspect
-import re
+import textwrap
+from typing import TYPE_CHECKING, Final
 
 import click
 
 from aegis_cluster.cli.app import app
+from tools.site.markdown import escaped
 
-UNWRAPPED = re.compile(r"\x08\n(.*?)(?=\n\n|\Z)", re.DOTALL)
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
-
-def with_markdown(command: click.Command) -> click.Command:
-    """Return a copy whose help has a code block for each paragraph that click leaves unwrapped."""
-    found = copy.copy(command)
-    found.help = UNWRAPPED.sub(r"```text\n\1\n```", inspect.cleandoc(command.help or ""))
-    if isinstance(found, click.Group):
-        context = click.Context(found)
-        inner = {name: found.get_command(context, name) for name in found.list_commands(context)}
-        found.commands = {
-            name: with_markdown(one) for name, one in inner.items() if one and not one.hidden
-        }
-    return found
+UNWRAPPED: Final = "\b\n"
+"""The start of a paragraph whose lines click keeps."""
+CONNECTION_OPTIONS: Final = {"--bootstrap", "--secret-file", "--client-key", "--server-keys"}
 
 
-aegis = with_markdown(app)
+def render_commands() -> str:
+    """Return a table of the top-level commands, and a section for each command."""
+    root = click.Context(app, info_name="aegis", **app.context_settings)
+    rows = ["| Command | Purpose |", "|---|---|"]
+    publish = next(child for child in _children(root) if child.info_name == "publish")
+    shared = [line for name, line in _options(publish).items() if name in CONNECTION_OPTIONS]
+    sections = ["## Connection options", "\n".join(shared)]
+    for child in _children(root):
+        purpose = child.command.get_short_help_str(limit=200)
+        rows.append(f"| [`{child.command_path}`](#aegis-{child.info_name}) | {purpose} |")
+        sections.extend(_paragraphs(child, shared, level=2))
+    return "\n\n".join(["\n".join(rows), *sections])
+
+
+def _children(context: click.Context) -> Iterator[click.Context]:
+    if isinstance(group := context.command, click.Group):
+        for name in sorted(group.list_commands(context)):
+            command = group.get_command(context, name)
+            if command and not command.hidden:
+                yield click.Context(command, context, info_name=name)
+
+
+def _options(context: click.Context) -> dict[str, str]:
+    """Return a list item for each option, by the option's name."""
+    return {
+        option.opts[0]: f"- `{record[0]}`: {escaped(record[1])}"
+        for option in context.command.params
+        if isinstance(option, click.Option) and (record := option.get_help_record(context))
+    }
+
+
+def _paragraphs(context: click.Context, shared: list[str], level: int) -> Iterator[str]:
+    """Yield the sections of a command and its subcommands, with a link for `shared` options."""
+    command = context.command
+    yield f"{'#' * level} {context.command_path}"
+    yield f"`{context.command_path} {' '.join(command.collect_usage_pieces(context))}`"
+    for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
+        if paragraph.startswith(UNWRAPPED):
+            yield f"```text\n{textwrap.dedent(paragraph.removeprefix(UNWRAPPED))}\n```"
+        else:
+            yield escaped(paragraph)
+    options = list(_options(context).values())
+    if set(shared) <= set(options):
+        options = [line for line in options if line not in shared]
+        options.append("- The [connection options](#connection-options).")
+    if options:
+        yield "\n".join(options)
+    for child in _children(context):
+        yield from _paragraphs(child, shared, level + 1)

@@ -1,4 +1,4 @@
-"""Tells mkdocstrings what is public, and how our docstrings describe arguments."""
+"""Tells Griffe what is public, and how our docstrings describe arguments."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ WRAPPED: Final = re.compile(r"[a-z_]+\(.*?\b([A-Z]\w+\.[a-z_]+)\)")
 
 class Conventions(griffe.Extension):
     def on_module_members(self, *, mod: griffe.Module, **_: Any) -> None:
-        if "later" in mod.imports and mod.is_init_module:  # its `__all__` is computed
+        if "lazy_imports" in mod.imports and mod.is_init_module:  # its `__all__` is computed
             mod.exports = list(getattr(importlib.import_module(mod.path), "__all__", ()))
 
     def on_class_members(self, *, cls: griffe.Class, **_: Any) -> None:
