@@ -2,8 +2,10 @@
 
 So a window stores one small value and not its records. The rule it protects: the result does not
 depend on the order in which records arrived. Therefore sums and averages of floats are exact until
-they are read (Shewchuk 1997, as in `math.fsum`). As in SQL and in live tables, the built-in
+they are read (Shewchuk 1997, as in `math.fsum`). As in SQL, the built-in
 aggregates skip nulls.
+
+A `TypedText` is a string that carries its SQL type, such as an interval or an enum.
 """
 
 from __future__ import annotations
@@ -69,7 +71,7 @@ class Aggregator:
         return self.result(reduce(self.add, values, self.initial()))
 
     def _fields_read(self, role: str) -> dict[str, str]:
-        """Return the fields that it reads by name, each under what messages call it."""
+        """Return the fields that it reads by name, each under its label in error messages."""
         return {}
 
 
@@ -167,7 +169,7 @@ class Max(_By):
 
 
 def _is_below(first: Any, other: Any) -> bool:
-    """Compare as a live table does, and the application's own classes by their operator."""
+    """Compare in SQL's order, and the application's own classes by their operator."""
     is_plain = {type(first), type(other)}.isdisjoint((TypedText, list, tuple))
     if is_plain and first == first and other == other:
         with suppress(TypeError):

@@ -1,4 +1,7 @@
-"""The steps that the calls of a `StreamProcessor` and its streams have added so far."""
+"""The steps that the calls of a `StreamProcessor` and its streams have added so far.
+
+A step is a node of the topology, and a `Port` is one output of a node.
+"""
 
 from __future__ import annotations
 

@@ -113,7 +113,10 @@ class BatchWriter:
 
 
 def _refuse_unchanged(rows: list[Any]) -> None:
-    """Some drivers would write its name over the real value."""
+    """Reject `UNCHANGED`, the placeholder for a TOAST value that PostgreSQL has not sent.
+
+    Some drivers would write its name over the real value.
+    """
     for row in rows:
         values = row.values() if isinstance(row, Mapping) else row
         if isinstance(values, Collection) and Unchanged in map(type, values):

@@ -1,4 +1,9 @@
-"""Shows any process how fresh a view is, and lets the process wait for a result."""
+"""Shows any process how fresh a view is, and lets the process wait for a result.
+
+A view is the continuously updated result of an SQL query over topics or feeds (topics of captured
+database changes). Each task publishes a `Shown` record, with the offset up to which its results are
+visible. A generation is the version number of the application's deployed topology.
+"""
 
 from __future__ import annotations
 
@@ -70,8 +75,8 @@ class Freshness:
     is_computed: bool = False
 
 
-class _Place(NamedTuple):
-    """Where a view says how far it has come.
+class _ProgressLocation(NamedTuple):
+    """The partition with a view's progress records.
 
     name: without its application.
     rebuilt: the generation from which the application has its present queries.
@@ -182,13 +187,13 @@ class MaterializedView:
 
     # ---- what the workers have published
 
-    async def _place(self) -> _Place:
+    async def _place(self) -> _ProgressLocation:
         application_id, name = await _named(self._engine, self.name)
         app = Application(self._engine, application_id)
         deployment = await app.deployment()
-        return _Place(TopicPartition(app.names.shown_topic, 0), name, deployment.rebuilt)
+        return _ProgressLocation(TopicPartition(app.names.shown_topic, 0), name, deployment.rebuilt)
 
-    async def _topics(self, place: _Place) -> list[str]:
+    async def _topics(self, place: _ProgressLocation) -> list[str]:
         key = key_of_view(place.name).encode()
         found = await last_values(self._engine, place.partition, [key])
         return msgspec.json.decode(found.get(key, b"[]"), type=list[str])
@@ -205,7 +210,7 @@ class MaterializedView:
         return self._engine.cluster.metadata.topic(topic).settings.kind == FEED_KIND
 
     async def _shown(
-        self, place: _Place, logs: Mapping[TopicPartition, int]
+        self, place: _ProgressLocation, logs: Mapping[TopicPartition, int]
     ) -> dict[TopicPartition, Shown]:
         partitions = {key_of_task(partition).encode(): partition for partition in logs}
         found = await last_values(self._engine, place.partition, partitions)
@@ -261,7 +266,7 @@ async def _until_shown(
     logs: Mapping[TopicPartition, int],
     ends: Mapping[TopicPartition, int],
     shown: dict[TopicPartition, Shown],
-    place: _Place,
+    place: _ProgressLocation,
     begun_ms: int,
 ) -> None:
     partitions = {key_of_task(partition): partition for partition in logs}

@@ -1,6 +1,7 @@
 """The kinds of operators in a topology, each with its options, as plain values.
 
-Each `topology.Node` has one such value as its `spec`. Those of live tables are in `tables.specs`.
+Each `topology.Node` has one such value as its `spec`. Those of incrementally maintained tables
+("live tables") are in `tables.specs`.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class Read(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SpecialTopic:
-    """A topic whose records need conversion: a feed of changes, or a store of events.
+    """A topic whose records need conversion: a CDC change feed, or a store of events.
 
     read: converts a `MessageBatch` to records, in order, and may leave some out.
     parts: patterns of the tables or streams that it keeps.
@@ -147,7 +148,7 @@ class Branch:
 
 @dataclass(frozen=True, slots=True)
 class Merge:
-    """Merges several streams, in the order in which their origins were read."""
+    """Merges several streams, in the order in which their source records were read."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,9 @@
 """Creates sources for a database's feed of changes, and for streams of an event store.
 
 users = processor.source(changes("shop", "users")) accounts = processor.source(events("account-*"))
+
+A feed is the topic of one database's captured changes, and its catalog has the definitions of the
+tables. The heirs of a table are its inheritance children in PostgreSQL.
 """
 
 from __future__ import annotations
@@ -51,10 +54,10 @@ def changes(feed: str, *tables: str) -> SpecialTopic:
 def by_catalog(
     source: SpecialTopic, catalog: Catalog | None, parts: Sequence[str], *, has_types: bool
 ) -> SpecialTopic:
-    """Return a source that also reads the partitions and heirs of its tables.
+    """Return a source that also reads the partitions and inheritance children of its tables.
 
-    parts: those of a live table.
-    has_types: whether the texts of a stream get their types.
+    parts: the child tables that a live table (see `StreamProcessor.table`) reads.
+    has_types: whether a stream's strings are tagged with their SQL types, such as interval.
     """
     from aegis_cluster.cdc import names
     from aegis_cluster.cdc.events import ChangeSource

@@ -2,6 +2,10 @@
 
 Each call adds a node and returns its output. Nothing runs before `start()`. Wrong arguments are
 refused at once.
+
+A `Port` is one output of a node. A live table is a materialized table that follows updates and
+deletes: a database's table that is read from its CDC topic (its feed), or a join, group or view of
+such tables. To fill a step is to backfill its state from earlier records.
 """
 
 from __future__ import annotations
@@ -619,7 +623,8 @@ class Stream:
                 " them wait for their rows with wait=.",
                 key="load_first",
             )
-        # Only records that pass a repartition topic have the stamps by which they wait.
+        # Only records that pass a repartition topic carry the log append times on which the timeout
+        # is based.
         records = replace(self, is_rekeyed=True) if wait_ms else self
         lookup = spec.TableLookup(function, how, bool(load_first), wait_ms)
         return _joined("lookup", lookup, records, rows, name)

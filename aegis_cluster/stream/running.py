@@ -137,7 +137,7 @@ def state_directory(
 
 
 def temporary_state_directory(engine: StreamingEngine, application_id: str) -> Path:
-    """Return the one of workers that have neither a `state_dir` nor an embedded engine."""
+    """Return the state directory of workers with neither a `state_dir` nor an embedded engine."""
     return state_directory(engine, application_id, _default_dir())
 
 

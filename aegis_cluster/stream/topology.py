@@ -7,6 +7,11 @@ order of a log, and a replay gives the same results.
 
 The rule it protects: a step that keeps state reads one topic only, with the records of a key in one
 partition. Where keys were changed, or several topics meet, a repartition topic comes first.
+
+A live table is an incrementally maintained table, and a rebuild computes it again from the current
+rows. Nodes "behind" another one are downstream of it.
+
+`made` joins the parts of a topic's name, and shortens a long one with a hash.
 """
 
 from __future__ import annotations
@@ -201,7 +206,7 @@ class Topology:
         }
 
     def is_read_as_changes(self, topic: str) -> bool:
-        """Whether all sources of a topic take it for a feed."""
+        """Whether all sources of a topic read it as a CDC change feed."""
         readers = (getattr(root.spec, "reader", None) for root in self.roots(topic))
         return all(reader is not None and reader.is_feed for reader in readers)
 

@@ -1,4 +1,10 @@
-"""Asks the cluster for all that a plan depends on, and stores the topology that is to run."""
+"""Compares a processor's topology with its stored deployment, and stores the new one.
+
+The plan says for each step whether its state is kept, filled (backfilled from old records) or
+dropped. A deployment's generation rises when its stateful steps change. Names of tables are checked
+against the catalogs (table definitions) of the CDC feeds, which also give each SQL view's "way": a
+description of how it is updated. A table sink is blank if its database lacks the rows.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +85,7 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
 
 
 async def _require_views(engine: StreamingEngine, topology: Topology, *, is_preview: bool) -> None:
-    """Raise `UnsupportedVersion` for views before the cluster is finalized."""
+    """Raise `UnsupportedVersion` for views until the cluster's upgrade is finalized."""
     deadline = engine.deadline(None)
     if topology.views and not await may_store(
         engine, versions.VIEWS, deadline, is_preview=is_preview
@@ -209,7 +215,7 @@ class _Inspection:
     async def _compare(
         self, blank: frozenset[str] = frozenset(), *, is_preview: bool
     ) -> DeploymentComparison:
-        self._require_turn()
+        self._require_deployable()
         stored = self._stored
         deadline = self._engine.deadline(None)
         has_feeds = any(
@@ -252,7 +258,9 @@ class _Inspection:
             sinks = stored.sinks if read and not stored.steps else await self._used_sinks()
             stored = structs.replace(stored, steps=(), sinks=sinks)
         read &= {*self._topology.source_topics}
-        sunk = await self._sink_offsets() if any(step.is_output for step in stored.steps) else {}
+        sink_offsets = (
+            await self._sink_offsets() if any(step.is_output for step in stored.steps) else {}
+        )
         status = DeploymentStatus(
             frozenset(read),
             await self._expired(read),
@@ -263,13 +271,15 @@ class _Inspection:
             may_add,
             blank,
             frozenset(
-                t for t, kept in sunk.items() if any(kept) and not any(k.start for k in kept)
+                t
+                for t, kept in sink_offsets.items()
+                if any(kept) and not any(k.start for k in kept)
             ),
-            frozenset(topic for topic, kept in sunk.items() if not any(kept)),
+            frozenset(topic for topic, kept in sink_offsets.items() if not any(kept)),
         )
         return DeploymentComparison(self._topology, self._settings, stored, status)
 
-    def _require_turn(self) -> None:
+    def _require_deployable(self) -> None:
         stored = self._stored
         revision = self._settings.revision
         if stored.unfinished:

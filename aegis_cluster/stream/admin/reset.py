@@ -3,8 +3,13 @@
 The rule it protects: from the first change to the last, the stored deployment says that the work is
 unfinished, and no worker starts. So a call that was interrupted can simply be repeated.
 
-Outputs of live tables have to remember which rows their sinks have, to delete those that are gone.
-So a reset leaves their changelogs, and each task deletes the rest of its state there.
+The output steps of live (incrementally maintained) tables have to remember which rows their sinks
+have, to delete those that are gone. So a reset leaves their changelogs, and each task deletes the
+rest of its state there.
+
+The deployment is the application's stored topology. Its generation is its version, and its `floors`
+are the lowest offsets that tasks may still process, by log id. `is_guarded` keeps workers of
+release 0.4 away until the tables are rebuilt.
 """
 
 from __future__ import annotations
@@ -228,7 +233,7 @@ class _Stopped(Application):
             )
 
     async def begin(self, command: str) -> None:
-        """Keep workers from starting. One that joins after the check here sees the note."""
+        """Keep workers from starting. One that joins after the check here sees `unfinished`."""
         before = self.stored
         await self.note(structs.replace(before, unfinished=command, is_guarded=False))
         try:

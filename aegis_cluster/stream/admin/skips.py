@@ -1,4 +1,4 @@
-"""Stores which failures an application passes over, although it stops at others."""
+"""Stores the ids of failed records that a stream processor skips instead of stopping at them."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ def column_of(values: list[Any], name: str) -> list[Any]:
     """Return a field of each value. It is `UNKNOWN` where reading it might fail, or run a function
     of the application."""
     kind: Any = type(values[0]) if values else dict
-    if issubclass(kind, Fields):  # then all are
+    if issubclass(kind, Fields):  # partly decoded values; then all are of this type
         return list(map(kind.getters[name], values))
     if is_model(kind) and not hasattr(kind, "__getitem__") and name in fields_of(values[0]):
         return [getattr(v, name, UNKNOWN) if type(v) is kind else UNKNOWN for v in values]

@@ -1,7 +1,9 @@
 """Gives texts their declared types, so that aggregates order and add them as their database does.
 
-A feed has intervals, enums and what Python's times cannot hold as text. Such a value stays a `str`
-for the application's functions, and takes its type along through maps, joins and state.
+A CDC topic has intervals, enums and what Python's times cannot hold as text. Such a value stays a
+`str` for the application's functions, and takes its type along through maps, joins and state.
+
+`MOMENT` is the type of dates and timestamps. An enum member's `place` is its sort position.
 """
 
 from __future__ import annotations
@@ -69,7 +71,7 @@ def _typed(value: Any, kind: str, members: tuple[str, ...]) -> Any:
     if type(value) is list:
         return [_typed(item, kind, members) for item in value]
     if type(value) is not str or (kind == ENUM and value not in members):
-        return value  # the next catalog has a new member
+        return value  # the enum has a label that is not known yet
     return TypedText(value, kind, members.index(value) if members else 0)
 
 

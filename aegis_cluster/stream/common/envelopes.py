@@ -1,6 +1,8 @@
-"""Reads what processors need of a feed's envelopes, in a third of the time that dicts take.
+"""Decodes what processors need of Debezium-style change events, three times as fast as dicts.
 
-`cdc.envelope` describes all their fields.
+`cdc.envelope` describes all fields of these envelopes. `types` tags the columns whose types JSON
+lacks. `incomplete` is set at a transaction boundary, and lists the tables whose snapshot is
+unfinished.
 """
 
 from __future__ import annotations
@@ -59,8 +61,8 @@ ENVELOPES: Final = (Envelope, RawEnvelope)
 
 
 class Changes(MessageBatch[Any]):
-    """Records of a feed. A value is an `Envelope`, None for a tombstone, or the error that says why
-    it is no change."""
+    """Records of a CDC topic. A value is an `Envelope`, None for a tombstone, or the error that
+    says why it is no change."""
 
     __slots__ = ()
     _decoder: ClassVar[Any] = msgspec.json.Decoder(Envelope)

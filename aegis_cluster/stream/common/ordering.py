@@ -1,4 +1,7 @@
-"""Compares values as SQL does: equal values get one key, and keys of an index sort by value."""
+"""Compares values as SQL does: equal values get one key, and keys of an index sort by value.
+
+A `TypedText` is a string that sorts by its SQL type, such as an interval or an enum.
+"""
 
 from __future__ import annotations
 

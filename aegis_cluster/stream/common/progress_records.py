@@ -15,17 +15,18 @@ if TYPE_CHECKING:
 
 
 class Shown(msgspec.Struct, frozen=True, omit_defaults=True):
-    """How far one task has come.
+    """The offset up to which the results of one task are visible.
 
-    log: that of its partition, which is another one if its topic is created again.
-    commit: see `Consistency`.
-    generation: that of its worker's deployment.
+    log: the id of its partition's log, which changes if its topic is created again.
+    commit: the LSN, sequence, transaction id and time of the last visible source commit.
+    generation: the version of the topology that its worker runs.
     held: for each view that shows an earlier result, how far that has come.
     others: how far the other views have come then. The task's own fields are those of the view that
         is furthest behind, since release 0.5 reads no others.
     error: why a held view has failed; empty if it is just behind.
     failed_at, failed_in: the offset up to which it is known to fail, and the generation.
-    is_computed, current_ms: see `ViewStep`.
+    is_computed, current_ms: whether the source database runs the view's query, and the time as of
+    which that result is current.
     """
 
     log: int

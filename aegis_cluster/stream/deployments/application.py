@@ -1,10 +1,12 @@
 """An application as the cluster has it: its stored deployment, consumer group and internal topics.
 
-Deployments are numbered records in a topic of the application. Of two records with one number the
-first counts, so of two processes that decide at the same time, one has to decide again.
+Deployments describe the topology, and are numbered records in a topic of the application. Of two
+records with one number the first counts, so of two processes that decide at the same time, one has
+to decide again.
 
-A guarded deployment is stored as an unfinished reset. So release 0.4 starts no worker on state that
-it would take for current, and advises a reset of its own.
+A deployment is guarded while its tables are being rebuilt, and is then stored as an unfinished
+reset. So release 0.4 starts no worker on state that it would take for current, and advises a reset
+of its own.
 """
 
 from __future__ import annotations
@@ -88,7 +90,10 @@ class Application:
         return following if await self.deployment() == following else None
 
     async def require(self, deployment: Deployment) -> None:
-        """Raise `TopologyChanged` if workers of this deployment may take no more tasks."""
+        """Raise `TopologyChanged` if workers of this deployment may take no more tasks.
+
+        That is so once the stored version (`generation`) or stateful steps (`places`) differ.
+        """
         if not deployment.number:
             return
         now = await self.deployment()
@@ -135,7 +140,7 @@ class Application:
     # ---- its topics
 
     def logs(self, topics: Iterable[str]) -> dict[TopicPartition, int]:
-        """Return the log of each partition of those topics that the engine knows."""
+        """Return the log id of each partition of those topics that the engine knows."""
         known = self.engine.cluster.metadata.topics
         return {
             TopicPartition(topic, placed.partition): placed.log_id
@@ -159,7 +164,7 @@ class Application:
         return repartitions, {topics[name]: name for name in sorted(changelogs & topics.keys())}
 
     async def view_topics(self) -> list[str]:
-        """Return those of its views, also of earlier versions."""
+        """Return the topics of its SQL views, also of earlier versions."""
         names = filter(self.is_internal, await self.engine.list_topics())
         return [name for name in names if (view := view_in(name)) and view[0] == self.id]
 

@@ -1,8 +1,12 @@
 """Decides what becomes of one step's state. No decision depends on that for another step.
 
-The rule it protects: state is kept, or filled from the start of its sources. It is dropped, or
-begins with less, only if the application names the step in `drop=` or `partial=`. Live tables need
-neither: any change of theirs, and a higher revision, has them rebuilt from their current rows.
+The rule it protects: state is kept, or backfilled ("filled") from the start of its sources. It is
+dropped, or begins with less, only if the application names the step in `drop=` or `partial=`. Live
+tables, which are maintained incrementally, need neither: any change of theirs, and a higher
+revision, has them rebuilt from their current rows.
+
+A step's shape describes the settings on which its state depends. Automatic steps are added by the
+library; one of them is the output, which sends a table's changes. "Behind" means downstream.
 """
 
 from __future__ import annotations
@@ -156,7 +160,7 @@ def _keep(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
 
 
 def _missed_by(diff: Diff, status: DeploymentStatus, old: StoredStep, new: StoredStep) -> list[str]:
-    """Return the new origins of a step's state whose records have gone by already. A
+    """Return a step's new source topics and tables whose records were consumed already. A
     live table sends the difference."""
     node = diff.nodes[new.name]
     first = int(isinstance(node.spec, TableLookup))

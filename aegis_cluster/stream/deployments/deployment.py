@@ -2,6 +2,9 @@
 
 A deployment describes a topology without its functions. So it can be stored, and the next version
 of the application can be compared with it.
+
+A step's shape describes the settings on which its state depends. Live tables are maintained
+incrementally, usually from a feed (a CDC topic), and their output steps send their changes on.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ class StoredStep(Struct, frozen=True):
     behind: the steps with state and the sinks that it feeds.
     inputs: the `origins` of each input; empty if they are not known.
     fields: what its keys and aggregates read, in words, unless a function does that.
-    is_automatic: see `TableSpec`.
+    is_automatic: whether the library has added the step.
     digest: of a live table's functions, or of the address of a table sink; empty if not known.
     """
 
@@ -73,7 +76,7 @@ class StoredStep(Struct, frozen=True):
 
 
 class Fill(Struct, frozen=True):
-    """New steps that get the records which the application had read before them.
+    """A backfill: new steps that get the records which the application had read before them.
 
     topics: the sources that are read again.
     sinks: those that get the results of these records.
@@ -96,7 +99,7 @@ class Deployment(Struct, frozen=True):
     tables: the sources that only feed the tables of joins.
     sinks, repartitions: also those of earlier versions.
     dropped: the generation that has dropped each step.
-    floors: by log, an offset before which nothing is left to process.
+    floors: by log id, an offset before which nothing is left to process.
     histories: for each table sink, the generation in which its state began.
     rebuilt: the generation in which the live tables were last computed again.
     reset: that of the last reset which has left the state of outputs.

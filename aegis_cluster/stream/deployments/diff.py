@@ -1,4 +1,9 @@
-"""Computes the differences between the stored deployment and a new topology, as a pure function."""
+"""Computes the differences between the stored deployment and a new topology, as a pure function.
+
+A step's shape describes the settings on which its state depends, and `behind` names the steps and
+sinks downstream of it. Live tables are maintained incrementally. Their outputs are steps that the
+library adds (`is_automatic`) to send the changed rows.
+"""
 
 from __future__ import annotations
 

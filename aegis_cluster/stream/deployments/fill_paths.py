@@ -1,7 +1,8 @@
-"""Finds the paths on which old records go from the sources to new steps, to fill their state.
+"""Finds the paths on which old records go from the sources to new steps, to backfill state.
 
-The task of a source runs these paths alone, with copies of the kept steps that lie on them. Behind
-a repartition topic, old records cannot be distinguished from new ones, and reach every step.
+The task of a source runs these paths alone, with copies of the kept (already deployed) steps that
+lie on them. Behind a repartition topic, old records cannot be distinguished from new ones, and
+reach every step.
 
 The rule it protects: no kept step, and no sink that has had a record, gets that record again.
 """
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Edge(NamedTuple):
-    """One input of a node."""
+    """One input of a node. `side` is its index, and a `Port` is the output that feeds it."""
 
     node: int
     side: int
@@ -31,7 +32,7 @@ def paths_to(
 ) -> set[Edge]:
     """Return the edges on which the records of these topics come to the state of a step.
 
-    outputs: those of live tables that send all their rows by themselves.
+    outputs: the output steps of materialized tables that send all their rows by themselves.
     """
     sides = [1] if isinstance(step.spec, TableLookup) else range(len(step.inputs))
     edges = {Edge(step.number, side) for side in sides}

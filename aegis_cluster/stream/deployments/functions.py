@@ -1,4 +1,4 @@
-"""Notices that a function of a live table's step was edited."""
+"""Detects edits of the user's functions in a materialized table's step, by a hash of their code."""
 
 from __future__ import annotations
 

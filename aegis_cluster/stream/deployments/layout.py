@@ -43,7 +43,8 @@ class Layout:
     partitions: the number of partitions of each topic that tasks read.
     message_bytes: the largest message that each topic accepts to which tasks write results, records
         or dead letters.
-    ordered: `Topology.ordered`, or nothing while the cluster may go back to a release that cannot
+    ordered: the repartition topics whose records a join sorts by log append time; empty while the
+    cluster may go back to a release that cannot
         hold records for a join.
     deployment: the topology as it is stored.
     """
@@ -185,7 +186,10 @@ async def make_progress_topic(engine: StreamingEngine, topology: Topology) -> No
 async def may_store(
     engine: StreamingEngine, addition: versions.Addition, deadline: float, *, is_preview: bool
 ) -> bool:
-    """Whether a start may write an addition. It finalizes a single node, and a preview does not."""
+    """Whether a start may write a format that a newer release has added.
+
+    On a single node this finalizes the upgrade, which rules out a rollback. A preview does not.
+    """
     if is_preview and len(engine.cluster.metadata.nodes) < 2:
         return True
     return await engine.cluster.may_write(addition, deadline)

@@ -2,9 +2,13 @@
 
 The state of dropped steps is deleted, and due times move with a changed `grace` or `ttl`. These
 changes are part of the task's next commit, so after a crash they are made again. A rebuild of live
-tables only begins here, and deletes their state a page at a time.
+(incrementally maintained) tables only begins here, and deletes their state a page at a time.
 
 The rule it protects: a window whose result was sent stays closed, however long its grace becomes.
+
+The state has a label, "name: shape", for each step's number, where the shape describes the settings
+on which that step's state depends. `GUARDS` are reserved labels that make older releases refuse the
+state. The bases of a rebuild are the tables whose rows it replays.
 """
 
 from __future__ import annotations
@@ -47,15 +51,15 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node, Topology
 
 GENERATION: Final = b"\xff\xffgeneration"
-"""The key of the deployment's generation that the state fits."""
+"""The key of the deployment's generation (version) that the state fits."""
 COPIES: Final = range(0x8000, 0xFFFE)
-"""The numbers of the steps' copies that a fill uses."""
+"""The numbers of the steps' copies that a backfill uses."""
 
 _GRACE: Final = re.compile(r" grace (\d+) ms(?: (?:inner|left|outer)$)?")
 _TTL: Final = re.compile(r", kept (\d+) ms$")
 _LINEAGE: Final = re.compile(r"(?<=TableOutput) of .*")
 _DUE_AFTER_GRACE: Final = (b"w", b"f", b"p", b"e")
-"""The tags of the agendas of windows and joins."""
+"""The key prefixes of the agendas (timer queues) of windows and joins."""
 
 
 def can_become(old: str, new: str) -> bool:
@@ -121,7 +125,10 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
 def _old_results(
     state: TaskState, progress: Progress, labels: Mapping[str, str], steps: Mapping[str, Node]
 ) -> dict[str, int]:
-    """Return the numbers of the whole results that the new steps of their names can show."""
+    """Return the numbers of the whole results that queries can read during the rebuild.
+
+    A result is whole if it was committed at a transaction boundary of its source (`was_at_point`).
+    """
     found = {}
     for number, label in labels.items():
         node = steps.get(name := name_in(label))

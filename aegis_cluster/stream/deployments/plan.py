@@ -2,6 +2,11 @@
 
 `diff` finds what has changed, and `decisions` decides for each step. This module puts the decisions
 together.
+
+To fill a step is to backfill its state. Live tables are maintained incrementally, and their output
+steps send their changes. A stored deployment gets a new generation (version) when the names,
+settings or topics of its stateful steps (`places`) change. `histories` has the generation in which
+each table sink began, and `is_guarded` keeps release 0.4 away during a rebuild.
 """
 
 from __future__ import annotations
@@ -119,7 +124,7 @@ def _fill(diff: Diff, decisions: Collection[StepDecision]) -> Fill:
 
 
 def _is_shown(diff: Diff, name: str, decision: StepDecision) -> bool:
-    """The application does not know automatic steps, so it sees only their problems."""
+    """Show the steps that the library adds automatically only if they have a problem."""
     step = diff.new.get(name) or diff.old[name]
     return not step.is_automatic or decision.action in ("partial", "rejected")
 
@@ -211,8 +216,8 @@ def _unfinished_work(
         )
     # Release 0.4 stores no digests, and would take the records of a rebuild for its own.
     routes = [step for step in stored.steps if step.shape.startswith("Route")]
-    is_blind = diff.is_rebuilt and any(not step.digest for step in routes)
-    if status.has_workers and (is_blind or not stored.is_deployed):
+    has_old_routes = diff.is_rebuilt and any(not step.digest for step in routes)
+    if status.has_workers and (has_old_routes or not stored.is_deployed):
         yield (
             "Workers of an earlier release are running, and would not notice that the steps"
             " have changed. Stop them first."

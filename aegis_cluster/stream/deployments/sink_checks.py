@@ -1,4 +1,8 @@
-"""Looks at the tables of an application's `TableSink`s before a deployment, and changes nothing."""
+"""Looks at the tables of an application's `TableSink`s before a deployment, and changes nothing.
+
+A sink stores its offsets in the target database, with a "history": the version of the deployment in
+which it began to write. `spelled` normalizes the case of a name as that database does.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Gives the generated steps of a topology the names under which their state is stored."""
+"""Gives the generated steps of a topology the names under which their state is stored.
+
+These steps are repartitions, and the outputs that send the changes of a materialized table. An
+input's `lineage` names the steps that it comes from, and `behind` names those downstream.
+"""
 
 from __future__ import annotations
 
@@ -28,13 +32,16 @@ def with_stored_names(topology: Topology, stored: Deployment, *, is_finalized: b
 def with_stored_topics(topology: Topology, stored: Deployment) -> Topology:
     """Give each repartition the topic behind which its steps have their state, or an unused one.
     The builder numbers repartitions in order, so a new one would rename those after it."""
-    homes = {step.name: step.topic for step in stored.steps}
+    stored_topics = {step.name: step.topic for step in stored.steps}
     nodes = list(topology.nodes)
     free = topology.possible_repartitions
 
     def claim(step: Node) -> int:
-        """Streams need their state most. Of a rebuilt table, only its output has any."""
-        if step.name not in homes or step.name.rpartition("/")[2].startswith("input-"):
+        """Return a step's priority for keeping its topic, 0 first.
+
+        Streams need their state most. Of a rebuilt table, only its output has any.
+        """
+        if step.name not in stored_topics or step.name.rpartition("/")[2].startswith("input-"):
             return 3
         return 0 if not is_live(step.spec) else 1 if isinstance(step.spec, TableOutput) else 2
 
@@ -43,7 +50,11 @@ def with_stored_topics(topology: Topology, stored: Deployment) -> Topology:
         node = topology.repartitions[topic]
         kind = SINGLE if node.spec.is_single else BY_KEYS
         fitting = [other for other, name in free.items() if name.startswith(kind)]
-        found = [homes[step.name] for step in steps[topic] if homes.get(step.name) in fitting]
+        found = [
+            stored_topics[step.name]
+            for step in steps[topic]
+            if stored_topics.get(step.name) in fitting
+        ]
         found += [unused for unused in fitting if unused not in stored.repartitions]
         if not found:
             raise TopologyChanged(

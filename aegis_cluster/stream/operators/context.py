@@ -1,4 +1,9 @@
-"""Gives the steps of a task their state and time, and collects their results and failures."""
+"""Gives the steps of a task their state and time, and collects their results and failures.
+
+A mark is a watermark, a stamp is the log append time of a source record, and an origin is its
+offset. A rebuild computes materialized tables again. `consistency` tracks the transaction
+boundaries of a CDC topic (a feed).
+"""
 
 from __future__ import annotations
 
@@ -131,7 +136,7 @@ class Context:
     last_error: Exception | None = None
     """The error of the last skipped record, until it is reported."""
     repeating: set[int] = field(default_factory=set)
-    """The steps that have had these records before a fill, and have reported their failures."""
+    """The steps that have had these records before a backfill, and reported their failures."""
     write_rows: Callable[[DatabaseSink, list[Any]], Awaitable[dict[int, Exception]]] = _unfenced
     spill: Callable[[], Awaitable[None]] = _keep_in_memory
     """Moves results and changes of state out of memory, if there are many. It commits nothing."""
@@ -140,7 +145,7 @@ class Context:
     now_ms: Callable[[], int] = int
     """The worker's clock, which only views read."""
     catalogs: Mapping[str, Catalog] | None = None
-    """For views, those of all feeds, once they are known."""
+    """For SQL views, the table definitions of all feeds, once they are known."""
     refusals: Mapping[str, str] = field(default_factory=dict)
     """By the name of a view, why it does not fit these catalogs."""
     awaiting_views: dict[int, Collection[int]] = field(default_factory=dict)

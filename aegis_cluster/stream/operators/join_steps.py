@@ -3,6 +3,9 @@
 Both inputs of a join come through one topic, so they have one order. A record of a stream waits for
 partners as long as the watermark allows. The inputs of a join with a table come in the order in
 which they were stored; see `stored_order`.
+
+A record's `mark` is the watermark after it, its `origin` its source offset, and its `stamp` its log
+append time. A `name` is an encoded key, and an `Agenda` is a persistent timer queue.
 """
 
 from __future__ import annotations

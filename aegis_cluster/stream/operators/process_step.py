@@ -2,6 +2,9 @@
 
 A timer fires before the first record whose watermark has reached it. So the order of calls depends
 on the records alone, and not on where batches end.
+
+A record's `mark` is that watermark, and its `origin` is its source offset. An `Agenda` stores
+entries by their due times.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Decodes the records of a source, and gives them their event times and watermarks."""
+"""Decodes the records of a source, and gives them their event times and watermarks.
+
+A batch has these watermarks as `marks`, and the records' offsets as `origins`.
+"""
 
 from __future__ import annotations
 
@@ -61,8 +64,8 @@ class SourceStep(Step):
         self.reader: SpecialTopic | None = node.spec.reader
         roots = context.topology.roots(context.source.topic)
         is_table = node.spec.timestamp is None and any(root.spec.timestamp for root in roots)
-        is_aside = node.spec.timestamp and not moves_time(context.topology, node, roots)
-        self._is_timeless = is_table or is_aside
+        feeds_no_timed_step = node.spec.timestamp and not moves_time(context.topology, node, roots)
+        self._is_timeless = is_table or feeds_no_timed_step
         """Whether the other sources of its topic decide on event time alone."""
 
     @property

@@ -1,4 +1,7 @@
-"""Stores the single values of windows and joins, so that they can be read in event-time order."""
+"""Stores the single values of windows and joins, so that they can be read in event-time order.
+
+A value's origin is the offset of the source record that it was made from.
+"""
 
 from __future__ import annotations
 

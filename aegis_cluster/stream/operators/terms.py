@@ -5,6 +5,9 @@ key, so that a state is read once and written once for all of them.
 
 The rule it protects: only what cannot fail is put off. A record with anything but a number of usual
 size has no term, and is added alone, after the terms before it.
+
+The states are in an `Agenda`, which stores them by the window's due time and the encoded key
+(`name`). A slot's `fresh` values are those that have yet to be flushed.
 """
 
 from __future__ import annotations
@@ -60,9 +63,9 @@ def batch_aggregator_of(aggregate: Any) -> BatchAggregator | None:
     if kind is Together:
         parts = [batch_aggregator_of(part) for part in aggregate.parts.values()]
         return None if None in parts else _together(aggregate, [part for part in parts if part])
-    if kind not in _WAYS or (callable(by := aggregate._by) and not is_pure(by)):
+    if kind not in _BATCH_FUNCTIONS or (callable(by := aggregate._by) and not is_pure(by)):
         return None
-    terms, takes, add = _WAYS[kind]
+    terms, takes, add = _BATCH_FUNCTIONS[kind]
     rest = aggregate.initial, takes, add
     if callable(by):
         keys = keys_looked_up(by)
@@ -119,7 +122,7 @@ def _is_extreme(state: Any) -> bool:
     return state is None or (type(state) in _NUMBERS and state == state)
 
 
-_WAYS: Final[dict[type[Any], tuple[Any, Any, Any]]] = {
+_BATCH_FUNCTIONS: Final[dict[type[Any], tuple[Any, Any, Any]]] = {
     Count: (_counted, _is_sum, lambda state, terms: state + sum(terms)),
     Sum: (_numbers, lambda state: state is None or _is_sum(state), exact_add_all),
     Avg: (

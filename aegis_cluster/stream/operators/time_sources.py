@@ -2,6 +2,9 @@
 
 The rule it protects: a window is closed only by the time of records that can be in it. A table that
 was loaded today must not close the windows of yesterday's orders, nor may another branch.
+
+An idle partition "follows" other topics by adopting their watermarks. `behind` returns the nodes
+downstream.
 """
 
 from __future__ import annotations

@@ -1,12 +1,15 @@
 """Implements windows over event time.
 
-A window is an entry of an agenda. It is due when the watermark has passed its end plus grace; then
-its result is sent, once. An incremental aggregate stores one small state in that entry. Otherwise
-the values are stored one by one, in event-time order, and read when the result is due; overlapping
-windows share them.
+A window is an entry of an `Agenda`, a persistent timer queue. It is due when the watermark has
+passed its end plus grace; then its result is sent, once. An incremental aggregate stores one small
+state in that entry. Otherwise the values are stored one by one, in event-time order, and read when
+the result is due; overlapping windows share them.
 
 The contents of a window do not depend on the order in which records arrived, as long as none is
 later than the grace allows.
+
+A record's `mark` is the watermark after it, and its `origin` is its source offset. Its term is the
+number that a built-in aggregate takes from it; terms are buffered and added in bulk.
 """
 
 from __future__ import annotations

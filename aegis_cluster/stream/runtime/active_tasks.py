@@ -1,4 +1,9 @@
-"""Holds the tasks that run in one worker, and what they have done since its last commit."""
+"""Holds the tasks that run in one worker, and what they have done since its last commit.
+
+That uncommitted work is the `cycle`. A `FillTask` backfills new steps with old records, and a
+rebuild computes materialized tables again. A task is settled when it has sent all results up to a
+transaction boundary of its source.
+"""
 
 from __future__ import annotations
 
@@ -219,7 +224,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         self.active_at[partition] = asyncio.get_running_loop().time()
 
     async def follow_catalogs(self) -> None:
-        """Give all tasks the catalogs of their feeds. Raises `ConfigError`."""
+        """Give all tasks the table definitions of their CDC feeds. Raises `ConfigError`."""
         for task in await self.catalogs.maintain(self.values()):
             self.cycle.add(task)
 

@@ -1,6 +1,8 @@
 """Finds the offset at which a task has got all that its sources had when one of its rows failed.
 
 A correction of that row may be on its way, through the tasks of any worker.
+
+A task that is still backfilling new steps (a `FillTask`) counts as behind.
 """
 
 from __future__ import annotations

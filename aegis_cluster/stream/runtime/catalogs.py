@@ -1,6 +1,11 @@
 """Checks a topology against the catalogs of its feeds, and gives these to its tasks.
 
 The rule it protects: a task has a catalog that is at least as new as the records which it gets.
+
+A feed is a CDC topic, and its catalog has the definitions of the captured tables. A `Reading` says
+how to read one of them. It is indirect if the rows come from partitions or inheritance children
+("heirs"), or are keyed by a replica identity. `Shapes` infers the columns and keys of each step,
+and a `Refusal` is a reason why the topology cannot run.
 """
 
 from __future__ import annotations
@@ -83,7 +88,7 @@ class Catalogs:
         self._partitions: dict[str, int] = {}
         self._is_finalized = False
         self._lacking_types: list[str] = []
-        """The steps whose results may be wrong until the cluster is finalized."""
+        """The steps whose results may be wrong until the cluster's upgrade is finalized."""
         self._given: WeakKeyDictionary[Task, object] = WeakKeyDictionary()
         self._covered: WeakKeyDictionary[Task, int] = WeakKeyDictionary()
         self._ask_at = 0.0
@@ -196,7 +201,8 @@ class Catalogs:
         }
         self._is_finalized = self._is_released
         typed = steps_with_types(self._topology, self._readings)
-        # A single node gives up its way back only for results that would be wrong otherwise.
+        # A single node gives up the option of a rollback only for results that would be wrong
+        # otherwise.
         if typed or any(reading.is_indirect for reading in self._readings.values()):
             self._is_finalized = await may_store(
                 self._engine, versions.DECLARED_TABLES, deadline, is_preview=self._is_preview

@@ -1,6 +1,10 @@
 """Converts the results of tasks since the last commit to messages.
 
 Within a partition, the records of a task come before its next watermark.
+
+A task's output has records (`Sent`), watermarks (`Marked`), rows of SQL views (`Published`) and
+failures (`Dead`). In an ordered repartition topic, each record has the name of its writing task and
+a stamp, the log append time of its source. The reader holds records back to sort them by stamp.
 """
 
 from __future__ import annotations

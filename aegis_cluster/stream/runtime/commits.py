@@ -1,4 +1,8 @@
-"""Commits the results, state and positions of a worker's tasks in one transaction."""
+"""Commits the results, state and positions of a worker's tasks in one transaction.
+
+The `cycle` has the work since the last commit. `Zones` tracks which newer encodings, such as times
+with their zones, the state needs and the cluster's release allows.
+"""
 
 from __future__ import annotations
 

@@ -1,10 +1,13 @@
 """Runs an application to the end of finite input.
 
-A source's task ends at the offset that its partition had at the request, or at the next consistent
-point of a feed. The task of a repartition topic ends where its partition does once all writers have
-finished. A task has finished when it has closed its windows, and that is committed.
+A source's task ends at the offset that its partition had at the request, or at the next transaction
+boundary of a CDC topic. The task of a repartition topic ends where its partition does once all
+writers have finished. A task has finished when it has closed its windows, and that is committed.
 
 Workers notify each other of finished tasks.
+
+They do so through the topic in which they share watermarks (`board`). A task cannot finish while it
+backfills new steps (`FillTask`), rebuilds tables, or holds records back for a join.
 """
 
 from __future__ import annotations
@@ -67,7 +70,7 @@ class EndOfInput:
                 continue
             if task.rebuild.is_active:
                 if position >= self._ends[source] and task.held and task.held.wanted:
-                    await task.release(at_once=True)  # its writers send no more stamps
+                    await task.release(at_once=True)  # no upstream task will advance
                     self._tasks.cycle.add(task)
                 continue
             is_at_end = position >= self._ends[source] and not task.has_more_to_do

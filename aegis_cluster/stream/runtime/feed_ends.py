@@ -1,4 +1,10 @@
-"""Asks feeds for what their records do not say: where they end, and whether a snapshot has."""
+"""Asks where CDC topics (feeds) end, and whether their snapshots are complete.
+
+A task sends the changes of its materialized ("live") tables only at a consistent point: a
+transaction boundary outside any snapshot. Doing so settles the task. Usually a record marks that
+point. Otherwise the connector notes its offset with the partition's leader, which is asked here. A
+backfill (`FillTask`) is not settled, nor is a task that gathers more changes for one batch.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 That is the whole feed while nothing has expired, or all from a snapshot on that the connector has
 noted (`cdc.snapshot_notes`). If that part is mostly history, a new snapshot costs less.
+
+A feed is a CDC topic, and its history is the changes that later ones have replaced. A `Note` has
+the offsets at which a table's snapshot begins and ends, and a `Wish` is a request for a snapshot.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ class FeedRows:
     """The rows of some tables in one partition.
 
     tables: for each, a function that returns its full name if that is known.
-    parts: their partitions and heirs.
+    parts: their partitions and inheritance children.
     may_skip: whether nothing needs the history.
     """
 

@@ -1,7 +1,9 @@
-"""Fills the state of new steps with the records that a task had processed before they were added.
+"""Backfills ("fills") new steps with the records that a task processed before they were added.
 
 The task's partition is paused meanwhile, and its committed offset stays where it is. The fill is
 committed step by step like any other work, so another worker can go on with it.
+
+Existing ("kept") steps on the way run as copies with temporary state, so their own is untouched.
 """
 
 from __future__ import annotations
@@ -93,7 +95,7 @@ class FillTask(Task):
 
     @property
     def is_stamping_source(self) -> bool:
-        """Never, since joins have to wait for the old records."""
+        """False: the task reports no progress to joins, which have to wait for the old records."""
         return False
 
     async def follow(self, watermark: int, now_ms: int | None = None) -> None:

@@ -80,7 +80,7 @@ class _KeyCheck(Step):
 
     def __init__(self, step: Step, checks: KeyChecks, paths: Collection[_Path]) -> None:
         super().__init__(step.node, step.context)
-        self.shifts = step.shifts
+        self.shifts = step.shifts  # the watermark delay of each input
         self._step = step
         self._checks = checks
         layout = checks.layout

@@ -3,6 +3,8 @@
 Each partition is processed by one worker at a time: a task starts when its state is restored, and
 the worker commits before it gives a partition back. However a worker ends, the next one continues
 at the last commit.
+
+A `cycle` is the work of all tasks since the last commit.
 """
 
 from __future__ import annotations
@@ -50,11 +52,11 @@ RESTORE_S: Final = 600.0
 """The timeout for joining the group, including the restore of the first tasks. An interrupted
 restore continues where it stopped."""
 RELEASE_S: Final = 5.0
-"""The interval between two checks whether the cluster is finalized, while joins need that."""
+"""The interval between two checks whether the upgrade is finalized, while joins need that."""
 
 
 class Membership:
-    """Joins the group, and joins it again after each error that passes, until it is stopped."""
+    """Joins the group, and joins it again after each transient error, until it is stopped."""
 
     def __init__(self, tasks: ActiveTasks, committer: Committer) -> None:
         self._tasks = tasks
@@ -188,7 +190,10 @@ class Membership:
         return versions.may_write(versions.HELD_RECORDS, self._engine.cluster.metadata.release)
 
     async def order_once_finalized(self) -> None:
-        """Wait until the cluster allows held records, and then have all tasks made again."""
+        """Wait until the cluster's upgrade is finalized, and then restart all tasks.
+
+        From then on, joins buffer ("hold") records to sort them by log append time.
+        """
         cluster = self._engine.cluster
         topics = self._tasks.layout.topology.source_topics
         LOG.warning(

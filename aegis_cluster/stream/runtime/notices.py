@@ -47,7 +47,7 @@ class Notices:
         self._whole_keys: set[tuple[str, type]] = set()
         self._quiet_until = 0.0
         self._awaited: dict[tuple[str, tuple[str, int]], float] = {}
-        """Since when each task has waited for the same turn of the same writer."""
+        """Since when each task has waited for the same upstream task at the same position."""
 
     @property
     def totals(self) -> Totals:
@@ -111,9 +111,9 @@ class Notices:
         self._ahead.clear()
 
     def log_waits(self, awaited: Mapping[str, tuple[str, int]], now: float) -> None:
-        """Warn of writers that have held a join up for a minute.
+        """Warn of upstream tasks ("writers") that have held a join up for a minute.
 
-        awaited: by task, the slowest writer and its rank.
+        awaited: by task, the slowest writer and the position that it has reached.
         """
         self._awaited = {wait: self._awaited.get(wait, now) for wait in awaited.items()}
         long = [wait for wait, since in self._awaited.items() if now - since >= WARN_EVERY_S]

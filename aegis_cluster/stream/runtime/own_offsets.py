@@ -5,6 +5,10 @@ its offset with that state. The tasks of sources also commit theirs to the appli
 topic, because their state may lie behind a repartition topic.
 
 The rule it protects: state gets each record once, wherever the group's offsets were moved.
+
+The deployment is the stored topology. Its generation is its version, and its `floors` are the
+lowest offsets left to process after a reset, by log id. A fill is a backfill of new steps. A
+`Point` is an offset with a fingerprint of the record before it, which reveals a diverged log.
 """
 
 from __future__ import annotations
@@ -244,7 +248,7 @@ class OwnOffsets:
             task.left = range(task.left.start, offset)
 
     async def _has_gap(self, task: Task) -> bool:
-        """Whether a task's feed does not continue its state, whatever a reset has accepted."""
+        """Whether a task's CDC feed does not continue its state, whatever a reset has accepted."""
         partition = task.source
         entry = self._entries.get(task.source) or SourceProgress(-1)
         point = entry.last if entry.last and entry.last.offset == task.position else None

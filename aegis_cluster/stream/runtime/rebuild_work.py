@@ -1,4 +1,10 @@
-"""Does the steps of a rebuild on one task, without any I/O; see `tables.rebuild`."""
+"""Does the steps of a rebuild on one task, without any I/O; see `tables.rebuild`.
+
+A rebuild computes materialized ("live") tables again, by replaying the rows of their bases, the
+source tables. A base that lacks rows is first loaded from its CDC topic. Results are sent only at a
+consistent point, a transaction boundary of the source; `settle` sends them. Meanwhile queries read
+the old results, from the `intact` and `former` steps.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,11 @@
 """Drives the rebuilds of a worker's tasks; see `tables.rebuild`.
 
-A rebuild is committed step by step like any other work, so another worker can go on with it. A
-task's partition is paused while it processes stored rows, or records that it had passed.
+A rebuild computes materialized tables again from their bases, the source tables. A `Load` first
+reads missing rows from the CDC topic (the feed). The rebuild ends at a transaction boundary
+(`is_at_point`), and is committed step by step like any other work, so another worker can go on with
+it. A task's partition is paused while it processes stored rows, or records that it had passed.
+
+The `cycle` is the uncommitted work. The guard is a flag that keeps release 0.4 from starting.
 """
 
 from __future__ import annotations
@@ -97,7 +101,9 @@ class Rebuilds:
     async def _advance(self, task: Task, subscriber: Subscriber, position: int) -> bool:
         progress = task.rebuild.progress
         cycle = self._tasks.cycle
-        is_judging = self._may_pass_unread(task) and await self._pass_unread(task, position) is None
+        is_undecided = (
+            self._may_pass_unread(task) and await self._pass_unread(task, position) is None
+        )
         load = progress.load
         if load is not None and load.until is None and self._is_time:
             await self._find_rows(task, load, subscriber, position)
@@ -109,7 +115,7 @@ class Rebuilds:
             self._tasks.touch(task.source)
         if progress.stale:
             cycle.records += work.delete_stale(task)
-        elif is_judging or (load is not None and load.since is None):
+        elif is_undecided or (load is not None and load.since is None):
             return False
         elif progress.bases:
             cycle.records += await work.send_rows(task)

@@ -1,4 +1,9 @@
-"""Encodes the messages of repartition topics, and sends a task's watermarks and stamps to them."""
+"""Encodes the messages of repartition topics, and sends a task's watermarks and stamps to them.
+
+A writer is a task that sends to such a topic. Its stamp is the log append time of the source
+records that it has reached, by which joins order their input. A rebuild computes materialized
+tables again, and is identified by an epoch.
+"""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ def definition_of(topology: Topology) -> Iterator[object]:
 
 
 def report_of(topology: Topology, settings: ProcessorSettings) -> Report:
-    """Return what a processor reads and writes. One with a live table is a view."""
+    """Return what a processor reads and writes. One with a materialized table is a view."""
     specs = [node.spec for node in topology.nodes]
     writes = topology.sink_topics
     if settings.on_error == "dead_letter":

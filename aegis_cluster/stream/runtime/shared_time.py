@@ -2,6 +2,10 @@
 
 Workers publish it to an internal topic every second. Old or missing information does no harm: idle
 partitions wait a little longer, and so do the joins that wait for them.
+
+A stamp is a log append time: a join buffers records until all sources have been read up to it. A
+mark is a watermark, and an `end` is a node at which a task writes to a repartition topic. In the
+messages, "standings" lists the watermark and idleness of each partition.
 """
 
 from __future__ import annotations
@@ -222,7 +226,7 @@ class EventTime:
         return moves
 
     def end_idle_timeout(self) -> None:
-        """Let all partitions count as idle at the next tick, for a sandbox."""
+        """Let all partitions count as idle at the next tick, for tests of applications."""
         self._tasks.active_at.clear()
         self._tasks.read_at.clear()
         if self._idle_input is not None:

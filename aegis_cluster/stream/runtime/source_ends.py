@@ -1,7 +1,9 @@
 """Moves the stamps of sources that have nothing to read, so that joins do not wait for them.
 
-The idea: once any record with some stamp is committed, everything that was stored before it lies
-before the present end of its partition. See `client.read.stored_order`.
+A stamp is the log append time up to which a source was read. Joins hold records back until all
+sources have passed their stamps, and workers share the stamp that they wait for on the `board`. The
+idea: once any record with some stamp is committed, everything that was stored before it lies before
+the present end of its partition. See `client.read.stored_order`.
 """
 
 from __future__ import annotations

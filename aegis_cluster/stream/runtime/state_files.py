@@ -33,7 +33,7 @@ class StateFiles:
     """The files in a worker's folder.
 
     in_use: the tasks that run here, or are being restored.
-    restoring, standbys: see `Worker`.
+    restoring, standbys: the tasks that are being restored, and those with a standby copy here.
     """
 
     engine: StreamingEngine
@@ -52,7 +52,7 @@ class StateFiles:
 
     @asynccontextmanager
     async def copy_of(self, partition: TopicPartition) -> AsyncIterator[SqliteStore]:
-        """Yield a passing copy of any task's last committed state."""
+        """Yield a temporary copy of any task's last committed state."""
         store = await self._restored(partition, ".copy")
         try:
             yield store

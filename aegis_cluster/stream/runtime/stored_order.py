@@ -2,11 +2,14 @@
 
 The idea: tasks read their sources at any speed, so a record may reach a join before a row that was
 stored long before it. So on the way to a join with a table, each record carries a *stamp*: the time
-at which the cluster stored its source. The stamps of one writer never fall, and a writer without
-records sends its stamp alone. The reader holds a record until every writer is past it.
+at which the cluster stored its source. The stamps of one writer (an upstream task) never fall, and
+a writer without records sends its stamp alone. The reader holds a record until every writer is past
+it.
 
 The rules it protects: the order depends only on the stamps and on the order of each writer, never
 on arrival. In the same millisecond rows come first, unless one writer has sent them later.
+
+Held records are in an `Agenda`, a priority queue in the task's state.
 """
 
 from __future__ import annotations

@@ -1,10 +1,13 @@
 """Writes what a worker has committed for its `TableSink`s, in one transaction for each database.
 
-After a reset, the first transaction replaces all rows of a live table. So that no reader misses
-those of other workers, it waits for the rebuilds of their tasks, and brings their rows along.
+After a reset, the first transaction replaces all rows of a materialized ("live") table. So that no
+reader misses those of other workers, it waits for the rebuilds of their tasks, and brings their
+rows along.
 
 The table of a view that rejects a row keeps its earlier rows, and is tried again by itself. Later
 results replace the waiting ones meanwhile, so a correction at the source ends the wait.
+
+A sink's changes wait in the task's state as numbered pages. The `cycle` is the uncommitted work.
 """
 
 from __future__ import annotations
@@ -42,8 +45,8 @@ PAUSE_PER_ATTEMPT: Final = 10
 class Databases:
     """The connections to an application's databases.
 
-    histories: see `Deployment`.
-    on_rejected: see `TableWriter`.
+    histories: for each sink, the version of the deployment in which it began to write.
+    on_rejected: gets the rows that a database has rejected, before the commit.
     """
 
     def __init__(
@@ -102,7 +105,7 @@ class TableSinks:
         )
         self.outage: Outage | None = None
         self._retry_at = self._look_at = 0.0
-        self._suspects: set[WriteTableStep] = set()
+        self._to_check: set[WriteTableStep] = set()
         """The steps whose position is to be compared, even if they have nothing to write."""
         self._gather_at: dict[str, float] = {}
         """For the sinks that wait for other workers, the time of the next attempt."""
@@ -121,12 +124,12 @@ class TableSinks:
         # A failover may lose the rows of a task that writes no more.
         if is_last or self._now() >= self._look_at:
             self._look_at = self._now() + positions.LOOK_S
-            self._suspects = {
+            self._to_check = {
                 s
                 for s in every
-                if s in self._suspects or s.sink.address.is_postgres or s.view or is_last
+                if s in self._to_check or s.sink.address.is_postgres or s.view or is_last
             }
-        steps = [step for step in every if step.written < step.end or step in self._suspects]
+        steps = [step for step in every if step.written < step.end or step in self._to_check]
         # While a task has uncommitted changes, so may its pages.
         steps = [step for step in steps if step.context.source not in tasks.cycle.changed]
         steps = [step for step in steps if not self._is_paused(step)]
@@ -136,7 +139,7 @@ class TableSinks:
             return False
         try:
             if await self._write_apart(steps):
-                self._suspects = {*every}
+                self._to_check = {*every}
         except SourceUnavailable as error:
             self.outage = self.outage or Outage(tasks.application_id)
             self._retry_at = self._now() + self.outage.pause_s(error)
@@ -144,7 +147,7 @@ class TableSinks:
                 LOG.warning("%s leaves its last rows to its next worker.", tasks.application_id)
             return False
         self.outage = None
-        self._suspects.difference_update(steps)
+        self._to_check.difference_update(steps)
         return True
 
     def _is_paused(self, step: WriteTableStep) -> bool:

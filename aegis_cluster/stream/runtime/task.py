@@ -4,10 +4,15 @@ A task takes records, and collects results, changes of state and failures until 
 It uses no clock, socket or random number: the same records give the same results, wherever batches
 end. Only a view may ask its worker for the time. It is `async` because users' functions may be.
 
-On the way to a join with a table, a task also has a *stamp*, by which `stored_order` sorts.
+On the way to a join with a table, a task also has a *stamp*: the log append time of its current
+records, by which the join sorts its input.
 
 State, watermark and position are saved together, so a task that starts from them continues as if it
 had never stopped.
+
+A feed is a CDC topic, whose catalog defines its tables. Live (materialized) tables send their
+changes only at its consistent points, the transaction boundaries outside snapshots. The saved
+labels describe each step's state; guards are extra labels that make older releases refuse it.
 """
 
 from __future__ import annotations
@@ -224,7 +229,7 @@ class Task:
     ) -> None:
         """Follow the catalog of the task's feed.
 
-        readings: of its live tables, by node.
+        readings: the columns, key and child tables of each captured table, by node.
         since: the offset from which the feed fits it.
         has_types: whether texts may get their types.
         is_shared: whether the feed has other partitions.

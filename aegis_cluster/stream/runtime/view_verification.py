@@ -1,5 +1,8 @@
-"""Verifies each translation once, when a worker has loaded its view. If the source has another
-answer, it computes the view from then on."""
+"""Compares each translated SQL view with its source database's answer, after its first load.
+
+A view's `origin` is its query in the source's dialect, which was translated for DuckDB. If the
+answers differ, the query gets an `objection`, and the source computes the view from then on.
+"""
 
 from __future__ import annotations
 

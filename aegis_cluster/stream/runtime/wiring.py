@@ -1,4 +1,8 @@
-"""Creates a task's steps from the nodes of its topology, and connects each step to the next."""
+"""Creates a task's steps from the nodes of its topology, and connects each step to the next.
+
+A step's `delay` is how far its watermark lags the task's, and its `shifts` are how far each input
+is ahead of it. The `logged` steps keep rows for SQL views, in pages if the release allows it.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +64,7 @@ _STEPS: Final[dict[type[Any], Callable[[Any, Any], Step]]] = {
 class Wiring:
     """Builds the steps of one task, once.
 
-    ordered: see `Layout`.
+    ordered: the repartition topics before a join, whose records must keep their order.
     key_checks: the checks that the worker puts before steps with state.
     """
 

@@ -2,6 +2,11 @@
 
 A worker reads a batch, lets the partition's task process it, and regularly commits results, state
 and positions in one transaction. Between two commits nothing is visible outside.
+
+That uncommitted work is the `cycle`. Between batches, the worker also backfills new steps (a fill),
+rebuilds materialized ("live") tables, follows the table definitions (catalogs) of CDC feeds, and
+releases the records that joins hold back for ordering. It shares watermarks on the `board`, and
+publishes the offsets that its SQL views have `shown`.
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@ transaction locks the row and checks the token. An epoch would not do: it begins
 is deleted or restored.
 
 Another row for each sink counts the task's rows, through all its owners. The worker commits that
-count with its offsets. It is the position of `databases.positions`. A database without that row has
-lost it if it is the same database as before, and is otherwise a new target.
+count with its offsets. A lower count in the database reveals lost commits. A database without that
+row has lost it if it is the same database as before, and is otherwise a new target.
 """
 
 from __future__ import annotations

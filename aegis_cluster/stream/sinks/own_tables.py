@@ -1,6 +1,9 @@
 """Changes the keys and columns of the tables that the sinks of views have created.
 
 The rule it protects: what a user has added to a table stays, and so do its readers' privileges.
+
+A view is a continuously updated SQL query, and its `TableSink` writes the result to a `target`
+database. `spelled` normalizes the case of a name as that database does.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 The rule it protects: the sink changes only a type that it has guessed itself. A comment on the
 column has that guess.
+
+A `Field` describes the source column that a value comes from, and `widest` is the PostgreSQL type
+that holds all its values. If it `is_exact`, the column needs that field's very type. A `TypedText`
+is a string that carries its SQL type.
 """
 
 from __future__ import annotations
@@ -45,7 +49,7 @@ _TYPES: Final[dict[type, str]] = {
     bytes: "bytea", UUID: "uuid", date: "date", timedelta: "interval", datetime: "timestamp",
     time: "time",
 }  # fmt: skip
-_BRIEFLY: Final = "SET LOCAL lock_timeout = 250"
+_SHORT_LOCK_TIMEOUT: Final = "SET LOCAL lock_timeout = 250"
 """Readers wait behind a waiting ALTER, so it gives up soon and tries again."""
 _NUMBERS: Final = {"bigint", "double precision", "numeric"}
 _INTEGERS: Final = ("smallint", "integer", "bigint")
@@ -64,7 +68,9 @@ def marked_columns(target: PostgresTarget, table: str) -> list[str]:
 
 def alter(target: PostgresTarget, table: str, how: str) -> None:
     name = target.named(table)
-    target.execute(f"{_BRIEFLY}; ALTER TABLE {name} {how}; SET LOCAL lock_timeout = DEFAULT", ())
+    target.execute(
+        f"{_SHORT_LOCK_TIMEOUT}; ALTER TABLE {name} {how}; SET LOCAL lock_timeout = DEFAULT", ()
+    )
 
 
 def fitted(
@@ -230,7 +236,7 @@ class _Table:
         names = ", ".join(catalog.named(views))
         parts = catalog.parts(views)
         try:
-            self._run(_BRIEFLY)
+            self._run(_SHORT_LOCK_TIMEOUT)
             catalog.drop(views)
             self._alter(f"ALTER {name} TYPE {new} USING {name}::text::{new}")
             catalog.restore(parts)
@@ -308,7 +314,7 @@ def _converted(name: str, value: Any, kind: str, is_document: bool) -> Any:
     """Return a value as the database's driver takes it.
 
     kind: the column's type in PostgreSQL; empty in SQLite.
-    is_document: see `as_json`.
+    is_document: the value was JSON in its source, so decimals are written as numbers.
     """
     value = str(value) if type(value) is TypedText else value
     if value is None or (kind.endswith("[]") and isinstance(value, list)):

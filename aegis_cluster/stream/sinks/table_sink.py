@@ -1,4 +1,7 @@
-"""Defines the sink that keeps a table of SQLite or PostgreSQL equal to a processor's table."""
+"""Defines the sink that keeps a table of SQLite or PostgreSQL equal to a processor's table.
+
+`UNCHANGED` is the placeholder for a TOAST value that PostgreSQL has left out of a change.
+"""
 
 from __future__ import annotations
 

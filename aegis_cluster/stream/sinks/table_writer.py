@@ -1,7 +1,7 @@
-"""Applies the pages of table sinks to one database, through the targets that mirrors use.
+"""Applies the changes of table sinks, in numbered batches ("pages"), to one target database.
 
-Their table of offsets has the number of pages from each task, and the *history* that these belong
-to. A new history, as after a reset, begins with an empty table.
+The database's table of offsets has the number of pages from each task, and the *history* that these
+belong to. A new history, as after a reset, begins with an empty table.
 
 The table of a view is written again from the view's stored rows whenever it cannot be continued.
 """
@@ -107,7 +107,7 @@ class TableWriter:
         self._hashed: dict[str, bool] = {}
         """For the tables of views, whether they have a `hashed_key`."""
         self._migrated: dict[str, object] = {}
-        """The shape for which each table was checked, on this connection."""
+        """The columns and key (`shape`) for which each table was checked, on this connection."""
         self._absent: WeakKeyDictionary[WriteTableStep, int] = WeakKeyDictionary()
         """How many rows a table has lacked although all were written, as a trigger may cause."""
 

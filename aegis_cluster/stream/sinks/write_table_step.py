@@ -57,7 +57,8 @@ class WriteTableStep(Step):
 
     first, end: the numbers of its pages.
     written: the number that the database is known to have.
-    view: the one whose rows it gets as they are. Its table can then be written again at any time.
+    view: the SQL view whose rows it gets as they are. Its table can then be written again at any
+    time.
     """
 
     def __init__(self, node: Node, context: Context) -> None:
@@ -93,7 +94,7 @@ class WriteTableStep(Step):
 
     @property
     def columns(self) -> list[str]:
-        """All that its rows have had."""
+        """The names of all columns that its rows have had."""
         return [*self._nulls]
 
     def expected(self, key_names: Sequence[str]) -> dict[str, Field]:

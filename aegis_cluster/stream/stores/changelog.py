@@ -7,6 +7,9 @@ removes deletions after a while, so a copy that was not updated for half that ti
 
 A standby copy is a file that a worker keeps up to date for a task of another worker, so that the
 task can move without a long restore.
+
+A file's checkpoint is a `Point`: an offset with a fingerprint of the record before it, which
+reveals a changelog that has diverged.
 """
 
 from __future__ import annotations

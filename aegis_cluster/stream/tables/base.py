@@ -1,8 +1,12 @@
 """Defines what all steps of live tables share: transforms, paging, and rows that fail.
 
-Between two consistent points, functions may see what the database never had, such as an order
-without its user. So a row that fails is left out and kept. Its failure counts only if it fails
-again at the next consistent point.
+A live table is maintained incrementally from a database's changes. Between two consistent points
+(transaction boundaries of that database), functions may see what the database never had, such as an
+order without its user. So a row that fails is left out and kept. Its failure counts only if it
+fails again at the next consistent point.
+
+A row's route is its foreign key or group key, and a side is the index of an input. During a
+rebuild, queries read the old results from `intact` steps, or from their `former` state.
 """
 
 from __future__ import annotations
@@ -250,7 +254,7 @@ class QueriedStep(LiveStep):
 
     @property
     def has_old_result(self) -> bool:
-        """Whether it can answer during a rebuild. A catalog may be ahead of the rows."""
+        """Whether it can answer during a rebuild. The schema may be ahead of the rows."""
         consistency = self.context.consistency
         return self.node.name in self.context.rebuild.progress.intact and consistency.is_at_point
 

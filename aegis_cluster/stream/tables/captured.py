@@ -3,6 +3,10 @@
 Most tables are one table of the feed, whose records have the primary key. Others are *indirect*:
 their rows come from several parts, or their records have the key of a replica identity. Then the
 step also stores each row's *origin*, which is its part and the key of its records.
+
+The feed is the database's CDC topic, and its catalog has the table definitions. Parts are
+partitions or inheritance children. A consistent point is a transaction boundary outside any
+snapshot. Long values are those in TOAST storage, which an update may send as `UNCHANGED`.
 """
 
 from __future__ import annotations
@@ -68,7 +72,7 @@ class CapturedStep(QueriedStep):
         self._reading: Reading | None = reading and Reading(*reading)
         self.is_early: bool = is_early
         """Whether its rows follow a catalog that the feed may not have reached."""
-        self._is_blind = self._saved is not None and reading is None
+        self._has_read_without_catalog = self._saved is not None and reading is None
         """Whether it has read records without a catalog."""
         self._waiting: list[tuple[Any, Any]] = []
         """Keys and rows of the present batch that are yet to be stored."""
@@ -153,7 +157,7 @@ class CapturedStep(QueriedStep):
         await self._store_waiting()
 
     async def finish(self, mark: int) -> None:
-        self._is_blind |= self._reading is None and self.context.origin >= 0
+        self._has_read_without_catalog |= self._reading is None and self.context.origin >= 0
         if self._reading and self.context.consistency.read_to >= self._columns_since:
             self._columns_since = NEVER
             self._show_columns([*self._reading.columns])
@@ -302,9 +306,11 @@ class CapturedStep(QueriedStep):
         if not old.is_indirect:
             old = old._replace(parts=(self.table,) if self.table else ())
         new = new._replace(is_indirect=new.is_indirect or old.is_indirect)
-        if self._is_blind and not all(is_among(part, [self.node.spec.table]) for part in new.parts):
+        if self._has_read_without_catalog and not all(
+            is_among(part, [self.node.spec.table]) for part in new.parts
+        ):
             self.context.rebuild.progress.reload([self.node.name])  # it has passed over their rows
-        self._is_blind = False
+        self._has_read_without_catalog = False
         self._columns_since = since if new.columns else NEVER
         if new == self._reading:
             return

@@ -16,7 +16,7 @@ _TEXT = "text"
 _LOCAL = "timestamp without time zone"
 _INSTANT = "timestamp with time zone"
 AS_TEXT: Final = ("interval", "inet", "cidr", "macaddr", "time with time zone")
-"""Types of every PostgreSQL whose values a feed has as text."""
+"""Types of every PostgreSQL whose values change events have as text."""
 _WIDEST: Final = {
     POSTGRES: {
         **dict.fromkeys(("smallint", "integer", _BIG, "oid"), _BIG),
@@ -50,6 +50,8 @@ _KINDS: Final = {
 
 class Field(NamedTuple):
     """A field with the values of a column, or of an aggregate.
+
+    It `is_certain` unless a user's function may have changed it.
 
     table: the full name of the table that has the column.
     is_exact: a sink is to give it this very type of PostgreSQL.

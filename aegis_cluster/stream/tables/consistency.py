@@ -1,6 +1,8 @@
 """Follows the consistent points of a task's feed, at which its tables may show their changes.
 
-`cdc.consistency` marks these points. Any other topic is consistent after each batch.
+A feed is a CDC topic. A consistent point is a transaction boundary at which no snapshot of the
+task's tables is under way. The connector marks these points; see `cdc.consistency`. Any other topic
+is consistent after each batch.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ class Consistency:
         self.incomplete: list[str] | None = saved[0]
         """The tables that are being read at this point; None: the feed has not marked it."""
         self.noted: int = saved[1]
-        """The offset of the last point that was found in the name of the feed's writer."""
+        """The offset of the last point that the connector has noted outside the records."""
         self.has_marks: bool = saved[2]
         self.is_reading: bool = saved[3]
         """Whether a snapshot is under way."""
@@ -51,15 +53,15 @@ class Consistency:
         """Whether the steps have shown all that they have."""
         self.end: int | None = None
         """Where the feed ended when the task began; 0 once it is there; None: not asked yet.
-        Other topics have `NEVER`, until a row fails and their `Backlog` is known."""
+        Other topics have `NEVER`, until a row fails and the end of upstream work is known."""
         self.is_postponed = False
         """Whether this point is passed over, since a later change may mend a row that fails."""
         self.filling: Collection[str] = ()
-        """The steps that show nothing yet, because they are being filled."""
+        """The steps that show nothing yet, because they are being backfilled."""
         self.read_to = self.awaited = 0
         """The offset after the last record; and the first one at which a point counts."""
         self.is_refused = False
-        """Whether the topology does not fit the feed's catalog, as during a migration."""
+        """Whether the topology does not fit the feed's table definitions, as in a migration."""
         self.has_more = False
         """Whether the worker has fetched records that follow the task's present ones."""
         self.is_merging = False

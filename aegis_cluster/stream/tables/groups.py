@@ -1,4 +1,8 @@
-"""Aggregates the rows of a table by group, and follows their updates and deletes."""
+"""Aggregates the rows of a table by group, and follows their updates and deletes.
+
+A row's `route` is its group key, and its terms are the values that it contributes to the
+aggregates. A `name` is an encoded key. While the table is rebuilt, `former` has its old results.
+"""
 
 from __future__ import annotations
 
@@ -90,7 +94,7 @@ class GroupStep(QueriedStep):
             )
 
     def _change_custom(self, group: _GroupState, old: bytes | None, new: bytes | None) -> None:
-        states, group.custom = group.custom, None  # an aggregator that fails may leave it torn
+        states, group.custom = group.custom, None  # an aggregator that fails may corrupt it
         if new is not None:  # also without a state, so that a bad row fails alone
             added = self._added(states, new)
             group.custom = added if states is not None or group.size == 1 else None

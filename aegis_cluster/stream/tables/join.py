@@ -1,4 +1,8 @@
-"""Joins two tables by a foreign key, or by their keys."""
+"""Joins two tables by a foreign key, or by their keys.
+
+A `name` is an encoded key. A left row's `route` is its foreign key, and its partner is the right
+row with that key. An input `is_routed` if it was repartitioned by the foreign key.
+"""
 
 from __future__ import annotations
 

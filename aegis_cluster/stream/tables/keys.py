@@ -1,4 +1,7 @@
-"""Reads the foreign keys and groups of rows, from the arguments of `join` and `group_by`."""
+"""Reads the foreign keys and groups of rows, from the arguments of `join` and `group_by`.
+
+Such a foreign key or group key is the row's route, since it decides which task gets the row.
+"""
 
 from __future__ import annotations
 

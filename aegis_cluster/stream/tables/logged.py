@@ -1,4 +1,8 @@
-"""Says which steps keep their rows for views, in the pages of `views.input_log`."""
+"""Says which steps keep their rows for views, in the pages of `views.input_log`.
+
+A view is a continuously updated SQL query. Its input rows are stored in the task's state as a log
+of batches ("pages"). They come from a plain topic, or from a captured table in a CDC feed.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,10 @@ LOG_ONLY: Final = b"P"
 HAS_PAGES: Final = b"\xff\xffpages"
 """The key that a task has once its state may have pages."""
 PAGES_GUARD: Final = {"32767": "inputs of views: pages of release 0.6"}
-"""Joins the labels of such a task, so that release 0.5 refuses it instead of finding no rows."""
+"""An extra entry in such a task's saved list of steps.
+
+Release 0.5 then refuses the state instead of finding no rows.
+"""
 
 
 def views_of(topology: Topology, node: Node) -> list[Node]:

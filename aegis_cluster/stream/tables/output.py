@@ -1,4 +1,8 @@
-"""Holds back the changes of a table until its source is consistent, and then sends them all."""
+"""Holds back the changes of a table until its source is consistent, and then sends them all.
+
+The source is consistent at a transaction boundary. Changes also wait during a rebuild or a backfill
+(`filling`). A `name` is an encoded key, and the `lineage` names the steps that the rows come from.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ class Keys(NamedTuple):
     """The key columns of a captured table over several partitions; see `runtime.key_moves`.
 
     shown: those of the rows that were sent.
-    coming: those of the catalog.
+    coming: those of the table's current definition.
     is_waiting: for other tasks to delete their old rows.
     """
 

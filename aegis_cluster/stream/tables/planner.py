@@ -1,4 +1,9 @@
-"""Adds the steps to a topology that depend on its sources' partitions and on its deployment."""
+"""Adds the steps to a topology that depend on its sources' partitions and on its deployment.
+
+Live tables are maintained incrementally, usually from a feed (a CDC topic). A `Route` step keys
+their rows by foreign key or group, and `Collect` brings joined rows back to their own keys. A
+`Port` is one output of a node, and an input's `lineage` names the steps that it comes from.
+"""
 
 from __future__ import annotations
 
@@ -151,11 +156,11 @@ def with_feed_waits(topology: Topology, partitions: Mapping[str, int]) -> Topolo
     """Let changes wait for rows of their own feed. A connector appends to its partitions at the
     same time, so a row may be stored after a change that was committed later."""
     nodes = [*topology.nodes]
-    stamped = {node.number for topic in topology.ordered for node in topology.steps(topic)}
+    ordered_steps = {node.number for topic in topology.ordered for node in topology.steps(topic)}
     for lookup in (lookup for lookups in _waits(topology).values() for lookup in lookups):
         left, right = (topics_before(topology, port) for port in lookup.inputs)
         is_scattered = any(partitions[feed] > 1 for feed in left & right)
-        if is_scattered and lookup.number in stamped and lookup.spec.wait_ms is None:
+        if is_scattered and lookup.number in ordered_steps and lookup.spec.wait_ms is None:
             nodes[lookup.number] = replace(lookup, spec=replace(lookup.spec, wait_ms=FEED_WAIT_MS))
     is_same = all(new is old for new, old in zip(nodes, topology.nodes, strict=True))
     return topology if is_same else Topology(topology.application_id, tuple(nodes))

@@ -1,11 +1,13 @@
-"""Tracks how far a task has come in computing its live tables again.
+"""Tracks how far a task has come in computing its materialized ("live") tables again.
 
 A rebuild gives up the state of all derived steps, and sends the current rows of the *bases* through
 them: those of captured tables, and of tables of topics. A captured table that lacks rows is
-*loaded* from its feed first. Outputs remember what they have sent, and hold everything back.
+*loaded* from its CDC topic (its feed) first. Outputs, the steps that send a table's changes,
+remember what they have sent, and hold everything back.
 
-A source's task is *ready* once it has caught up, and any other once all its writers are. It
-notifies the later tasks so. Then the outputs send how the new result differs from the old one.
+A source's task is *ready* once it has caught up, and any other once all its writers (upstream
+tasks) are. It notifies the later tasks so. Then the outputs send how the new result differs from
+the old one.
 
 Queries get the old result meanwhile, from the steps that still have it.
 
@@ -27,7 +29,7 @@ if TYPE_CHECKING:
 
 PROGRESS: Final = b"\xff\xffrebuild"
 GUARD: Final = {"rebuild": "a rebuild of release 0.5: unfinished"}
-"""Joins the labels of a task during a rebuild, so that release 0.4 refuses its state."""
+"""An extra entry in a task's saved list of steps ("labels"), so that release 0.4 refuses it."""
 GUARDS: Final = {*GUARD, *PAGES_GUARD}
 """The numbers among a task's labels that are no steps."""
 
@@ -102,7 +104,7 @@ class Progress(msgspec.Struct):
 class Rebuild:
     """Decides what a task holds back.
 
-    is_suspended: a fill runs in its place.
+    is_suspended: a backfill runs in its place.
     """
 
     def __init__(self, topology: Topology, state: TaskState) -> None:
@@ -133,7 +135,7 @@ class Rebuild:
 
     @property
     def holds_steps(self) -> bool:
-        """Whether all its steps wait, as between two consistent points. The history of a new table
+        """Whether all its steps wait, as within a source transaction. The history of a new table
         passes if a stream joins it, since each record needs the rows of its time."""
         if not self.is_active or self.progress.is_ready:
             return False

@@ -3,6 +3,9 @@
 When a row gets another foreign key, two tasks have joined it, and their results arrive in any
 order. So the new foreign key is also sent straight to where the results are collected. It arrives
 there first, because no task sees the row before that transaction is committed.
+
+A row's route is its group key or foreign key, and its partner is the row that the foreign key
+refers to.
 """
 
 from __future__ import annotations

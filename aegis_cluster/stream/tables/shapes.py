@@ -1,7 +1,12 @@
-"""Follows the columns and keys of captured tables through a topology, by their feeds' catalogs.
+"""Infers and checks the columns and keys ("shapes") of the tables in a topology.
 
-What a function makes of a row is not known. Behind one, a field that has the name of a column is
-only *likely* to be that column. So certain mistakes are refused, and likely ones get warnings.
+Inference starts at the catalogs, the table definitions of the CDC topics (feeds). There, a table's
+`parts` are the tables that store its rows, such as partitions, and an `obstacle` says why one
+cannot be captured. The `parts` of a reader are its patterns of table names. What a function makes
+of a row is not known. Behind one, a field that has the name of a column is only *likely* to be that
+column. So certain mistakes are refused, and likely ones get warnings.
+
+`logged` finds the SQL views that read a table.
 """
 
 from __future__ import annotations
@@ -65,7 +70,7 @@ class Refusal(NamedTuple):
 
 
 class Shapes:
-    """The shapes of all live tables of a topology, and what is wrong with it.
+    """The shapes of all materialized ("live") tables of a topology, and what is wrong with it.
 
     catalogs: by feed; those without one are left out.
     partitions: of each feed.
@@ -113,7 +118,7 @@ class Shapes:
             case specs.GroupBy():
                 return [self._grouped(node, self.of_input(node))]
             case specs.View():
-                return [self._viewed(node)]
+                return [self._view_shape(node)]
             case WriteTable():
                 return [self._written(node, self.of_input(node))]
             case specs.TableOutput() | specs.Route() | specs.Collect():
@@ -280,13 +285,13 @@ class Shapes:
 
     # ---- views
 
-    def _viewed(self, node: Node) -> Shape:
+    def _view_shape(self, node: Node) -> Shape:
         # They need the extra `sql`.
         from aegis_cluster.stream.views import database, differences, inputs
 
         view = node.spec
-        if view.origin is not None:
-            return self._viewed_by_source(node)
+        if view.origin is not None:  # the query is in the source database's dialect
+            return self._view_in_source_dialect(node)
         found = (
             inputs.TableInput.of(source, self._catalogs) for source in view.sources if source.table
         )
@@ -314,7 +319,7 @@ class Shapes:
             view, [Field(Column(result.name, result.declared), POSTGRES) for result in results]
         )
 
-    def _viewed_by_source(self, node: Node) -> Shape:
+    def _view_in_source_dialect(self, node: Node) -> Shape:
         from aegis_cluster.stream.views.failures import ViewError
 
         view = node.spec
@@ -384,7 +389,8 @@ def _of_view(view: specs.View, results: Sequence[Field]) -> Shape:
 def steps_with_types(topology: Topology, readings: Mapping[int, Reading]) -> list[str]:
     """Return the steps that may order or add texts with a declared type, such as enums.
 
-    readings: of the captured tables, by node.
+    readings: the columns and text types of the captured tables, by node. Dates and timestamps
+    (`MOMENT`) do not count.
     """
     typed = {
         number: {name for name, (kind, _) in reading.types.items() if kind != MOMENT}

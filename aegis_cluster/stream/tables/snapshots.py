@@ -1,4 +1,8 @@
-"""Protects streams of changes from snapshots, which repeat rows and read tables in any order."""
+"""Protects streams of changes from snapshots, which repeat rows and read tables in any order.
+
+The changes come from a CDC topic (a feed). A lookup in a materialized table (`is_live`) also waits
+for the end of each source transaction, which `consistency.is_reached` reports.
+"""
 
 from __future__ import annotations
 

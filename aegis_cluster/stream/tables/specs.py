@@ -1,4 +1,9 @@
-"""Describes the steps of live tables as plain values, for the nodes of a topology."""
+"""Describes the steps of live tables as plain values, for the nodes of a topology.
+
+A live table is maintained incrementally, usually from a feed: the CDC topic of a database. Its
+consistent points are the transaction boundaries outside snapshots. A step's `shape` describes the
+settings on which its state depends.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +70,7 @@ class TableSpec:
 class CapturedTable(TableSpec):
     """Keeps the rows of a database's table, by primary key.
 
-    missing_ok: see `table`.
+    missing_ok: the database need not have the table yet.
     """
 
     is_automatic: ClassVar[bool] = False
