@@ -1,1 +1,1 @@
-"""A shard: its replicas, the requests that it answers, and the loop that drives both."""
+"""A shard (one worker process of a node): its replicas, its requests, and its event loop."""

@@ -1,4 +1,5 @@
-"""Takes the refusals and administrative changes of a shard, and of gateways, to the audit topic.
+"""Writes the denied requests and administrative changes of a shard and of gateways to the audit
+topic.
 
 Each shard sends its entries to the topic's leader, again and again until they are committed. So
 an entry may be there twice, and those of a process that is killed may be missing.
@@ -76,7 +77,7 @@ class Audit:
         log_id = self._log_id()
         if log_id is None:
             if env.table.acls.mode is not Mode.OFF or self._queue:
-                self._have_topic()
+                self._ensure_topic()
         elif self._send_ms is not None and env.now_ms >= self._send_ms:
             if not self._entries and self._queue:
                 self._entries = self._queue.take(env.now_ms)
@@ -84,7 +85,7 @@ class Audit:
             if self._entries:
                 self._send(log_id)
 
-    def _have_topic(self) -> None:
+    def _ensure_topic(self) -> None:
         env = self._env
         if AUDIT_TOPIC not in env.table.topics:
             if env.controller == env.here:

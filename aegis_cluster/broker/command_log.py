@@ -3,8 +3,8 @@
 The idea: everything with a name is kept in one partition of its topic, chosen by murmur2 of the
 name. The leader of that partition is its *coordinator* for one term. It decides on the state as it
 will be once all pending commands are committed. It appends each decision as *commands*, one record
-each in a single frame, and answers once that frame is committed. All replicas apply the same
-commands to their tables, and so hold the same state.
+each in a single frame (log entry), and answers once that frame is committed. All replicas apply the
+same commands to their tables, and so hold the same state.
 
 The rule it protects: no answer is sent that depends on an uncommitted command, or on a leadership
 that has ended.
@@ -221,7 +221,7 @@ class Coordinator(Generic[F]):
         with `ProducerFenced`.
 
         what: the group or subscription.
-        serial: see `wire.markers`.
+        serial: the number of the transaction within its epoch.
         """
         producers = self.partition.state.producers
         has_ended = producers.has_ended(producer, epoch, serial)
@@ -256,15 +256,15 @@ class CoordinatorAhead(Coordinator[G]):
 
     def append(self, name: str, commands: Sequence[Any], compression: str = "none") -> LogIndex:
         """Append a decision about one name to the log. Raises `NotLeader`, `Throttled`."""
-        stamp = self.write(commands, compression)
-        self.state_machine.appended(stamp.index, name, commands, stamp.time_ms)
-        return stamp.index
+        appended = self.write(commands, compression)
+        self.state_machine.appended(appended.index, name, commands, appended.time_ms)
+        return appended.index
 
     def append_all(self, decisions: Mapping[str, Sequence[Any]]) -> None:
         """Append decisions about several names in one frame. Raises `NotLeader`, `Throttled`."""
-        stamp = self.write([command for commands in decisions.values() for command in commands])
+        appended = self.write([command for commands in decisions.values() for command in commands])
         for name, commands in decisions.items():
-            self.state_machine.appended(stamp.index, name, commands, stamp.time_ms)
+            self.state_machine.appended(appended.index, name, commands, appended.time_ms)
 
     def answer(
         self, name: str, exchange: Exchange, fields: Sequence[Any], *, is_proposer: bool = False

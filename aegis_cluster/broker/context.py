@@ -1,4 +1,4 @@
-"""The properties of a shard that do not change while its process runs."""
+"""The properties of a shard (a node's worker process) that do not change while it runs."""
 
 from __future__ import annotations
 
@@ -59,7 +59,8 @@ class ShardContext:
         are. None keeps them in memory, for simulations.
     scratch_directory: where the shard makes its `ScratchFile`.
     embedded: no client can remain from an earlier run.
-    finalized: the release that this node's data directory is finalized at; see `versions`.
+    finalized: the release that this node's data directory has irreversibly upgraded to; see
+        `versions`.
     listeners: where Kafka clients reach this node.
     """
 
@@ -88,13 +89,13 @@ class ShardContext:
     """The public keys of this node's gateways, the usual one first."""
     has_secret: bool = False
     has_gone_back: bool = False
-    """Whether its directory has become a new member, as an old copy; see `disk_rollback`."""
+    """Whether its directory was found to be an old copy, and so has rejoined as a new member."""
     first_nodes: tuple[NodeInfo, ...] = ()
     """The initial members, as they were described then."""
     client_keys: Callable[[], tuple[KeyFile, ...]] = tuple
-    """See `Sockets.client_keys`."""
+    """Lists the public keys of the clients that may connect."""
     leases: Callable[[AskView | LeaseAction], Sequence[Any]] | None = None
-    """Answers requests about leases and the view on a node without a supervisor."""
+    """Answers requests about leases and live nodes on a node without a supervisor."""
     timeouts: Timeouts = field(default_factory=Timeouts)
     leader_return_ms: int | None = None
     memory_share: float = 1.0

@@ -1,7 +1,7 @@
-"""Keeps this shard's marks and those of others, and ends it if its disk has gone back in time.
+"""Detects that this shard's disk was restored from an old copy, and then ends the shard.
 
-The marks are described in `cluster.disk_marks`. Both ends of a link show them in their greeting,
-which comes before any message of Raft.
+A mark (`cluster.disk_marks`) is a stored counter that rises as a shard writes. Peers remember each
+other's marks, and show them in their greeting, which comes before any message of Raft.
 
 The rule it protects: a disk neither votes for, nor gets a vote from, a shard that has seen more of
 it.

@@ -57,12 +57,12 @@ class Environment:
     active_ms: int = 0
     """When records were last committed or read. Heartbeats and waiting polls do not count."""
     is_pinned: bool = False
-    """Whether a backup is copying frames, so that retention and compaction wait."""
+    """Whether a backup is copying log entries, so that retention and compaction wait."""
     addresses: dict[NodeId, NodeAddress | None] = field(default_factory=dict)
     full_nodes: frozenset[NodeId] = frozenset()
     """The other nodes that report a full disk; see `maintenance.disks`."""
     awaits_cut: bool = False
-    """Whether a backup needs all logs to have a leader at once, so that hand-overs should wait."""
+    """Whether a backup is about to take a consistent cut, so that leader transfers should wait."""
     authorizer: Authorizer = field(init=False)
     """Decides what clients may do. Its listeners get refusals and administrative acts."""
     _candidate: int = 0

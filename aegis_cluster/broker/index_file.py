@@ -119,7 +119,8 @@ class IndexFile:
             self._path or ":memory:", check_same_thread=False, isolation_level=None
         )
         if self._path is not None:
-            owners.give(self._path)  # SQLite gives its other files to the owner of this one
+            # A chown if this runs as root; SQLite gives its other files the same owner.
+            owners.give(self._path)
         try:
             connection.executescript(_PRAGMAS + self._pragmas)
             (version,) = connection.execute("PRAGMA user_version").fetchone()

@@ -4,8 +4,9 @@
 
 All waiting messages are read before anything is written, so a busy shard needs fewer system calls
 and syncs for each record. Peers come first, so that a flood of data never delays a heartbeat. While
-syncs are quick (`sync_pace`), the loop syncs a round of writes itself. Otherwise a helper thread
-does it, and new writes gather for the next round. Only one round is being synced at a time.
+syncs are quick (`sync_pace`), the loop syncs a round (group commit) of writes itself. Otherwise a
+helper thread does it, and new writes gather for the next round. Only one round is being synced at a
+time.
 """
 
 from __future__ import annotations
@@ -72,7 +73,8 @@ class ShardLoop:
 
     supervisor: the connection to the process that started this one, if there is one.
     compact: makes one pass of compaction, in a helper thread.
-    note_release: see `Finalizing`; also called in a helper thread, as is `store_book`.
+    note_release: stores the release that the node has irreversibly upgraded to. Like `store_book`,
+        which stores the nodes' addresses, it runs in a helper thread.
     """
 
     def __init__(
@@ -159,6 +161,7 @@ class ShardLoop:
             self._write()
             self._checkpoint(monotonic_ms())
             self._turn()
+        # Settling records in the log how far compaction has come.
         while monotonic_ms() < begun_ms + LAST_PASS_MS and (
             shard.settling.catch_up() or shard.compaction.is_catching_up
         ):
@@ -244,6 +247,7 @@ class ShardLoop:
                 self.shard.peer_api.handle(origin, message)
             else:
                 until_ms = until_ms or monotonic_ms() + SHARD_DRAIN_MS
+                # The proof is the authenticated identity of the client's key.
                 self.shard.client_api.handle(listener, origin, message, sockets.proof)
             if not sockets.unread[listener]:
                 return

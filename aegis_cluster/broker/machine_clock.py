@@ -1,8 +1,9 @@
 """The time of day on this machine, used to date records and to measure their age.
 
-The idea: a steady clock is never adjusted, and the time of day is kept as an offset from it. The
-offset at the start of the process is trusted. A later jump is accepted if NTP has made it, or once
-it has lasted five minutes. So a clock that is wrong for a moment does not date anything.
+The idea: a steady (monotonic) clock is never adjusted, and the time of day is kept as an offset
+from it. The offset at the start of the process is trusted. A later jump is accepted if NTP has made
+it, or once it has lasted five minutes. So a clock that is wrong for a moment does not date
+anything.
 """
 
 from __future__ import annotations
@@ -39,27 +40,27 @@ class MachineClock:
     is_kept_right: Callable[[], bool] = lambda: False
 
     def __post_init__(self) -> None:
-        self._distance_ms = self.read_wall_ms() - self.steady_ms()
-        self._doubted: tuple[int, int] | None = None
+        self._offset_ms = self.read_wall_ms() - self.steady_ms()
+        self._pending_jump: tuple[int, int] | None = None
         """An offset that is not accepted yet, and the steady time at which it was first seen."""
 
     def wall_ms(self) -> int:
         """Return the accepted time of day. Call it regularly, so that jumps are noticed."""
         steady_ms = self.steady_ms()
-        distance_ms = self.read_wall_ms() - steady_ms
-        if abs(distance_ms - self._distance_ms) < JUMP_MS or self._has_lasted(distance_ms):
-            self._distance_ms = distance_ms
-            self._doubted = None
-        return steady_ms + self._distance_ms
+        offset_ms = self.read_wall_ms() - steady_ms
+        if abs(offset_ms - self._offset_ms) < JUMP_MS or self._has_lasted(offset_ms):
+            self._offset_ms = offset_ms
+            self._pending_jump = None
+        return steady_ms + self._offset_ms
 
-    def _has_lasted(self, distance_ms: int) -> bool:
+    def _has_lasted(self, offset_ms: int) -> bool:
         """Whether a jump of the time of day should be accepted."""
         if self.is_kept_right():
             return True
         steady_ms = self.steady_ms()
-        if self._doubted is None or abs(distance_ms - self._doubted[0]) >= JUMP_MS:
-            self._doubted = (distance_ms, steady_ms)
-        return steady_ms - self._doubted[1] >= DOUBT_TIMEOUT_MS
+        if self._pending_jump is None or abs(offset_ms - self._pending_jump[0]) >= JUMP_MS:
+            self._pending_jump = (offset_ms, steady_ms)
+        return steady_ms - self._pending_jump[1] >= DOUBT_TIMEOUT_MS
 
     def even_clocks(self) -> dict[str, int]:
         """Return the clocks that keep running while no process does, by name, the most reliable
@@ -70,7 +71,7 @@ class MachineClock:
         """
         clocks = {self.boot: self.steady_ms()} if self.boot else {}
         wall_ms = self.wall_ms()
-        if self._doubted is None and self.is_kept_right():
+        if self._pending_jump is None and self.is_kept_right():
             clocks[UTC] = wall_ms
         return clocks
 
@@ -78,7 +79,7 @@ class MachineClock:
 def this_machines_clock() -> MachineClock:
     """Return a clock that reads this machine's time."""
     # Joins compare the times of different logs. If the two clocks stepped to their next millisecond
-    # at different moments, a log could date a frame before an earlier one of another log.
+    # at different moments, a log could date an entry before an earlier one of another log.
     phase_ns = (time.time_ns() - steady_ns()) % 1_000_000
     return MachineClock(
         read_wall_ms=lambda: time.time_ns() // 1_000_000,

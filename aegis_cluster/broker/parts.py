@@ -1,5 +1,5 @@
-"""The registry of the request handlers and periodic jobs of a shard's parts. Each part registers
-itself when it is made."""
+"""The registry of the request handlers and periodic jobs of a shard's parts. A part is a component,
+such as retention or the handler of fetches. Each part registers itself when it is made."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Authorizes(Protocol):
-    """See `broker.acl.authorization`."""
+    """Identifies callers and checks their ACLs; see `broker.acl.authorization`."""
 
     def identify(self, client: Client) -> None: ...
 
@@ -77,7 +77,7 @@ class Parts:
         tick: runs at every tick.
         jobs: each with its interval in ms.
         report: returns problems for a status answer.
-        on_client_gone: see `Coordinators.client_gone`.
+        on_client_gone: called when a client's connection has closed.
         before_stop: does a step of what shortens the next start, and returns whether more follows.
         overdue: the same for maintenance that the jobs would have done in a longer run.
         sizes: see `Parts.sizes`.

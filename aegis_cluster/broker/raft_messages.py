@@ -67,7 +67,7 @@ class RaftMessages:
     def send(
         self, log_id: LogId, recipient: Member, message: RaftMessage, frames: bytes | None
     ) -> None:
-        """Queue a message for the shard that holds the recipient."""
+        """Queue a message and its frames (encoded log entries) for the recipient's shard."""
         env = self.env
         key = self._routes.get((recipient.node, log_id))
         if key is None:
@@ -97,9 +97,9 @@ class RaftMessages:
                 continue
             if sender in partition.replica.voters or self._knows(sender, partition):
                 message = message_from_fields(item.fields)
-                if not self._is_in_vain(sender, message, partition):
+                if not self._is_unanswerable(sender, message, partition):
                     partition.receive(sender, message, frames)
-                    partition.due()
+                    partition.due()  # schedules the replica's next step
             else:
                 self.violations.say(
                     "Ignored a Raft message for %s: its sender, node %s, is neither a member nor"
@@ -108,7 +108,7 @@ class RaftMessages:
                     sender.node,
                 )
 
-    def _is_in_vain(self, sender: Member, message: RaftMessage, partition: Partition) -> bool:
+    def _is_unanswerable(self, sender: Member, message: RaftMessage, partition: Partition) -> bool:
         """Whether a leader's message cannot be answered, because our own link to it is lost. It
         would only keep a leader in office that can commit nothing."""
         if sender not in partition.replica.links_lost:
@@ -144,6 +144,7 @@ class RaftMessages:
         for partition in self._shared_with(key, member):
             had_led = partition.replica.leader == member
             partition.replica.link_lost(member)
+            # The next replica in the preferred order starts the election.
             if had_led and succeeds(self.env, partition, member):
                 self.campaigns.want(partition)
             partition.due()

@@ -1,4 +1,4 @@
-"""Says in a few words what an administrative request has changed."""
+"""Describes for the audit log what an administrative request has changed."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 class AuditedChange(NamedTuple):
     """The permission that a change has used.
 
-    resource: a name, or a log for its topic.
+    resource: a name, or a partition's log id, which stands for its topic.
     """
 
     operation: Operation
@@ -37,6 +37,7 @@ class AuditedChange(NamedTuple):
 
 def changes_of(request: Request[Any], reply: list[Any]) -> list[AuditedChange]:
     """Return the entries for a request that was answered with these fields."""
+    # An append is audited if its marks (changes of stream settings) delete or truncate a stream.
     if isinstance(request, AppendEvents):
         return [
             AuditedChange(
@@ -51,11 +52,13 @@ def changes_of(request: Request[Any], reply: list[Any]) -> list[AuditedChange]:
         ]
     if getattr(request, "dry_run", False) or (isinstance(request, CancelLater) and not reply[0]):
         return []
-    on, name = next(
-        (on, name) for on in DECLARED[type(request)].needs for name in on.names(request)
+    permission, name = next(
+        (permission, name)
+        for permission in DECLARED[type(request)].needs
+        for name in permission.names(request)
     )
-    operation = Operation.DELETE if isinstance(request, CancelLater) else on.operation
-    return [AuditedChange(operation, on.kind, name, detail) for detail in _details(request)]
+    operation = Operation.DELETE if isinstance(request, CancelLater) else permission.operation
+    return [AuditedChange(operation, permission.kind, name, detail) for detail in _details(request)]
 
 
 def _details(request: Request[Any]) -> list[str]:

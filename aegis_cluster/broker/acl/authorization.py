@@ -1,10 +1,14 @@
-"""Decides whose request a shard has got, and whether to serve it, before any handler runs.
+"""Identifies the caller of each request and checks its ACLs, before any handler runs.
 
 A caller is the owner of the connection's key. A node's own keys are trusted: that of its operator,
-and those of all gateways, which decide for their clients themselves, or name them. Without keys,
-nothing distinguishes one client from another, so all are trusted.
+and those of all gateways (the Kafka and HTTP front ends), which either authorize their clients
+themselves or name the user for whom they act. Without keys, nothing distinguishes one client from
+another, so all are trusted.
 
 The rule it protects: no handler gets a request whose needs are not declared and met.
+
+A `Need` is a required permission, and `On` finds the resources for one in a request. A client's
+`proof` is the authenticated identity of its key.
 """
 
 from __future__ import annotations
@@ -81,7 +85,7 @@ class Authorization:
         self._version = -1
         self._gateways: set[str] = set()
         self._revoked = 0
-        self._later: set[LogId] = set()
+        self._delayed_logs: set[LogId] = set()
         """The logs of delayed messages, whose batches count as written to their own topics."""
         self._allowed: set[tuple[Caller, Operation, Kind, object]] = set()
         """Accesses that the rules have allowed since the metadata has last changed."""
@@ -114,7 +118,9 @@ class Authorization:
         self._index = table.index
         self._allowed.clear()
         if LATER_TOPIC in table.topics:
-            self._later = {partition.log_id for partition in table.topics[LATER_TOPIC].partitions}
+            self._delayed_logs = {
+                partition.log_id for partition in table.topics[LATER_TOPIC].partitions
+            }
         gateways = {info.gateway_key for info in table.nodes.values()} - {""}
         if (gateways, len(table.revoked_keys)) != (self._gateways, self._revoked):
             self._gateways = gateways
@@ -158,7 +164,7 @@ class Authorization:
         if table.acls.mode is Mode.OFF:
             return True
         if client.named is not None and client.caller is client.key_owner:
-            self._refuse_naming(client.caller, request)
+            self._refuse_impersonation(client.caller, request)
         self._check_request(client, request, declared)
         if declared.items:
             return self._admit_items(exchange, request, declared)
@@ -172,16 +178,17 @@ class Authorization:
         needs = declared.needs
         if isinstance(request, CreateTopic):
             self._report_if_existing(caller, request.name, needs[0])
+        # `write` on the cluster is enough to operate nodes, unless an ACL about `alter` applies.
         if declared.operates and decide(table.acls.rules, caller, ADMINISTER).rule is None:
             needs = OPERATING
         self._check(client, request, needs, request)
         if isinstance(request, AlterTopic):
             self._guard_records(caller, request)
         if declared.producer is not None and table.acls.mode is Mode.ENFORCE:
-            self._require_own(caller, request.api.name, declared.producer(request))
+            self._require_producer_access(caller, request.api.name, declared.producer(request))
 
     def _guard_records(self, caller: Caller, request: AlterTopic) -> None:
-        """Keeping less needs `delete`. Only the controller knows the changes that are under way."""
+        """Reducing retention needs `delete`. Only the controller knows pending changes."""
         if (topic := self._env.table.topics.get(request.name)) is not None:
             before = topic.settings
             if settings_with(before, request.settings).keeps_less_than(before):
@@ -225,7 +232,7 @@ class Authorization:
         if not repairs or (is_starting and self._metadata.reader is not None):
             raise NotReady(not_caught_up(env))
 
-    def _refuse_naming(self, caller: Caller, request: Request[Any]) -> None:
+    def _refuse_impersonation(self, caller: Caller, request: Request[Any]) -> None:
         if not self._authorizer.refuse(caller, request.api.name, _AS_GATEWAY):
             raise Forbidden(
                 f"The key of {caller.user!r} is no gateway's, so it cannot act for another user.",
@@ -271,7 +278,7 @@ class Authorization:
             is_named = name is resource or self._authorizer.sees(caller, on.kind, name)
             raise self._authorizer.forbidden(caller, need, is_named=is_named)
 
-    def _require_own(self, caller: Caller, request: str, producer: object) -> None:
+    def _require_producer_access(self, caller: Caller, request: str, producer: object) -> None:
         """Raise unless the caller may write to the transactions of this producer."""
         if isinstance(producer, int):
             name = self._owners.of(caller.user, producer)
@@ -297,7 +304,7 @@ class Authorization:
         refused: dict[int, list[Any]] = {}
         for slot, item in enumerate(items):
             try:
-                if type(item) is Batch and item.log_id in self._later:
+                if type(item) is Batch and item.log_id in self._delayed_logs:
                     target, _ = read_batch(bytes(take_part(exchange.parts, slot, "batch")))
                     self._require(exchange.client.caller, request.api.name, _WRITE, target)
                 else:
@@ -323,10 +330,12 @@ class Authorization:
     def _follow(self, exchange: Exchange, request: Request[Any], declared: RequestNeeds) -> None:
         caller = exchange.client.caller
         is_enforced = self._env.table.acls.mode is Mode.ENFORCE
+        # A group heartbeat carries its user, so that its patterns match only readable topics.
         if isinstance(request, Beat):
             request.topics = without_reader(request.topics)
             if is_enforced and any(map(is_pattern, request.topics)):
                 request.topics = with_reader(request.topics, caller)
+        # The mode "have" creates a queue unless it exists.
         if isinstance(request, OpenSubscription) and request.mode == "have":
             _then_edit(exchange, partial(self._report_dead_letter, caller))
         if declared.waits:

@@ -51,7 +51,7 @@ class KeyRequests:
         )
 
     def _revoke(self, exchange: Exchange, request: RevokeKeys) -> None:
-        proof = exchange.client.proof
+        proof = exchange.client.proof  # the authenticated identity of the caller's key
         if proof and KeyOwner.read(proof).key in request.keys:
             raise Refused(
                 f"This command uses a key of {request.user!r}, and would lock itself out. Run it as"
@@ -71,15 +71,15 @@ class KeyRequests:
             self._warned = warnings
 
     def _with_warnings(self) -> list[Key]:
-        """Whoever makes a key chooses its user, and the one who files it may never look inside."""
+        """Return the keys, with a warning where a file's name hides whose key the file holds."""
         keys = keys_of(self._env)
         rules = self._env.table.acls.rules
         active = [key for key in keys if key.state == "active"]
         counts = Counter(key.user for key in active)
         for key in (key for key in active if key.file != ISSUED):
             stem = key.file.removesuffix(".pub")
-            is_further = counts[key.user] > 1 and stem != key.user
-            if is_further and has_administrator(rules, KeyUsers([key.user], "")):
+            is_additional = counts[key.user] > 1 and stem != key.user
+            if is_additional and has_administrator(rules, KeyUsers([key.user], "")):
                 key.warning = f"{key.file!r} holds a further key of the administrator {key.user!r}."
             elif not stem.lower().startswith(key.user.lower()):
                 key.warning = (

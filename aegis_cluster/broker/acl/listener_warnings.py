@@ -15,7 +15,7 @@ log = logging.getLogger(__name__)
 
 
 class ListenerWarnings:
-    """The first shard speaks for its node."""
+    """Logs the warnings once for each node, in its first shard (worker process)."""
 
     def __init__(self, env: Environment) -> None:
         self._env = env
@@ -28,4 +28,5 @@ class ListenerWarnings:
         self._mode = self._env.table.acls.mode
         if self._mode not in (before, Mode.OFF):
             for listener in open_listeners(self._env.context.machine()):
+                # `what` describes the risk, and `do` the remedy.
                 log.warning("The cluster has ACLs in use. %s %s", listener.what, listener.do)

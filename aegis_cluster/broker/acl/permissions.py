@@ -1,7 +1,12 @@
 """The permissions that each request of a client needs. A request without an entry here is refused
 to all users.
 
-The rule it protects: a partition is judged by its log, never by a name that the request claims.
+The rule it protects: a partition is authorized by the topic of its log id, never by a name that the
+request claims.
+
+In the names of requests, `Later` means delayed messages, `Letters` dead letters, `Parked` failed
+messages that a queue has set aside, and `Feed` a CDC topic. `Stamps` are the logical timestamps of
+events, and `hosted` groups are those of Kafka clients.
 """
 
 from __future__ import annotations
@@ -51,8 +56,8 @@ DELETE = Operation.DELETE
 
 
 class On(NamedTuple):
-    """An operation on the resources that `names` finds in a request. A number is a log, and stands
-    for its topic; None and `UNSET` stand for nothing.
+    """An operation on the resources that `names` finds in a request. A number is a log id, and
+    stands for its topic; None and `UNSET` stand for nothing.
 
     instead: each of these will do, too.
     for_any: some resource of the kind is enough.
@@ -122,7 +127,7 @@ def _named_topics(request: groups.Beat) -> Iterable[str]:
     return (topic for topic in without_reader(request.topics) if not is_pattern(topic))
 
 
-def _positioned(request: groups.CommitOffsets) -> Iterable[str | int]:
+def _committed_topics(request: groups.CommitOffsets) -> Iterable[str | int]:
     return (name for row in request.positions for name in (row.topic, row.log))
 
 
@@ -130,7 +135,7 @@ def _logs_of_items(request: Any) -> Iterable[int]:
     return (item.log for item in request.items)
 
 
-def _sealed(request: events.AskStamps) -> Iterable[int]:
+def _logs_with_watermarks(request: events.AskStamps) -> Iterable[int]:
     return (item.log for item in request.items if item.stamp)
 
 
@@ -138,7 +143,7 @@ def _joined(request: transactions.JoinTransaction) -> Iterable[str]:
     return (row.topic for row in request.partitions if row.topic not in TRANSACTIONAL_TOPICS)
 
 
-def _reshaped(request: records.AlterTopic) -> list[str]:
+def _resized_topics(request: records.AlterTopic) -> list[str]:
     has_counts = request.partitions is not None or isinstance(request.replicas, int)
     return [request.name] if has_counts or not request.settings else []
 
@@ -152,7 +157,7 @@ def _dead_letter(request: subscriptions.OpenSubscription) -> list[str | None]:
     return [rules.dead_letter or None] if rules else []
 
 
-def _hiding(append: events.Append) -> list[int]:
+def _logs_with_deletions(append: events.Append) -> list[int]:
     return [append.log for stream in append.streams if stream.marks and stream.hides_events]
 
 
@@ -199,7 +204,7 @@ DECLARED: Final[dict[type[Request[Any]], RequestNeeds]] = {
     ),
     records.AlterTopic: RequestNeeds(
         (
-            On(ALTER, Kind.TOPIC, _reshaped),
+            On(ALTER, Kind.TOPIC, _resized_topics),
             On(Operation.ALTER_CONFIGS, Kind.TOPIC, lambda r: [r.name] if r.settings else []),
         ),
         is_audited=True,
@@ -230,15 +235,15 @@ DECLARED: Final[dict[type[Request[Any]], RequestNeeds]] = {
     events.AppendEvents: RequestNeeds(
         (),
         "appends",
-        (_topic(WRITE, "log"), _id(WRITE), On(DELETE, Kind.TOPIC, _hiding)),
-        audits=lambda r: any(map(_hiding, r.appends)),
+        (_topic(WRITE, "log"), _id(WRITE), On(DELETE, Kind.TOPIC, _logs_with_deletions)),
+        audits=lambda r: any(map(_logs_with_deletions, r.appends)),
     ),
     events.ReadStream: RequestNeeds((_topic(READ, "log"),)),
     events.ReadStreams: RequestNeeds((On(READ, Kind.TOPIC, _logs_of_items),)),
     events.ReadPrefix: RequestNeeds((_topic(READ, "log"),)),
     events.ListStreams: RequestNeeds((_topic(READ, "log"),)),
     events.AskStamps: RequestNeeds(
-        (On(READ, Kind.TOPIC, _sealed), On(DESCRIBE, Kind.TOPIC, _logs_of_items))
+        (On(READ, Kind.TOPIC, _logs_with_watermarks), On(DESCRIBE, Kind.TOPIC, _logs_of_items))
     ),
     events.ReserveStamps: RequestNeeds((On(WRITE, Kind.TOPIC, _logs_of_items),)),
     # Its handler asks for `delete` if the message is another user's.
@@ -249,7 +254,7 @@ DECLARED: Final[dict[type[Request[Any]], RequestNeeds]] = {
     groups.Beat: RequestNeeds((_group(READ), On(READ, Kind.TOPIC, _named_topics)), waits=True),
     groups.LeaveGroup: RequestNeeds((_group(READ),)),
     groups.CommitOffsets: RequestNeeds(
-        (_group(READ), On(READ, Kind.TOPIC, _positioned)),
+        (_group(READ), On(READ, Kind.TOPIC, _committed_topics)),
         producer=lambda r: r.producer_id,
         audits=lambda r: not r.member,
     ),
@@ -358,6 +363,7 @@ DECLARED: Final[dict[type[Request[Any]], RequestNeeds]] = {
     moves.ElectPreferred: _NODE_CHANGE,
     recovery.AskInventory: RequestNeeds(_ADMINISTER, repairs=True),
     recovery.RecoverLogs: _ADMIN_CHANGE._replace(repairs=True),
+    # A backup suspends retention (pin), pauses the logs (hold), and takes a consistent cut.
     backups.PinLogs: _AS_CLUSTER,
     backups.HoldLogs: _AS_CLUSTER,
     backups.CutLogs: _AS_CLUSTER._replace(is_audited=True),
@@ -383,6 +389,7 @@ DECLARED: Final[dict[type[Request[Any]], RequestNeeds]] = {
     quotas.ChangeQuotas: RequestNeeds((_cluster(Operation.ALTER_CONFIGS),), is_audited=True),
     quotas.AskQuotas: _SEE_QUOTAS,
     quotas.AskUsages: _SEE_QUOTAS,
+    # Charges bytes to a quota.
     quotas.BookBytes: RequestNeeds(for_gateways=True),
     audit.RecordAudit: RequestNeeds(for_gateways=True),
 }

@@ -1,7 +1,8 @@
 """Finds the transactional id of a producer, for requests that name only the producer.
 
 Offsets and dead letters enter a transaction by its producer's id, which anybody can guess. A shard
-needs the transactional id to decide. A producer belongs to one for ever, so it is asked for once.
+needs the transactional id to decide. A producer id never changes its transactional id, so the
+answer is cached.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Owners:
         self._asking: set[tuple[Query, LogId]] = set()
         self._unknown_in: dict[Query, set[LogId]] = {}
         """The logs without the producer, by user, because a user that names a producer before it
-        exists must not bar its owner."""
+        exists must not lock out its owner."""
         env.parts.register(sizes={"producer_owners": lambda: len(self._names)})
 
     def of(self, user: str, producer: int) -> str:

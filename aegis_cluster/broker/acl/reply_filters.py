@@ -48,7 +48,7 @@ class Visibility(NamedTuple):
 
     @property
     def sees_all(self) -> bool:
-        """Whether it may get sentences that mention any topics."""
+        """Whether it may get free text that may mention any topic."""
         return self.authorizer.permits(self.caller, ADMINISTER) or all(
             map(self.topic, self.table.topics)
         )
@@ -85,7 +85,7 @@ def described_groups(visibility: Visibility, reply: of_groups.DescribedGroups) -
 def groups(visibility: Visibility, reply: of_groups.ListedGroups) -> None:
     reply.groups = tuple(row for row in reply.groups if visibility.sees(Kind.GROUP, row.name))
     for row in reply.groups:
-        row.hosted = b""  # only gateways read it, and a share group has its topics there
+        row.hosted = b""  # the Kafka gateway's state of the group, which may name topics
 
 
 def reports(visibility: Visibility, reply: Reports) -> None:
@@ -120,7 +120,7 @@ def transaction(visibility: Visibility, reply: transactions.TransactionState) ->
 
 
 def status(visibility: Visibility, reply: records.Status) -> None:
-    """Hidden partitions lose their names and sizes, but stay: a verdict has to cover them."""
+    """Hidden partitions lose their names and sizes, but stay: a health check has to cover them."""
     blank = dict.fromkeys(("partition", "log_start", "high_watermark", "last_stable", "bytes"), 0)
     reply.replicas = [
         row

@@ -4,7 +4,8 @@ The control and data listeners accept the same client requests. They use two soc
 flood of data never delays a request about the cluster. The peers listener has its own requests.
 Every request gets exactly one reply, or none if the sender has disconnected.
 
-The rule it protects: nothing that a connection sends is trusted before its hello.
+The rule it protects: nothing that a connection sends is trusted before its hello (the handshake
+request).
 """
 
 from __future__ import annotations
@@ -113,7 +114,7 @@ class _Listeners(ABC):
         """
 
     def _swap_marks(self, hello: Hello, fields: Sequence[Any]) -> list[Any]:
-        """Check the marks in a hello, and return the further fields of its reply."""
+        """Check a hello's marks (counters that reveal a disk rollback), and return our own."""
         return []
 
     def _count(self, api: Api, exchange: Exchange, size: int) -> None:  # noqa: B027 - optional
@@ -136,7 +137,7 @@ class ClientListeners(_Listeners):
     ) -> None:
         """Handle one message of a client.
 
-        proof: see `Sockets.proof`.
+        proof: the authenticated identity of the client's key; empty without keys.
         """
         self._take(self._clients.at(listener, origin, proof), message)
 
@@ -169,7 +170,7 @@ class ClientListeners(_Listeners):
 class PeerListener(_Listeners):
     """The listener for other shards.
 
-    release: returns the release that this cluster is finalized at.
+    release: returns the release whose formats this cluster has irreversibly upgraded to.
     """
 
     def __init__(

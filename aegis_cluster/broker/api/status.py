@@ -62,6 +62,7 @@ class StatusRequests:
             "shards": context.shards,
             "boot_id": context.boot_id,
             "program": versions.PROGRAM,
+            # The release whose formats the cluster has irreversibly upgraded to.
             "release": self.finalizing.release,
             "metadata_index": env.table.index,
             "violations": self.violations.count,
@@ -76,7 +77,9 @@ class StatusRequests:
             "rules": env.table.acls.mode.value,
             "last_backup_ms": env.table.last_backup_ms,
             "failed_backups": env.table.failed_backups,
+            # Users' topics with fewer replicas than they were created with.
             "reduced_topics": len(env.table.factors.keys() - env.table.own_topics),
+            # The nodes that should vote in the metadata log.
             "keepers": wanted_voters(env),
             "unstarted": [[info.node, info.name] for info in unstarted(env)],
             "unlinked": _unlinked(env),
@@ -84,6 +87,7 @@ class StatusRequests:
         }
         asked = map(env.partitions.get, sorted(env.partitions if logs is None else set(logs)))
         replicas = list(
+            # `LEFT` marks a replica that was removed from its partition.
             self._reports(p for p in asked if p is not None and p.integrity.damage != LEFT)
         )
         linked = sorted({key.node for key in env.links.ups()})
@@ -101,6 +105,7 @@ class StatusRequests:
             is_read = (
                 partition.serving and not partition.is_internal and tail_bytes < TAIL_BYTES_MAX
             )
+            # Find where the records end, if only transaction markers or removed records follow.
             if is_read and state.may_end_with_marker and timeline.tail[1] != end:
                 tail_bytes += min(max(report.bytes or 0, MIB // 16), MIB)
                 with suppress(Corruption):  # readers and the scrub deal with it
@@ -157,7 +162,8 @@ def _limits(partition: Partition) -> list[str]:
 
 
 def _lagging(partition: Partition) -> list[tuple[NodeId, str, int]]:
-    """Return the nodes that do not keep up, each with the reason and the frames that it lacks."""
+    """Return the nodes that do not keep up, each with the reason and the frames (log entries) that
+    it lacks."""
     replica = partition.replica
     rows: list[tuple[NodeId, str, int]] = []
     for member, progress in replica.progress.items():

@@ -1,4 +1,8 @@
-"""Passes requests about the cluster view and leases on to `node.view_host`."""
+"""Forwards requests about leases and the cluster view to the node's supervisor process.
+
+The view is the agreed list of live nodes, which `node.view_host` keeps. `line` is the channel to
+that process.
+"""
 
 from __future__ import annotations
 

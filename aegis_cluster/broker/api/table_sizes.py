@@ -55,6 +55,7 @@ def table_sizes(env: Environment) -> dict[str, int]:
         quotas=len(table.quotas),
         acls=len(table.acls.rules),
         revoked_keys=len(table.revoked_keys),
+        # Frames are log entries.
         cached_frames=len(env.store.cache),
     )
     sizes.update({name: count() for name, count in env.parts.sizes.items()})
@@ -68,6 +69,7 @@ def _count(state: PartitionState, sizes: Counter[str]) -> None:
     sizes["producers_in_memory"] += state.producers.in_memory
     sizes["producers_on_disk"] += state.producers.archived
     sizes["aborted_transactions"] += len(state.producers.aborted_ranges)
+    # `noted` has the state machines that read the metadata of entries, such as an event store's.
     for events in state.noted.values():
         if isinstance(events, EventStateMachine) and not events.is_empty:
             sizes["event_rows_in_memory"] += events.rows_in_memory
@@ -84,6 +86,7 @@ def _count(state: PartitionState, sizes: Counter[str]) -> None:
         sizes["deleted_queues"] += len(state_machine.table.left)
         for queue in state_machine.table.subscriptions.values():
             sizes["unsettled_messages"] += queue.unsettled
+            # Parked messages have failed for good, and wait for an operator.
             sizes["parked_messages"] += queue.parked
         for tasks in state_machine.table.task_tables.values():
             sizes["task_results_in_memory"] += len(tasks.rows)

@@ -1,4 +1,7 @@
-"""Checks a client's batch for `__later+`, as its messages would be checked for their topic.
+"""Validates a client's batch of delayed messages against the topic that will receive them.
+
+The batch goes to the internal topic `__later+`. Each record is a `Schedule`: a message with its due
+time, or a staged task, which is enqueued when its transaction commits.
 
 The rule it protects: whatever is appended can be read by every replica, and delivered.
 """
@@ -48,8 +51,8 @@ def read_batch(batch: bytes) -> tuple[str, list[Schedule]]:
 
 
 def admit(env: Environment, partition: Partition, batch: bytes) -> Note:
-    """Return the note for the frame of a batch. Raises `Refused`."""
-    if env.store.space.is_full:  # the reserve is for delivering and cancelling
+    """Return the metadata for the batch's log entry. Raises `Refused`."""
+    if env.store.space.is_full:  # the reserved space is for delivering and cancelling
         raise DiskFull(
             f"The disk of the node that leads {partition.name} is full; nothing was written. It"
             " resumes automatically when there is room."

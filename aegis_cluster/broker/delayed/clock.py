@@ -1,8 +1,8 @@
-"""The clock by which messages wait: the time that their log is known to have lived.
+"""A replicated monotonic clock (`lived_ms`), by which delayed messages become due.
 
-The idea: it does not follow the time of day. A leader runs it by its machine's steady clock, and
-notes it in every frame. The next leader goes on from the last note, and adds only what is known to
-have passed since; see `replica.log_time`.
+The idea: it does not follow the time of day. A leader runs it by its machine's monotonic clock, and
+notes it in every frame (log entry). The next leader goes on from the last note, and adds only what
+is known to have passed since; see `replica.log_time`.
 
 The rule it protects: between any two notes it moves by no more than the time that has passed. So
 a wrong clock can make a message late, but never early.
@@ -35,8 +35,9 @@ the clock goes on from the last note."""
 
 
 class DelayStateMachine(StateMachine):
-    """All that a replica of `__later+` keeps in memory: the last note of the time, the append time
-    of its frame, and the number of messages whose topic was deleted."""
+    """All that a replica of `__later+`, the topic of delayed messages, keeps in memory: the last
+    note of the time, the append time of its frame, and the number of messages whose topic was
+    deleted."""
 
     def __init__(self) -> None:
         self.moment = Moment()
@@ -87,11 +88,11 @@ class LivedClock:
         machine = self._machine
         noted = self.noted
         wall_ms = machine.wall_ms()
-        is_kept = UTC in machine.even_clocks()
+        is_kept = UTC in machine.even_clocks()  # whether NTP synchronizes the wall clock
         lived_ms = machine.steady_ms() + self._ahead_ms
         # NTP may need a while after a boot, and a restored log has forgotten all clocks.
         missed_ms = (wall_ms - noted.wall_ms) - (lived_ms - noted.lived_ms) - ROUNDING_MS
-        if is_kept and noted.is_kept and missed_ms >= OFF_MS:
+        if is_kept and noted.is_kept and missed_ms >= OFF_MS:  # beyond the tolerated clock skew
             self._ahead_ms += missed_ms
             lived_ms += missed_ms
         return Moment(lived_ms, wall_ms, is_kept)

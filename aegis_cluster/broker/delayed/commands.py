@@ -1,5 +1,8 @@
-"""The commands that the logs of `__later+` hold beside the clients' `Schedule` records and
-transaction markers.
+"""The commands in the logs of `__later+`, the internal topic that holds delayed messages.
+
+These logs also have transaction markers and the clients' `Schedule` records, each a message with
+its due time. The timetable is their index by due time. An outbox batch is a batch of due messages
+that is being delivered.
 
 A message is named by the offset of its `Schedule`. Its *target* is the first log of its topic,
 which no other topic ever has, not even one of the same name.
@@ -22,9 +25,9 @@ if TYPE_CHECKING:
 class Moment(NamedTuple):
     """A moment on two clocks.
 
-    lived_ms: see `clock`.
+    lived_ms: the log's replicated monotonic clock.
     wall_ms: the leader's time of day.
-    is_kept: NTP keeps that.
+    is_kept: whether NTP synchronizes `wall_ms`.
     """
 
     lived_ms: int = 0
@@ -33,12 +36,12 @@ class Moment(NamedTuple):
 
 
 class Note(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The annotation of a frame, or the payload of one that only notes the time.
+    """The metadata of a frame (log entry), or the payload of one that only notes the time.
 
     target, topic: of the `Schedule` records in the frame; without them it has the commands below.
     dropped: the number of messages that it cancels because their topic is gone.
     arrived: the source, term and index of an outbox batch; see `arrivals`.
-    has_task_rows: its records never arrive; see `task_rows`.
+    has_task_rows: its records store task results, and are never delivered.
     """
 
     moment: Moment | None = None
@@ -80,11 +83,12 @@ class Cancel(Command, frozen=True, tag="cancel"):
 class TimetableEntry(NamedTuple):
     """A message as the timetable has it.
 
-    state: see `timetable`.
+    state: waiting, sending, cancelled and so on; see `timetable`.
     spread: its partition is this, modulo the number of partitions.
     schedule: its `Schedule`; empty once it is cancelled.
     log, term, frame: of its outbox batch.
-    doubted_ms, least_ms: see `clock.Due`.
+    doubted_ms, least_ms: the requested time of day and the earliest due time, if the leader's clock
+        seemed wrong.
     """
 
     id: int

@@ -1,4 +1,7 @@
-"""Records what becomes of the delayed messages of named tasks.
+"""Records where the delayed message of a named task was delivered, or that it was cancelled.
+
+Such a record is a `Departure`. A named task has an id that its caller chose. Its message waits in
+the timetable (an index by due time), on the monotonic clock `lived_ms`.
 
 A coordinator knows only the name of such a task, until a worker reads its message. If none does,
 the `Departure` is the only link from the name to the message.
@@ -29,7 +32,7 @@ if TYPE_CHECKING:
 
 
 class Leaving(NamedTuple):
-    """The message of a named task that is being shipped or cancelled.
+    """The message of a named task that is being delivered or cancelled.
 
     place: its index in the outbox batch.
     known_until_ms: when the task's name is forgotten; 0 if that is not on disk yet.
@@ -47,6 +50,7 @@ def leaving(
     """Return those of the messages that are named tasks."""
     named = []
     for place, (entry, headers) in enumerate(messages):
+        # `terms` are the task's options.
         if headers and (header := header_in(headers)) is not None and header.terms.name:
             key = key_named(header.terms.name)
             until_ms = timetable.name_known_until(entry.target, key)

@@ -1,5 +1,8 @@
 """Keeps the timetable of one replica up to date, and runs work on it in the helper thread.
 
+The timetable is the SQLite index of delayed messages by due time. A target is the topic that a
+message is for.
+
 Followers keep theirs, too, so that a new leader need not read a million messages first.
 """
 
@@ -23,7 +26,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 EVERY_MS: Final = 250
-"""How long new frames may wait. A few large transactions cost less than many small ones."""
+"""How long new frames (log entries) may wait. A few large transactions cost less than many small
+ones."""
 AGAIN_MS: Final = 1_000
 
 log = logging.getLogger(__name__)
@@ -48,7 +52,8 @@ class Follower:
         self._next_ms = 0
 
     def tick(self) -> None:
-        if self._is_intact:  # otherwise messages that wait would push those out that are read now
+        # Otherwise delayed messages would evict entries that consumers read from the cache.
+        if self._is_intact:
             self.partition.log.uncache(LogIndex(self.reached))
         is_due = not self._jobs and self._env.now_ms >= self._next_ms
         has_work = self.reached < self.partition.applied or self._should_check or self.problem
@@ -70,7 +75,7 @@ class Follower:
         return self._env.store.space.is_full and self._checked_index != self._env.table.index
 
     def _deleted_topics(self) -> Callable[[LogId], bool]:
-        """Return a test by today's metadata, which the helper thread must not read itself."""
+        """Return a test by the current metadata, which the helper thread must not read itself."""
         table = self._env.table
         self._checked_index = table.index
         known = table.next_log_id
@@ -122,7 +127,7 @@ class Follower:
             return error
 
     def _follow(self, upto: LogIndex) -> int:
-        """Read a chunk of the log, with space from the reserve if need be: it may have cancels."""
+        """Read a chunk of the log, which may cancel messages, so it may use reserved space."""
         space = self._env.store.space
         while True:
             try:

@@ -1,12 +1,13 @@
-"""Keeps messages for a time of day in order: by that time, and then as they were stored.
+"""Keeps delayed messages with an absolute due time in order: by that time, then by offset.
 
-A due time includes the message's way to the leader, which differs from one to the next (`due_of`).
-So each new message is compared with its neighbours in that order, and whichever would overtake
-another is put off. Nothing is brought forward, so no message is early.
+A due time includes the message's latency to the leader, which differs from one to the next
+(`due_of`). So each new message is compared with its neighbours in that order, and whichever would
+overtake another is put off. Nothing is brought forward, so no message is early.
 
-Neighbours are those of one *line*: the messages of a key, or those without one. A line's reach
-limits how long a client with a wrong clock can hold back the messages of others. A new message also
-stays behind its neighbour in the whole topic, but puts off none there: that could break their line.
+Neighbours are those of one *line*: the messages of a key, or those without one. A line's reach, the
+longest postponement, limits how long a client with a wrong clock can hold back the messages of
+others. A new message also stays behind its neighbour in the whole topic, but puts off none there:
+that could break their line.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def create_lines(db: sqlite3.Connection, waiting: int) -> None:
 
 def put_in_order(db: sqlite3.Connection, entry: TimetableEntry, schedule: Schedule) -> set[int]:
     """Add a stored message to its lines. Returns the partitions of others that were put off."""
-    spread = _NO_KEY if schedule.key is None else entry.spread
+    spread = _NO_KEY if schedule.key is None else entry.spread  # the hash of the key
     own_reach_ms = TOPIC_REACH_MS if schedule.key is None else KEY_REACH_MS
     due = entry.due_ms
     for line, reach_ms in ((_WHOLE_TOPIC, TOPIC_REACH_MS), (spread, own_reach_ms)):

@@ -1,5 +1,7 @@
-"""Carries spilled messages, and tasks with names, from `__subscriptions` to `__later+`.
+"""Relays batches from the outboxes of queue coordinators to the topic of delayed messages.
 
+The batches go from `__subscriptions` to `__later+`. They have tasks with a caller-chosen id, and
+messages with long retry delays that were spilled out of a coordinator's memory.
 `broker.subscriptions.spilling` describes their whole way.
 """
 
@@ -49,7 +51,7 @@ class OutboxSender:
                 continue
             if later is not None:
                 self.send(coordinator)
-                with suppress(Refused):  # the next look tries again
+                with suppress(Refused):  # the next check tries again
                     coordinator.long_delays.spill()
             elif coordinator.long_delays.overloaded():
                 self._create()

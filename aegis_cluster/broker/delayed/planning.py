@@ -1,4 +1,9 @@
-"""Decides one round of a scheduler, from its timetable. It runs in the helper thread.
+"""Plans one round (iteration) of the scheduler of delayed messages, in the helper thread.
+
+The timetable is the index of these messages by due time, on the monotonic clock `lived_ms`. A
+target is a destination topic, and an outbox batch has the due messages for one of its partitions.
+The timetable also holds staged tasks, which a transaction has enqueued, and `FILED` task results,
+which are never delivered.
 
 The rules it protects: no message is sent before its time, and none is both sent and cancelled. Each
 log has one outbox batch at a time, so a partition that takes nothing holds up no other.
@@ -62,7 +67,8 @@ class RoundInputs(NamedTuple):
     held: Collection[LogId]
     horizon: int
     only_own: Mapping[int, str] = {}
-    """By their places, the cancels of users who may delete only their own messages."""
+    """By their positions in `cancels`, the cancels of users who may delete only their own
+    messages."""
     is_enforced: bool = False
     forwarded: Collection[int] = ()
     """The staged tasks that their coordinators have stored."""
@@ -73,8 +79,8 @@ class RoundInputs(NamedTuple):
 class DueBatch(NamedTuple):
     """A batch of due messages.
 
-    first: its first message, which names its log and the frame that has decided it.
-    tasks: those of its messages that are named tasks.
+    first: its first message, which names its log and the frame (log entry) that has decided it.
+    tasks: those of its messages that are tasks with a caller-chosen id (named tasks).
     """
 
     first: TimetableEntry
@@ -221,8 +227,10 @@ def _send_due(
         if route is None:
             continue
         if not route.logs:
-            doomed = timetable.due(target, partition, NEVER, max(0, ROUND_MESSAGES - plan.dropped))
-            _drop(plan, [message for message, _ in doomed if message not in cancelled])
+            orphaned = timetable.due(
+                target, partition, NEVER, max(0, ROUND_MESSAGES - plan.dropped)
+            )
+            _drop(plan, [message for message, _ in orphaned if message not in cancelled])
         elif route.logs[partition] in busy:
             continue
         elif due_ms > now_ms or left <= 0:

@@ -1,4 +1,10 @@
-"""Handles the requests about delayed messages, which `wire.messages.delayed` declares."""
+"""Handles the requests about delayed messages, which `wire.messages.delayed` declares.
+
+Delayed messages wait in the internal topic `__later+`. Each replica has a `Follower` that indexes
+them by due time in a timetable (SQLite), on the monotonic clock `lived_ms`. The timetable also
+stores task rows: the states and results that coordinators have flushed. `Ship` delivers a batch
+from one log to another exactly once, and a `Note` is the metadata of a log entry.
+"""
 
 from __future__ import annotations
 
@@ -132,6 +138,7 @@ class DelayRequests(Coordinators[Scheduler]):
                     partition.on_commit(index, scheduler.hurry, lambda _: None)
                 return index, 0
             if partition.name.topic == SUBSCRIPTIONS_TOPIC:
+                # Messages with long retry delays are due, and return to their queues.
                 returns = [CODEC.decode(value or b"") for value in decode_columns(batch).values]
                 long_delays = self._subscriptions.leading(partition).long_delays
                 return long_delays.take_returns(returns, note.encode()), 0
@@ -146,7 +153,7 @@ class DelayRequests(Coordinators[Scheduler]):
         partition = self._env.leader(request.log)
         scheduler = self.leading(partition)
         batch = bytes(take_part(exchange.parts, 0, "batch"))
-        if self._env.store.space.is_full:  # the reserve is for delivering and cancelling
+        if self._env.store.space.is_full:  # the reserved space is for delivering and cancelling
             raise DiskFull(f"The disk of the node that leads {partition.name} is full.")
         scheduler.check_capacity()
         note = Note(target=request.target, topic=request.topic, has_task_rows=True)

@@ -1,4 +1,8 @@
-"""The leader of one partition of `__later+`: it takes messages, and sends them when they are due.
+"""Accepts delayed messages and delivers them when due, as leader of a partition of `__later+`.
+
+The timetable indexes the messages by due time, on the monotonic clock `lived_ms`. A target is a
+destination topic, and an outbox batch has the due messages for one of its partitions. A frame is a
+log entry, and a `Note` its metadata.
 
 It works in rounds, one at a time:
 
@@ -215,7 +219,7 @@ class Scheduler(Coordinator[Any]):
             [request for _, request in cancels],
             frozenset(self._arrived),
             self._under_way | paused,
-            self._space.horizon,
+            self._space.horizon,  # earlier messages are copied forward, to free segments
             {
                 place: exchange.client.caller.user
                 for place, (exchange, request) in enumerate(cancels)
@@ -262,12 +266,12 @@ class Scheduler(Coordinator[Any]):
         if isinstance(plan, AegisError) or not self.is_current:
             failed(plan if isinstance(plan, AegisError) else self.partition.not_leader())
             return
-        for place in sorted(plan.foreign):
+        for place in sorted(plan.foreign):  # cancels of other users' messages
             self._deny(exchanges[place], inputs.cancels[place], is_enforced=inputs.is_enforced)
         self._learn(inputs, plan)
         for due_batch in plan.due_batches:
             self._send(due_batch)
-        for entries in plan.staged:
+        for entries in plan.staged:  # tasks of committed transactions
             self._forwarder.forward(entries)
         if not plan.commands:
             committed(plan.in_time)
@@ -341,8 +345,9 @@ class Scheduler(Coordinator[Any]):
     def _note_departures(
         self, target: LogId, tasks: Sequence[Leaving], arrival: tuple[LogId, Shipped] | None
     ) -> None:
-        """Append the departures of named tasks, even to a full disk, since they take less space
-        than the messages that they replace. Raises `Refused`."""
+        """Record where the messages of tasks with ids were delivered, or that they were cancelled.
+        A full disk accepts these departures, since they take less space than the messages that they
+        replace. Raises `Refused`."""
         if tasks and (topic := self._env.topic_of(target)) is not None:
             moment = self.clock.note()
             batch = departures.batch_for(tasks, topic, moment, arrival)
@@ -356,5 +361,5 @@ def _need(request: CancelLater) -> Need:
 
 def _warn_of_drop(target: TargetTopic) -> None:
     if target.waiting:
-        said = "%s delayed messages are dropped, because their topic %s was deleted."
-        log.warning(said, target.waiting, target.topic)
+        text = "%s delayed messages are dropped, because their topic %s was deleted."
+        log.warning(text, target.waiting, target.topic)

@@ -1,4 +1,4 @@
-"""Decides when a log of `__later+` gives its old segments back.
+"""Decides when a log of delayed messages (the topic `__later+`) deletes its old segments.
 
 The idea: segments go as soon as no message needs them. If a few messages for next year keep a log
 at more than twice the size of what waits, they are copied to its end first (`Keep`). So each byte
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.log.segment import Segment
 
 SLACK_BYTES = 256 * KIB
-"""The bytes of a log that may be unnecessary in any case."""
+"""The obsolete bytes that a log may keep without being cleaned."""
 SLACK_MS: Final = 86_400_000
-"""The age of a log's oldest segment from which no bytes may be."""
+"""Once the oldest segment has this age, `SLACK_BYTES` no longer applies."""
 
 
 class Space:
-    """The log of one leader."""
+    """Reclaims the space of one log, on its leader."""
 
     def __init__(self, partition: Partition) -> None:
         self._partition = partition
@@ -36,7 +36,7 @@ class Space:
     def look(self, needed_from: int, needed_bytes: int) -> None:
         """Move the start of the log or the horizon.
 
-        needed_from: see `Timetable.needed_from`.
+        needed_from: the first offset that a waiting message needs.
         """
         partition = self._partition
         start = max([partition.log_start_offset, *(at for _, at in partition.log.log_starts)])
@@ -45,12 +45,12 @@ class Space:
         first = max(0, sum(begin <= start for begin in begins) - 1)
         frees_segment = any(begin <= needed_from for begin in begins[first + 1 :])
         if needed_from > start and (frees_segment or start < self.horizon <= needed_from):
-            with suppress(Refused):  # the next look tries again
+            with suppress(Refused):  # the next call tries again
                 partition.set_log_start(RecordOffset(needed_from))
         elif self.horizon <= start:
             size = sum(segment.end for segment in segments[first:])
             if size > 2 * needed_bytes + self._slack_bytes(segments[first:]):
-                # A start within the last segment ends that segment, so the next look frees it.
+                # A start within the last segment ends that segment, so the next call frees it.
                 self.horizon = begins[-1] if begins[-1] > start else partition.high_watermark
 
     def _slack_bytes(self, segments: tuple[Segment, ...]) -> int:

@@ -1,8 +1,9 @@
 """Forwards the tasks of committed transactions to their coordinators.
 
-A transaction *stages* a task as a record in `__later+`, so the task commits or aborts with the
-transaction's other messages. The record is removed only after the coordinator has stored the task.
-The coordinator knows a task by its name, so forwarding it twice does no harm.
+A transaction *stages* a task as a record in `__later+`, the internal topic of delayed messages, so
+the task commits or aborts with the transaction's other messages. The record is removed only after
+the coordinator has stored the task. The coordinator knows a task by its name, so forwarding it
+twice does no harm.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ log = logging.getLogger(__name__)
 class Forwarder:
     """Forwards one batch at a time for each topic, which keeps the order of its tasks.
 
-    wake: begins a round of the scheduler.
+    wake: begins a round (iteration) of the scheduler of delayed messages.
     """
 
     def __init__(self, env: Environment, wake: Callable[[], None]) -> None:
@@ -66,7 +67,8 @@ class Forwarder:
     def begin_round(self, targets: Collection[LogId]) -> set[LogId]:
         """Return the topics whose tasks have to wait in this round.
 
-        targets: the topics that the timetable has; what is known of others is dropped.
+        targets: the topics in the timetable (the index of delayed messages); what is known of
+            others is dropped.
         """
         now_ms = self._env.now_ms
         self._retry_ms = {target: at for target, at in self._retry_ms.items() if at > now_ms}

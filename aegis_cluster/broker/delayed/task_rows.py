@@ -1,4 +1,9 @@
-"""The flushed rows of tasks, which a timetable keeps as messages that never arrive.
+"""Indexes the stored states and results of tasks (task rows) in SQLite.
+
+The rows are stored as delayed messages that are never delivered, in the timetable, which is the
+index of delayed messages. The table `filed` lists these messages, and `facts` their rows. A
+`target` is the tasks' topic, a `slot` the kind of a row, and a `schedule` an encoded message.
+`lived_ms` is the log's monotonic clock.
 
 Such a message has many rows, and is due when the last of them is forgotten. So it is replicated,
 backed up and copied along its log like any other. The tables here find a row by its task, and
@@ -112,6 +117,8 @@ def _listed_as(row: TaskRow) -> tuple[str, int, int] | tuple[None, None, None]:
     """Return the state, major and minor under which a row is indexed."""
     if row.state and (position := position_in(row.key)):
         return row.state, *position
+    # A departure records where a task's message was delivered; without an arrival, it was
+    # cancelled.
     if row.slot == Slot.DEPARTURE:
         departure = TaskRecords.decode([row]).departure
         if departure is not None and departure.arrival is None:
@@ -151,7 +158,7 @@ def find(
 ) -> list[TaskRow]:
     """Return the rows of tasks that are not forgotten by a time.
 
-    size: see `FindRows`.
+    size: the most bytes of data to return; 0 also omits progress and attempts.
     """
     query = (
         "SELECT message, due, place FROM facts JOIN filed USING (message, target)"
@@ -161,11 +168,11 @@ def find(
         query += f" AND slot != {Slot.PROGRESS} AND slot < {Slot.FIRST_ATTEMPT}"
     rows = sorted(row for key in keys for row in db.execute(query, (target, key, lived_ms)))
     found = []
-    for (message, due_ms), its_rows in groupby(rows, key=lambda row: row[:2]):
+    for (message, due_ms), message_rows in groupby(rows, key=lambda row: row[:2]):
         schedule = SCHEDULE.decode(schedule_of(message))
         rows = TASK_ROWS.decode(schedule.value)
         age_ms = schedule.delay_ms - (due_ms - lived_ms)
-        for *_, place in its_rows:
+        for *_, place in message_rows:
             if age_ms < rows[place].keep_ms:  # its neighbors may be kept for longer
                 found.append(rows[place].within(size))
                 size -= len(found[-1].data or b"")

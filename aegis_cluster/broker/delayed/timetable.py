@@ -1,9 +1,9 @@
-"""The messages that wait in one replica of `__later+`, by topic, partition and time, on disk.
+"""The SQLite index of one replica's delayed messages, by topic, partition and due time.
 
 The idea: the file is computed from the log, together with how far that was read. It holds the
-messages themselves, because those of one second may be spread over thousands of large frames. Any
-end of the log that includes its start gives the same messages, so a file that is lost, damaged or
-from another log is built again.
+messages themselves, because those of one second may be spread over thousands of large frames (log
+entries). Any end of the log that includes its start gives the same messages, so a file that is
+lost, damaged or from another log is built again.
 
     OPEN ──its transaction commits──▶ WAITING ──Send──▶ SENDING ──Sent──▶ (deleted)
       └───── aborts, or Cancel ─────────┴──▶ CANCELLED ──a day after its time──▶ (deleted)
@@ -13,6 +13,11 @@ from another log is built again.
     FILED ──at its time──▶ (deleted); see `task_rows`
 
 Only the shard's helper thread uses it. All calls raise `IndexDamaged` and `IndexUnavailable`.
+
+A target is a destination topic, `spread` the hash that selects a partition, and `lived_ms` the
+log's monotonic clock. A `Note` is a frame's metadata, and `Keep` copies a message to the log's end.
+`STAGED` entries are tasks of transactions, and `FILED` ones store task results. If the leader's
+clock seemed wrong, `doubted` is the requested time of day, and `least` the earliest due time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The memory and the files that the tables of a shard's event stores may use."""
+"""The memory and the files that the tables of a shard's event stores may use.
+
+The tables are LSM trees: changed rows stay in memory until they are written to a run (SSTable).
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ SHARE_ROWS_MIN = 256
 class RowBudget:
     """Divides the rows that a shard keeps in memory equally among its partitions with events.
 
-    memory_share: see `sizing`.
+    memory_share: the factor by which a node with little memory scales its caches.
     """
 
     def __init__(self, memory_share: float = 1.0) -> None:
@@ -61,7 +64,8 @@ class RowBudget:
 class Backing:
     """Connects the tables of one partition to its files and to the shard's budget.
 
-    may_write: whether runs may be written now: the cluster is finalized, and the disk is not full.
+    may_write: whether runs may be written now: the cluster's upgrade to their format is finalized,
+        and the disk is not full.
     can_spare: whether the disk has this number of bytes for a merge.
     on_damage: gets the error of a damaged run.
     on_failure: gets the error of a failing disk, and returns the one to raise.

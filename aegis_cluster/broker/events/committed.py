@@ -1,8 +1,11 @@
-"""The committed state of a partition's streams, and its two forms in snapshots.
+"""The committed state of a partition's event streams, and its two forms in snapshots.
 
 The *portable* form has all rows, as every release writes and reads them; other replicas and backups
-get it. The *local* form names the runs in the partition's directory, and has only the rows that
-have changed since. Its size does not depend on the number of streams.
+get it. The *local* form names the runs (SSTables) in the partition's directory, and has only the
+rows that have changed since. Its size does not depend on the number of streams.
+
+Events are *hidden* once their stream is deleted or truncated, until compaction removes them. A
+slice is one chunk of a snapshot, and `Backing` provides the files and the memory budget.
 """
 
 from __future__ import annotations
@@ -45,11 +48,11 @@ _HIDING: Final = "hiding"
 class Committed:
     """The committed state.
 
-    remembered: the number of event ids.
+    remembered: the number of recent event ids that `known` keeps for deduplication.
     """
 
     def __init__(self, backing: Backing | None, remembered: int) -> None:
-        self.stamp = 0
+        self.stamp = 0  # the highest hybrid logical timestamp of an append
         self.streams: DiskDict[str, StreamState] = DiskDict(
             backing, key_of_name, _state, cache_share=1
         )

@@ -1,9 +1,10 @@
 """A dictionary that keeps its recent changes in memory, and all other rows in sorted files.
 
 The idea: it is a log-structured merge tree, whose write-ahead log is the partition's log. Changed
-rows are written to a new *run* (`storage/files/runs.py`) when there are enough of them. Runs of
-similar sizes are merged in small steps, so their number grows with the logarithm of the rows. Runs
-never change, so a snapshot only names them.
+rows are written to a new *run* (an SSTable, `storage/files/runs.py`) when there are enough of them.
+Runs of similar sizes are merged in small steps, so their number grows with the logarithm of the
+rows. Runs never change, so a snapshot only names them. They are sorted by *rank*, the first 8 bytes
+of a key.
 
 The rule it protects: the content never depends on when rows were written or merged. So replicas
 agree whatever their memory, disks and releases are.
@@ -60,7 +61,7 @@ class DiskDict(Generic[K, V]):
 
     A method that reads or writes raises `Corruption` or `StorageFailed` if the files fail.
 
-    backing: None keeps all rows in memory.
+    backing: the files and the memory budget; None keeps all rows in memory.
     encode_key: returns the key of a run.
     decode_value: makes a value from what msgpack has decoded.
     cache_share: the part of the partition's cache that it may use.

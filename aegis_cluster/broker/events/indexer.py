@@ -1,5 +1,9 @@
 """Updates a shard's stream index from its logs, and reads streams through it.
 
+The index maps the versions of event streams to frames (log entries). A frame's annotation lists its
+streams, and a `Span` is the consecutive events of one stream in one frame. The chain is the log's
+running hash, and a `GAP` frame replaces those that compaction has removed.
+
 The idea: the index is only updated from the log, never from memory. A helper thread reads a chunk
 of the log, turns its annotations into rows, and writes these together with its progress. This also
 covers restarts, new replicas and a lost index file.
@@ -65,7 +69,8 @@ class VersionRange(NamedTuple):
     backwards: bool
     not_before_ms: int
     gaps_to: int = 0
-    """If the stream has ever hidden events: the index up to which their frames may be gone."""
+    """If the stream was ever truncated or deleted: the index up to which their frames may be
+    gone."""
 
 
 class StreamFrames(NamedTuple):

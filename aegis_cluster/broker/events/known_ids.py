@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.events.backing import Backing
 
 _MERGED_ROWS_MAX: Final = 4_096
-"""Runs of ids soon expire as a whole, so they are only merged to have fewer files."""
+"""Runs (SSTables) of ids soon expire as a whole, so they are only merged to have fewer files."""
 _READ_ROWS: Final = 1_024
 
 
@@ -86,6 +86,8 @@ class KnownIds:
     """The newest appends, as long as they have at most `capacity` events together."""
 
     def __init__(self, backing: Backing | None, capacity: int) -> None:
+        # An LSM tree, whose sort key ("rank") is the number of an append's first event. Each
+        # `Known` has the stream and the event ids of one append.
         self.appends: DiskDict[int, Known] = DiskDict(
             backing, key_of_rank, _known, cache_share=0, merged_rows_max=_MERGED_ROWS_MAX
         )

@@ -1,4 +1,8 @@
-"""Gives the tables of event stores their files, and finishes their work between appends."""
+"""Flushes and merges the LSM trees of event stores in the background.
+
+The trees hold the versions and settings of streams. A `Backing` connects those of one partition to
+their runs (SSTables), and to the shard's memory budget.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ _CHECKS_PER_TICK: Final = 64
 class TableMaintenance:
     """The tables of one shard.
 
-    release: returns the release at which this node is finalized.
+    release: returns the release whose formats this node has irreversibly upgraded to.
     """
 
     def __init__(self, env: Environment, release: Callable[[], int]) -> None:
@@ -43,6 +47,7 @@ class TableMaintenance:
     def attach(self, partition: Partition) -> None:
         """Connect a replica to its files, before its snapshot is loaded."""
         store = self._env.store
+        # `noted` has the state machines that read the metadata of log entries.
         for state_machine in partition.state.noted.values():
             if isinstance(state_machine, EventStateMachine):
                 files = store.logs.get(partition.log_id).runs

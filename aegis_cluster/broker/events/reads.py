@@ -1,4 +1,8 @@
-"""Reads of streams at a leader: their events, their names, and the frames of a prefix."""
+"""Serves reads of event streams at a leader: by name, by prefix, and lists of names.
+
+Replies carry whole frames (log entries), and spans that locate a stream's events in them. The stamp
+is the partition's hybrid logical timestamp.
+"""
 
 from __future__ import annotations
 
@@ -94,6 +98,7 @@ class Reads:
         oldest = 0
         if settings.max_age_ms is not None:
             oldest = max(0, self._partition.time.ago(settings.max_age_ms))
+        # Up to this index, compaction may have removed the stream's deleted events.
         gaps_to = self._partition.snapshot.state_index if has_settings else 0
         wanted = VersionRange(name, low, high, asked.backwards, oldest, gaps_to)
         found = None if self._recent is None else self._recent.find(self._frames, wanted)
@@ -126,7 +131,7 @@ def _fill(result: list[Any], wanted: VersionRange, found: StreamFrames, kept_fro
 
 
 def _head(state_machine: EventStateMachine, name: str) -> tuple[int, int, int]:
-    """Return the first three fields of a `StreamRead`."""
+    """Return the last and the first visible version, and 1 if soft-deleted, 2 if tombstoned."""
     state = state_machine.stream(name)
     settings = state_machine.settings(name)
     last = NO_STREAM if state is None else state.version
@@ -187,6 +192,7 @@ def read_prefix(
     indexer: Indexer, partition: Partition, exchange: Exchange, asked: ReadPrefix
 ) -> None:
     """Answer with the frames that hold some streams, unless reading the log costs as little."""
+    # The fingerprint identifies the history of the log that the client has read.
     partition.check_fetch(asked.offset, asked.fingerprint)
     if any(frame > partition.applied for frame in asked.frames):
         raise OffsetOutOfRange("A read names a frame that is not committed.")

@@ -1,7 +1,9 @@
-"""Recent spans let a leader read a stream that is in use without the index and its thread.
+"""A leader's cache of recent spans, for reading active event streams without the index.
 
-The rule it protects: they last for one term, in which the last append that got a version is the
-one that has it. So the span of an aborted transaction is replaced before anybody asks for it.
+A span locates consecutive events of one stream in a frame (log entry).
+
+The rule it protects: cached spans last for one term, in which the last append that got a version is
+the one that has it. So the span of an aborted transaction is replaced before anybody asks for it.
 """
 
 from __future__ import annotations
@@ -55,6 +57,7 @@ class RecentSpans:
             if span.frame not in frames.taken:
                 at = LogIndex(span.frame)
                 cached = log.read_cached(at, at, 1) if at >= log.first_index else None
+                # A gap is a placeholder for frames that compaction has removed.
                 if cached is None or cached.may_have_gaps or frames.bytes_left <= 0:
                     return None
                 frames.take(at, cached.data)

@@ -1,11 +1,15 @@
 """Handles requests about event streams, which `wire.messages.events` declares.
 
-An append is one batch and therefore one frame, so either all of its events are stored or none. Its
-records are ordered by stream.
+An append is one batch and therefore one frame (log entry), so either all of its events are stored
+or none. Its records are ordered by stream.
 
 With a transactional id, the batch belongs to that transaction, and is its only one in this
 partition. Its streams are held until the transaction ends. Until then, clients that read or append
 to them have to retry.
+
+Each append gets a stamp, a hybrid logical timestamp by which readers merge partitions. Sealing a
+stamp promises that no lower one will be written. Marks are changes of a stream's settings, and a
+frame's annotation lists its streams and versions.
 """
 
 from __future__ import annotations
@@ -82,7 +86,7 @@ _SWITCHES: Final = frozenset({DELETED, TOMBSTONE})
 
 
 @dataclass(slots=True, eq=False)
-class _Led:
+class _LeaderState:
     """The state that this shard keeps for one term in which it leads a partition."""
 
     sequencer: Sequencer
@@ -92,7 +96,7 @@ class _Led:
 class EventRequests:
     """Handles the event-store requests of one shard.
 
-    admit: see `Produce`.
+    admit: checks with the transaction coordinator that a batch may be appended.
     """
 
     def __init__(self, env: Environment, clients: Clients, admit: Admit) -> None:
@@ -101,7 +105,7 @@ class EventRequests:
         self._admit = admit
         self._indexer = Indexer(env.partitions, env.transport.read_later, env.context.event_index)
         self.removed = self._indexer.removed
-        self._led: dict[LogId, _Led] = {}
+        self._led: dict[LogId, _LeaderState] = {}
         self._newest: dict[str, int] = {}
         """By topic, the highest stamp of the replicas here. It is looked up once in a tick."""
         env.parts.register(
@@ -146,7 +150,7 @@ class EventRequests:
             )
         return self._env.leader(log_id), settings.max_message_bytes
 
-    def _lead(self, partition: Partition) -> _Led:
+    def _lead(self, partition: Partition) -> _LeaderState:
         if not partition.serving:
             raise partition.integrity.unable()
         led = self._led.get(partition.log_id)
@@ -155,7 +159,7 @@ class EventRequests:
         if led is not None:
             led.sequencer.advance()
         sequencer = Sequencer(self._env, partition)
-        led = _Led(sequencer, RecentSpans(sequencer.state_machine.remembered // 8 + 2))
+        led = _LeaderState(sequencer, RecentSpans(sequencer.state_machine.remembered // 8 + 2))
         self._led[partition.log_id] = led
         return led
 
@@ -247,10 +251,10 @@ class EventRequests:
         if item.transactional_id is None:
             work = partial(self._decide, append, led, stamp, None)
         else:
-            work = partial(self._decide_within, append, led, stamp)
+            work = partial(self._decide_transactional, append, led, stamp)
         sequencer.in_turn(stamp, work, partial(append.call.refuse, append.slot), until_ms)
 
-    def _decide_within(self, append: _Appending, led: _Led, stamp: int) -> None:
+    def _decide_transactional(self, append: _Appending, led: _LeaderState, stamp: int) -> None:
         """Append the batch of a transaction. Its producer's sequence number identifies a repeat."""
         partition = append.partition
         header = append.header
@@ -268,13 +272,14 @@ class EventRequests:
             raise InvalidBatch("A transaction appends once in a partition, and sends nothing else.")
 
     def _decide(
-        self, append: _Appending, led: _Led, stamp: int, producer: ProducerId | None
+        self, append: _Appending, led: _LeaderState, stamp: int, producer: ProducerId | None
     ) -> None:
         state_machine = led.sequencer.state_machine
         item = append.item
         try:
             decision = state_machine.decide(item.streams, transaction=producer is not None)
             if decision.error is not None:
+                # The positions of the streams that would be refused on their own.
                 obstacles = state_machine.obstacles(item.streams)
                 decision.error.details |= {"stamp": stamp, "obstacles": obstacles}
         except Corruption as error:

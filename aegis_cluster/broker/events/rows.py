@@ -1,4 +1,8 @@
-"""The rows of a partition's tables of streams. Snapshots and runs store their fields in order."""
+"""The rows that describe a partition's event streams.
+
+Snapshots and SSTables store their fields in order. Hidden events are logically deleted, until
+compaction removes them.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ class StreamState(NamedTuple):
     """The end of a stream.
 
     version: the version of the last event.
-    index: the frame that holds it.
+    index: the frame (log entry) that holds it.
     """
 
     version: int
@@ -64,7 +68,7 @@ NOTHING_HIDDEN: Final = Hiding(0, None)
 
 
 class Known(NamedTuple):
-    """Events of one stream that were appended together.
+    """Events of one stream that were appended together, kept to recognise a retry.
 
     offset: the offset of the first one.
     """
@@ -82,8 +86,8 @@ class Known(NamedTuple):
 
 
 class Prepared(NamedTuple):
-    """The events that one transaction has appended here, in one frame. Streams without ids are
-    conditions."""
+    """The events that one transaction has appended here, in one frame. Streams without event ids
+    only have their expected version checked."""
 
     streams: tuple[StreamEvents, ...]
     index: LogIndex  # type: ignore[assignment]  # hides tuple.index

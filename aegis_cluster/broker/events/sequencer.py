@@ -113,8 +113,8 @@ class Sequencer:
     ) -> None:
         """Call `work` after that of all lower stamps, and `refuse` with its error.
 
-        until_ms: so long, `StreamHeld` makes it wait instead. Waits in the order of stamps form no
-            cycle.
+        until_ms: so long, `StreamHeld` (a transaction locks the stream) makes it wait instead.
+            Waits in the order of stamps form no cycle.
         """
         self._add(stamp, _Turn(until_ms, work, refuse))
         self.advance()
@@ -157,7 +157,8 @@ class Sequencer:
     def seal(
         self, stamp: int, answer: Callable[[], None], refuse: Callable[[AegisError], None]
     ) -> None:
-        """Call `answer` once every frame up to this stamp that will ever exist is committed."""
+        """Call `answer` once every frame (log entry) up to this stamp that will ever exist is
+        committed."""
         self.observe(stamp)
         self.in_turn(stamp + 1, partial(self._seal, stamp, answer, refuse), refuse)
 

@@ -1,4 +1,4 @@
-"""Finds the frames that hold a stream's events, with one SQLite file for all partitions of a shard.
+"""Maps event streams to frames (log entries), in one SQLite file for all partitions of a shard.
 
 The idea: the index only repeats what the log contains, so it may be lost. Rows and the progress of
 each partition are written in one transaction, which a crash may undo. Entries are compared
@@ -28,8 +28,10 @@ PRAGMA synchronous = NORMAL; PRAGMA cache_size = -{CACHE_KIB};
 CREATE TABLE IF NOT EXISTS chains (grp INTEGER PRIMARY KEY, frame INTEGER, chain BLOB);
 """
 """A read by prefix cannot notice a missing stream. So SQLite syncs at its checkpoints, and `chains`
-records which history of a log was indexed. Files of earlier releases lack that table."""
+records which history of a log was indexed: a chain is the log's running hash at a frame. Files of
+earlier releases lack that table."""
 FRAMES_AT_ONCE = 10_000
+# The column `grp` is the id of the partition's log (its Raft group).
 _NAMES: Final = "grp = :log AND stream >= :low AND stream < :high"
 _TABLES: Final = """
 CREATE TABLE spans (

@@ -1,12 +1,12 @@
-"""The streams of one partition: their versions, their settings, and the newest event ids.
+"""The event streams of one partition: their versions, their settings, and the newest event ids.
 
-The idea: every replica builds the same table from committed frames. A leader decides on the table
-together with the *overlay*, which holds its uncommitted appends. An answer that depends on the
-overlay, even a refusal, waits for the commit of that entry.
+The idea: every replica builds the same table from committed frames (log entries). A leader decides
+on the table together with the *overlay*, which holds its uncommitted appends (the `_ahead` fields).
+An answer that depends on the overlay, even a refusal, waits for the commit of that entry.
 
 A transaction's append *holds* its streams until the marker is written, including streams that are
-only conditions. Nothing else is appended to them in the meantime. So its versions are known when it
-is prepared, and never change.
+only conditions (version checks without events). Nothing else is appended to them in the meantime.
+So its versions are known when it is prepared, and never change.
 
 The rule it protects: the versions of a stream start at 0 and have no gap, only one append gets each
 version, and a remembered event id is never stored twice in its stream.
@@ -155,7 +155,7 @@ class EventStateMachine:
 
     @property
     def stamp(self) -> int:
-        """The highest committed stamp; see `sequencer`."""
+        """The highest committed hybrid logical timestamp; see `sequencer`."""
         return self._table.stamp
 
     def stream(self, name: str) -> StreamState | None:
@@ -168,7 +168,8 @@ class EventStateMachine:
 
     @property
     def hidden_events(self) -> int:
-        """The number of events in all streams that are hidden for other reasons than their age."""
+        """The number of events in all streams that are hidden (logically deleted), except by
+        age."""
         return self._table.hidden_events
 
     @property
@@ -179,7 +180,7 @@ class EventStateMachine:
     def hidden(self, ago: Callable[[int], int]) -> Hidden:
         """Return which committed events are hidden.
 
-        ago: see `LogTime.ago`.
+        ago: converts an age to an append time of this log.
         """
         return self._table.hidden(ago)
 
@@ -311,7 +312,7 @@ class EventStateMachine:
     def _numbered(self, append: StreamAppend) -> StreamEvents:
         state = self._state(append.stream)
         first = 0 if state is None else state.version + 1
-        marks = append.marks
+        marks = append.marks  # changes of a stream's settings
         if marks is not None:
             name = append.stream.removeprefix(SETTINGS_PREFIX)
             self.settings(name)  # now cached, so `appended` cannot fail to read them
@@ -362,7 +363,7 @@ class EventStateMachine:
     def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
         """Apply one committed frame.
 
-        data: its annotation.
+        data: its annotation, the metadata that lists its streams and versions.
         """
         if batch is not None and batch.attributes & CONTROL_BIT:
             return

@@ -1,1 +1,1 @@
-"""Change feeds, which one connector at a time writes to."""
+"""Change feeds: the topics of change data capture, which one connector at a time writes to."""

@@ -1,4 +1,9 @@
-"""Handles the requests that write change feeds, by the rules in `table`."""
+"""Handles the requests that write change feeds (CDC topics), by the rules in `table`.
+
+Each append stores a point: the connector's fencing epoch, its position (`major`, `minor`) in the
+source database, and opaque data of its own (`mark`). `ahead_index` is the log index of the newest
+uncommitted point, and `moved_in` the term in which the position last advanced.
+"""
 
 from __future__ import annotations
 
@@ -81,9 +86,9 @@ class FeedRequests:
             index = partition.append_position(point.encode())
             result = [NO_OFFSET, partition.time.now()]
         else:
-            stamp = partition.append(batch, header, point.encode())
-            index = stamp.index
-            result = [stamp.base_offset, stamp.time_ms]
+            appended = partition.append(batch, header, point.encode())
+            index = appended.index
+            result = [appended.base_offset, appended.time_ms]
         feed.appended(point, index)
         partition.on_commit(index, partial(exchange.reply, result), exchange.refuse)
 

@@ -1,11 +1,12 @@
 """The source position of a change feed, which is built up from the feed's own frames.
 
-The idea: a connector copies the changes of a database into a feed. The annotation of each frame
-says how far into the source it reaches. The leader refuses every frame whose *position* is not
-above the current one. So a connector that crashes and repeats what it has already sent neither
-loses a change nor writes one twice. A connector starts with a *fence*, a frame without records that
-carries its epoch. After that, frames with an older epoch are refused. The leader decides on the
-state that includes uncommitted frames, and an answer that depends on these waits for their commit.
+The idea: a connector copies the changes of a database into a feed. The annotation (metadata) of
+each frame (log entry) says how far into the source it reaches. The leader refuses every frame whose
+*position* is not above the current one. So a connector that crashes and repeats what it has already
+sent neither loses a change nor writes one twice. A connector starts with a *fence*, a frame without
+records that carries its epoch. After that, frames with an older epoch are refused. The leader
+decides on the state that includes uncommitted frames, and an answer that depends on these waits for
+their commit.
 
 The rule it protects: the positions in one partition of a feed only rise, and only the newest holder
 of the fence moves them.
@@ -142,7 +143,7 @@ class FeedTable(StateMachine):
         return ()
 
     def restored(self, restore: Restore) -> bytes | None:
-        """Notify connectors and mirrors that their databases may be further than this partition."""
+        """Mark the feed as restored from a backup, so source and target databases may be ahead."""
         point = self.committed
         writer = Restored(point.position, restore.offset).with_writer("")
         return None if point == FeedPoint() else point._replace(writer=writer).encode()

@@ -1,6 +1,7 @@
 """The commands in the log of `__groups`, which hold the results of decisions.
 
-One frame holds all commands of one decision, one record each, so that they are applied together.
+One frame (log entry) holds all commands of one decision, one record each, so that they are applied
+together.
 """
 
 from __future__ import annotations
@@ -145,9 +146,9 @@ class DropGroup(Command, frozen=True, tag="drop_group"):
 
 
 class ChangeMembers(Command, frozen=True, tag="change_roster"):
-    """The next revision of a group's hosted members.
+    """The next revision of a group's hosted members: Kafka clients, which a gateway coordinates.
 
-    host: "" if they have expired.
+    host: that gateway; "" if they have expired.
     """
 
     group: str
@@ -181,7 +182,7 @@ class Configure(Command, frozen=True, tag="configure"):
 
 
 class KeepReport(Command, frozen=True, tag="keep_report"):
-    """The summary of a consumer; see `reports`.
+    """The last status report and error (fault) of a consumer, which `subject` identifies.
 
     times: of the report, of the last change of its offsets, and of the fault.
     """

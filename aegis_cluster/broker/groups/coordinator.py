@@ -1,6 +1,10 @@
 """Coordinates the groups of one partition of `__groups` while this shard leads it.
 
 It appends what `decisions` returns, and answers once that is committed.
+
+Hosted members are Kafka clients. A gateway, their host, runs their group protocol and stores the
+result here. `Reports` has the status that consumers report, and `Forgetting` drops the offsets of
+deleted topics.
 """
 
 from __future__ import annotations
@@ -51,7 +55,7 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
     """The groups of one partition, for one term of its leadership.
 
     members_are_dead: the processes of all members in the log have ended.
-    retention_ms: see `Expiry`.
+    retention_ms: unused groups are deleted after this time; None keeps them.
     """
 
     def __init__(
@@ -151,7 +155,7 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
         """
         positions = tuple(OffsetToCommit(*row) for row in request.positions)
         command = CommitOffsets(request.group, request.session, request.number, positions)
-        self._commit(exchange, _within(request, command), partial(_check_commit, request))
+        self._commit(exchange, _in_transaction(request, command), partial(_check_commit, request))
 
     def commit_hosted(self, exchange: Exchange, request: CommitHosted) -> None:
         """Commit offsets for a gateway's client; see `commit`."""
@@ -162,8 +166,9 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
         notes = tuple(Note(row.leader_epoch, row.note) for row in rows)
         session = request.host if request.member else ""
         command = CommitOffsets(request.group, session, request.number, positions, notes)
+        # `serial` numbers the transactions of one producer epoch.
         check = partial(_check_hosted, request)
-        self._commit(exchange, _within(request, command), check, request.serial)
+        self._commit(exchange, _in_transaction(request, command), check, request.serial)
 
     def _commit(
         self,
@@ -366,7 +371,7 @@ def _check_hosted(request: CommitHosted, group: StoredGroup) -> None:
         raise _not_empty(group.name, group.size)
 
 
-def _within(
+def _in_transaction(
     request: messages.CommitOffsets | CommitHosted, command: CommitOffsets
 ) -> CommitOffsets | PendOffsets:
     """Return the command as a part of the request's transaction, if there is one."""

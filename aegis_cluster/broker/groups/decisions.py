@@ -1,4 +1,4 @@
-"""The coordinator's decisions, as pure functions that return commands or raise a refusal.
+"""The group coordinator's decisions, as pure functions that return commands or raise a refusal.
 
 They are called with the group as it will be once all pending commands are committed, so requests
 need not wait for each other.
@@ -341,13 +341,17 @@ def _move_on(decision: GroupDecision, seen: Mapping[str, SeenState]) -> None:
 
 def _followed(group: StoredGroup, topics: Topics) -> dict[str, SubscribedTopic]:
     """Return the topics that any member follows, even if this node does not know them yet."""
-    news = {n: topic for n, topic in _present_topics(group).items() if _is_news(n, topic, topics)}
-    known = ChainMap(news, topics.known)
+    newer = {
+        n: topic
+        for n, topic in _present_topics(group).items()
+        if _is_newer_than_known(n, topic, topics)
+    }
+    known = ChainMap(newer, topics.known)
     names: set[str] = set()
     for wanted in sorted({member.topics for member in group.members.values()}):
         named = _names_of(wanted)
         matching = _matching(named, known).union(
-            _matching(wanted, news), *map(topics.matching, sorted(set(wanted) - named))
+            _matching(wanted, newer), *map(topics.matching, sorted(set(wanted) - named))
         )
         names |= _readable(wanted, matching, topics)
     return {name: known[name] for name in sorted(names)}
@@ -355,7 +359,7 @@ def _followed(group: StoredGroup, topics: Topics) -> dict[str, SubscribedTopic]:
 
 def _readable(wanted: tuple[str, ...], names: frozenset[str], topics: Topics) -> frozenset[str]:
     """Return those of the names that a member which wants these topics may read."""
-    reader = reader_in(wanted)
+    reader = reader_in(wanted)  # the member's user, if ACLs limit its patterns
     if reader is None:
         return names
     return frozenset(name for name in names if topics.may_read(reader, name))
@@ -369,7 +373,7 @@ def _present_topics(group: StoredGroup) -> dict[str, SubscribedTopic]:
     }
 
 
-def _is_news(name: str, topic: SubscribedTopic, topics: Topics) -> bool:
+def _is_newer_than_known(name: str, topic: SubscribedTopic, topics: Topics) -> bool:
     """Whether this node does not know the topic yet, or not all of its partitions."""
     if topic.log is None:
         return False

@@ -1,4 +1,4 @@
-"""Deletes groups that nobody has used for the node's `group_retention`.
+"""Deletes consumer groups that nobody has used for the node's `group_retention`.
 
 The idea: the coordinator writes into the log when it finds a group without members, and any member
 or commit takes that note away. So the time survives restarts and changes of the coordinator, and
@@ -97,6 +97,7 @@ class Expiry:
         elif is_needed(name):
             return False
         else:
+            # The status reports of the group's consumers are deleted with it.
             if reports := self._reports.forget_group(name):
                 coordinator.write(reports)
             coordinator.append(name, [DropGroup(name)])

@@ -1,4 +1,4 @@
-"""Lets groups forget deleted topics, so that their size follows the topics that exist.
+"""Lets consumer groups forget deleted topics, so that their size follows the topics that exist.
 
 The idea: a coordinator goes through its groups, a few at a time, when it begins and after a topic
 was deleted. A group is also checked an hour after a change, for what late commits and members that
@@ -31,7 +31,7 @@ NAMED_MAX: Final = 10_000
 
 
 class Forgetting:
-    """The rounds of one coordinator."""
+    """Scans the groups of one coordinator. A round is one pass over all of them."""
 
     def __init__(self, coordinator: CoordinatorAhead[GroupStateMachine]) -> None:
         self._coordinator = coordinator

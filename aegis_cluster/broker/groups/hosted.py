@@ -1,4 +1,7 @@
-"""The members of a group that a gateway coordinates, and the decisions on them as pure functions.
+"""The members of a Kafka consumer group, and the decisions on them as pure functions.
+
+The group is hosted by a gateway, the process that speaks Kafka's protocol. The `Heading` is the
+state of the group as a whole, such as its epoch.
 
 The idea: the coordinator knows nothing of the gateway's protocol. It stores what the gateway has
 decided, and compares names and numbers.

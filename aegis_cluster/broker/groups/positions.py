@@ -33,7 +33,7 @@ class Committed(NamedTuple):
     time_ms: int
     session: str
     number: int
-    note: Note = NO_NOTE
+    note: Note = NO_NOTE  # the leader epoch and metadata that a Kafka client commits
 
 
 committed: Final[Callable[[tuple[RecordOffset, LogId, int, str, int, Note]], Committed]] = partial(

@@ -1,7 +1,7 @@
-"""The user of a member that follows patterns, which then match only the topics that it may read.
+"""Stores the user of a group member with topic patterns, so that they match only readable topics.
 
-It is kept as one more entry in the member's topics, which no topic's name can match. So it is
-stored with them, and another user counts as another subscription.
+The user (the reader) is kept as one more entry in the member's topics, which no topic's name can
+match. So it is stored with them, and another user counts as another subscription.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Handles the requests of `wire.messages.reports`.
+"""Handles the status reports that consumers send for monitoring (`wire.messages.reports`).
 
-Until the cluster is finalized, reports stay in the coordinator's memory.
+A subject identifies the reporting consumer. Until the cluster's upgrade is finalized, reports stay
+in the coordinator's memory.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 OFFSET_BYTES: Final = 16
 PAGE_BYTES: Final = 1 * MIB
 TEND_MS: Final = 5_000
-"""The interval at which the log learns of processes that have gone without a word."""
+"""The interval at which the log learns of processes that have ended without a last report."""
 
 
 class ReportRequests:
@@ -35,15 +36,15 @@ class ReportRequests:
         self._env = env
         self._coordinators = coordinators
         env.parts.register(
-            jobs=[(TEND_MS, self._tend)],
+            jobs=[(TEND_MS, self._maintain)],
             handlers={
-                messages.SendReport: coordinators.passes(self._hear),
+                messages.SendReport: coordinators.passes(self._on_report),
                 messages.ForgetReports: coordinators.passes(_forget),
                 messages.ListReports: coordinators.answers(_page),
             },
         )
 
-    def _hear(
+    def _on_report(
         self, coordinator: GroupCoordinator, exchange: Exchange, request: messages.SendReport
     ) -> None:
         info = self._env.table.topics.get(request.subject.topic)
@@ -59,13 +60,13 @@ class ReportRequests:
     def _store(self, coordinator: GroupCoordinator, subject: messages.Subject) -> LogIndex | None:
         is_allowed = versions.may_write(versions.REPORTS, self._env.table.release)
         if is_allowed and (kept := coordinator.reports.to_store(subject)):
-            with suppress(Refused):  # as on a full disk; a later round stores it
+            with suppress(Refused):  # as on a full disk; a later check stores it
                 index = coordinator.write([kept]).index
                 coordinator.reports.stored(kept)
                 return index
         return None
 
-    def _tend(self) -> None:
+    def _maintain(self) -> None:
         for coordinator in (known for known in self._coordinators if known.is_current):
             if old := coordinator.reports.forget_leftovers(self._env.table.topics.__contains__):
                 with suppress(Refused):  # the next coordinator finds them again

@@ -5,6 +5,9 @@ gets one summary of each consumer when its state changes, and every `STORE_MS` w
 consumer that never returns stays known, and the next coordinator knows for how long it is away.
 
 The rule it protects: a process counts as running only while it says so.
+
+A `Subject` identifies a consumer, and its anchor is the group or topic name that selects its
+coordinator. A `Fault` is its last error, and `outputs` are the topics that it writes.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ _WORST_FIRST: Final = {"waiting": 0, "starting": 1, "running": 2}
 class _Process(NamedTuple):
     report: Report
     heard_ms: int
-    moved_ms: int
+    moved_ms: int  # when its offsets last changed
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -127,8 +130,8 @@ class Reports:
             consumer.processes[origin] = consumer.last
 
     def _check_capacity(self, subject: Subject) -> None:
-        beside = self._anchors[subject.anchor]
-        if beside >= REPORTS_OF_ANCHOR_MAX or len(self._consumers) >= REPORTS_OF_COORDINATOR_MAX:
+        count = self._anchors[subject.anchor]
+        if count >= REPORTS_OF_ANCHOR_MAX or len(self._consumers) >= REPORTS_OF_COORDINATOR_MAX:
             raise Refused(
                 "The cluster keeps no further reports of consumers. Remove the retired ones with"
                 " `aegis consumer forget`."

@@ -1,7 +1,10 @@
 """Handles requests about consumer groups, which `wire.messages.groups` declares.
 
-Every answer about a group's state depends on a committed frame or a confirmed leadership (read
-index).
+Every answer about a group's state depends on a committed frame (log entry) or a confirmed
+leadership (read index).
+
+Hosted members are Kafka clients, whose group protocol a gateway (their host) runs. The heading is
+the gateway's state of such a group as a whole.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         super().__init__(env, GROUPS_TOPIC)
         self._topics = Topics({}, LogId(0), self._may_read)
         self._acl_version = 0
-        self._follower = Follower()
+        self._follower = Follower()  # a cursor in the metadata's list of changes
         ReportRequests(env, self)
         env.parts.register(
             handlers={
@@ -87,7 +90,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
             names = None
         for coordinator in self:
             if has_lost:
-                coordinator.forgetting.hurry()
+                coordinator.forgetting.hurry()  # drops the offsets of deleted topics
             if coordinator.is_current:
                 coordinator.topics_are(topics, None if names is None else set(names))
 
@@ -105,7 +108,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
                 coordinator.expiry.tick(self._env.now_ms, self._has_state)
 
     def _has_state(self, group: str) -> bool:
-        """Whether it is the group of a processor with state, which would count its input twice."""
+        """Whether it is the group of a stateful stream processor, which needs its offsets."""
         of_group = (name for name in self._env.table.topics if name.startswith(f"{group}."))
         return any(".changelog" in name for name in of_group)
 
@@ -174,7 +177,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
                 " by its timeout at last."
             )
         rows = self._positions(coordinator.state_machine, group, asked)
-        if request.noted is True:
+        if request.noted is True:  # with the leader epoch and metadata of Kafka's commits
             committed = table.positions(group)
             pending = table.pending_partitions(group)
             for row in rows:

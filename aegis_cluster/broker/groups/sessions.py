@@ -1,4 +1,4 @@
-"""A coordinator's record of its members' processes, which is only kept in memory.
+"""A group coordinator's record of its members' processes, which is only kept in memory.
 
 A new coordinator knows nothing of it, and grants every member a full session timeout from its
 election on. So the failure of a coordinator does not move any partition. Time for which the
@@ -33,10 +33,11 @@ class MemberSession:
     """The last known state of one member's process.
 
     deadline_ms: the process counts as dead if it is silent until then.
-    seen: its last report; None if this coordinator has not heard from it.
+    seen: the version and partitions in its last heartbeat; None if this coordinator has not heard
+        from it.
     exchange: its heartbeat, which waits for changes until `wait_ms`.
     revoking_since_ms: when it was asked to give up partitions.
-    unacknowledged: see `Beat`.
+    unacknowledged: the messages that it has received, if it has never acknowledged any.
     """
 
     session: str
@@ -56,7 +57,7 @@ class MemberSession:
 class Left(NamedTuple):
     """A member that has left.
 
-    unacknowledged: see `Beat`.
+    unacknowledged: as in `MemberSession`.
     """
 
     name: str
@@ -82,7 +83,7 @@ class Sessions:
         self.last: dict[str, Left] = {}
         """The last member that left each group, if it had not acknowledged any message."""
         self.hosts: dict[str, int] = {}
-        """When the hosted members of each group expire, unless their gateway is heard before."""
+        """When the Kafka clients of each group expire, unless their gateway is heard before."""
 
     def begin(self, group: str, member: GroupMember, now_ms: int, *, is_dead: bool) -> None:
         """Start the session of a member from the log.

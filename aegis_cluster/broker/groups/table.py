@@ -60,7 +60,7 @@ REPORTS: Final = "reports"
 SLICE_GROUPS = 50
 SLICE_POSITIONS = 1_000
 SLICE_BYTES: Final = 64 * KIB
-"""A slice ends with the row that lets it exceed this size."""
+"""A slice (one chunk of a snapshot) ends with the row that lets it exceed this size."""
 
 
 @dataclass(slots=True)
@@ -83,7 +83,7 @@ class StoredGroup:
         would be lost.
     logs: the first partition's Raft log of each topic that the group has followed, when it last
         did.
-    hosted: the members that a gateway coordinates. While there are any, `members` is empty.
+    hosted: the Kafka clients, which a gateway coordinates. While there are any, `members` is empty.
     unused_ms: since when it is known to have had no member and no commit; 0 if that is not known.
     """
 
@@ -177,6 +177,7 @@ class GroupTable:
         self.configs: dict[str, dict[str, str]] = {}
         """The configs by the names of groups, which need not exist. A change replaces all of a
         group's."""
+        # The last status report of each consumer, for monitoring.
         self.reports: dict[Subject, KeepReport] = {}
 
     def get(self, name: str) -> StoredGroup:
@@ -201,7 +202,7 @@ class GroupTable:
     def apply(self, command: GroupCommand | KeepReport | DropReport, time_ms: int) -> None:
         """Apply one committed command.
 
-        time_ms: the append time of its frame.
+        time_ms: the append time of its frame (log entry).
         """
         match command:
             case CommitOffsets():
@@ -240,6 +241,7 @@ class GroupTable:
         rows = self._positions_to_change(command.group)
         session = command.session
         number = command.number
+        # A note has the leader epoch and metadata that a Kafka client commits.
         for row, note in _noted(command):
             before = rows.get(row.topic_partition)
             if before is not None and _is_late(before, command):

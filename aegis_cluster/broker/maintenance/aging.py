@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
 
 GENERATION_MS: Final = 30_000
-"""A frame leaves the cache after one to two generations. Readers that lag more use the disk."""
+"""A frame (log entry) is cached for one to two such intervals. Slower readers use the disk."""
 HOUR_MS: Final = 3_600_000
 DAY_MS: Final = 24 * HOUR_MS
 FRAMES_PER_TICK: Final = 2_000
@@ -95,10 +95,12 @@ class Aging:
         if self._env.store.space.is_full:
             return
         has_written = False
+        # `noted` has the state machines that read the metadata of entries.
         for events in partition.state.noted.values():
             if isinstance(events, EventStateMachine):
                 with suppress(Corruption):  # it was reported, and the replica will be rebuilt
                     has_written = events.free_memory()
+        # `is_table`: the log holds commands, which a snapshot of their result replaces.
         has_commands = partition.is_table and partition.high_watermark > partition.snapshot.offset
         if has_written or has_commands:
             partition.want_snapshot()

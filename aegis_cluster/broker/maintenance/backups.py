@@ -1,8 +1,8 @@
-"""A shard's part in backups: pins, holds, and the states and frames of a cut.
+"""A shard's part in backups, which copy a consistent cut: all logs as of one instant.
 
-The idea: nothing of a frame shows before its leader has applied it. So while all shards are *held*,
-and apply nothing, their leaders have the cluster of one instant. A *pin* keeps retention and
-compaction from the frames of that instant while they are copied.
+The idea: no frame (log entry) is visible before its leader has applied it. So while all shards are
+*held*, and apply nothing, their leaders have the cluster of one instant. A *pin* keeps retention
+and compaction from the frames of that instant while they are copied.
 
 The rules it protects: holds and pins end by themselves, and with their client's connection. A
 client learns up to where compaction has left its cut intact.
@@ -61,7 +61,7 @@ CHUNK_BYTES: Final = MIB // 8
 class _CapturedState:
     """A captured state, and the last chunk of it that was sent."""
 
-    package: Package
+    package: Package  # the snapshot's header; the slices are its chunks
     slices: Iterator[bytes]
     number: int = -1
     chunk: bytes = b""
@@ -85,8 +85,8 @@ class _CapturedState:
 class _Pin:
     """One run of a backup.
 
-    trusted: its replicas, each with its count of installed logs and the index that it had applied
-        at the cut.
+    trusted: its replicas, each with its count of installed snapshots and the index that it had
+        applied at the cut.
     """
 
     serial: int
@@ -201,7 +201,8 @@ class Backups:
         env = self._env
         table = self._env.table
         cut = ShardCut(env.context.me, table.index, table.release, [], {}, [])
-        # Without settling, a leader removes tombstones whose older values its followers still have.
+        # Until replicas agree on their compaction progress ("settling"), a leader removes
+        # tombstones whose older values its followers still have.
         are_alike = versions.may_write(versions.SETTLED, table.release)
         for log_id, partition in env.partitions.items():
             if not partition.integrity.is_usable or partition.log.resetting:
@@ -280,10 +281,12 @@ def _cut_of(partition: Partition, *, is_settled: bool) -> LogCut:
         partition=partition.name.partition,
         term=partition.replica.term,
         voters=list(partition.replica.membership.voters),
+        # A table (a log of commands) is backed up as its state alone.
         begin=end if partition.is_table else log.begin,
         end=end,
         size=0 if partition.is_table else log.size,
         clean_to=partition.settled.clean_to,
         expired_to=partition.settled.expired_to if is_settled else end.offset,
+        # From here on, records may belong to open or aborted transactions.
         doubtful_from=min([partition.last_stable_offset, *aborted]),
     )

@@ -8,8 +8,8 @@ the old ones from the oldest on, and each is durable before the next. No write i
 this: each replica also closes its growing segment when that is due.
 
 The rules it protects: only data is compacted that is committed here and covered by a checkpoint.
-Frames only go if a durable snapshot has their effect on the state. What other replicas may still
-need only goes once it is settled (`settling.py`).
+Frames (log entries) only go ("shrinking") if a durable snapshot covers them. What other replicas
+may need only goes once it is settled: all have compacted that far (`settling.py`).
 """
 
 from __future__ import annotations

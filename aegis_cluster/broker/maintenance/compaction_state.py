@@ -1,6 +1,10 @@
 """How far one replica is compacted, and what another pass could remove.
 
 `compaction` schedules and runs the passes by this state.
+
+`Settled` is what the log records about all replicas: the frames (log entries) that they hold, how
+far they have compacted, and which tombstones have expired. A cluster writes it only once its
+upgrade is finalized.
 """
 
 from __future__ import annotations
@@ -24,7 +28,8 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicSettings
 
 UNSETTLED_SHARE: Final = 10
-"""Markers and gaps that were kept for other replicas get a pass if they are this part of a log."""
+"""A pass is due if the transaction markers and gaps (placeholders for removed frames) that were
+kept for other replicas are 1/n of a log."""
 
 
 class LastPass(NamedTuple):
@@ -46,7 +51,7 @@ class CompactionState:
     """The state of one partition's compaction since this process started."""
 
     installs: int
-    """The store's count of installed logs. A new log starts over."""
+    """The store's count of installed snapshots. A new log starts over."""
     clean_to: RecordOffset
     since_ms: int
     """When this process first checked the partition, on the shard's clock."""
@@ -54,7 +59,7 @@ class CompactionState:
     """Whether frames could go at that time, or at the last pass."""
     last: LastPass | None = None
     hidden_events: int = 0
-    """The number of hidden events in an event store at the last pass."""
+    """The number of logically deleted events in an event store at the last pass."""
     wanted_to: int = 0
     """The offset up to which the leader has compacted."""
     awaited: tuple[LogIndex, Settled] | None = None

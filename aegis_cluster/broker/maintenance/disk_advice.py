@@ -33,7 +33,7 @@ def advice_for(env: Environment) -> str:
     sizes: Counter[str] = Counter()
     for partition in env.partitions.values():
         size = partition.snapshot.size_bytes + sum(each.end for each in partition.log.segments)
-        # Delayed messages are in their timetable, too.
+        # Delayed messages are stored again in their SQLite index.
         sizes[partition.name.topic] += size * (2 if partition.name.topic == LATER_TOPIC else 1)
     for name, size in sizes.most_common():
         topic = env.table.topics.get(name)

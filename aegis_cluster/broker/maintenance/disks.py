@@ -1,13 +1,14 @@
 """Tracks whether the disks of this shard and of others are full or slow.
 
-The idea: a shard sends the state of its disk with each sign of life (`liveness`), and at once when
+The idea: a shard sends the state of its disk with each heartbeat (`liveness`), and at once when
 the disk becomes full or has space again. So a leader sends nothing to a follower whose disk is
 full, and leadership moves to nodes with enough space and fast disks (`leadership`).
 
 While a disk is full, users' batches are refused (`DiskFull`, which a client may retry), and
-followers do not accept them either. Metadata, membership changes and log starts continue. If a
-log has no majority without the full disks, its leader refuses batches too, and sends what it has
-accepted before. Otherwise no log start behind those could be committed to free space.
+followers do not accept them either. Metadata, membership changes and log starts (entries that
+delete old records) continue. If a log has no majority without the full disks, its leader refuses
+batches too, and sends what it has accepted before. Otherwise no log start behind those could be
+committed to free space.
 
 The rule it protects: this is only advice. Wrong or old information costs time, but never an
 acknowledged record.
@@ -64,7 +65,8 @@ class Disks:
         """The end and duration of each recent sync."""
         self._syncs_seen = 0
         self._waited_ms = 0
-        """The time for which a helper thread has been syncing one round, in this loop's looks."""
+        """The time for which a helper thread has been syncing one group commit, as `tick` counts
+        it."""
         self._stuck_ms = env.context.timeouts.stuck_ms
         self._was_full = False
         self._holds_back = False
@@ -195,14 +197,14 @@ class Disks:
         with_space = [member for member in voters if member not in full and member not in lost]
         are_needed = 2 * len(with_space) <= len(voters) and any(voter in full for voter in voters)
         partition.admission.others_are_full = are_needed
-        # Once all records have expired, a follower needs the next frame to delete its last segment.
+        # Once all records have expired, a follower needs the next entry to delete its last segment.
         has_records = partition.log.begin.offset < partition.log.end.offset
         for member, progress in replica.progress.items():
             frees_space = not has_records and progress.matched < partition.log.last_index
             held = member in full and not (are_needed or frees_space)
             if progress.held != held:
                 replica.hold(member, held=held)
-                partition.due()
+                partition.due()  # schedules the replica's next step
 
     def report(self) -> list[dict[str, Any]]:
         """Return the problems for a status answer: our full disk, and followers with full disks."""

@@ -54,7 +54,7 @@ class Leadership:
         self._env = env
         self._disks = disks
         self._liveness = liveness
-        self._rotation = CheckRotation(env.partitions)
+        self._rotation = CheckRotation(env.partitions)  # visits some of the replicas at each check
         self._steady_since_ms: dict[LogId, int] = {}
         self._slow_since_ms: int | None = None
         self._stepping_down: list[tuple[int, Exchange]] = []
@@ -74,7 +74,7 @@ class Leadership:
         is_lossy = self._liveness.is_lossy_here
         if self._disks.is_stuck_here or (is_lossy and not self._env.awaits_cut):
             left = len(self._env.partitions)
-        elif self._env.awaits_cut:
+        elif self._env.awaits_cut:  # a backup needs stable leaders for a moment
             left = 0
         everyone = is_full or is_slow or is_lossy or is_drained
         also = {*self._steady_since_ms, *table.moves}

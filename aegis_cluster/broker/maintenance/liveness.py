@@ -3,7 +3,7 @@
 The idea: an open connection proves nothing, because other threads answer its pings. So each shard's
 own loop sends its state to all linked shards once a second, and their loops reply. A shard that
 does not reply loses its link until it does. A shard whose own messages stop counts as lost for
-Raft, which wakes the quiet logs that it leads.
+Raft, which wakes the idle Raft groups that it leads.
 
 A shard whose loop runs late, or that sends much data, says that it is *busy*. Its heartbeats may
 then come late, so Raft's timers run slower here until no shard is busy. A shard also says if its
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 LOOK_EVERY_MS: Final = 250
 COUNTED_MS_MAX: Final = 400
-"""No more of the time between two looks counts, since our own pause says nothing about others."""
+"""No more of the time between two checks counts, since our own pause says nothing about others."""
 ANNOUNCE_EVERY_MS: Final = 1_000
 ANNOUNCE_OFTEN_EVERY_MS: Final = 250
 """The interval of announcements for a shard that is busy, or suspects packet loss."""
@@ -50,7 +50,7 @@ log = logging.getLogger(__name__)
 
 
 class Replicas(Protocol):
-    """See `RaftMessages`."""
+    """Passes changes of links on to the Raft replicas."""
 
     def link_up(self, key: PeerKey, member: Member) -> None: ...
 

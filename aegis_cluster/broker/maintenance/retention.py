@@ -1,9 +1,9 @@
 """Deletes old records. The leader decides what to delete, and every replica deletes it.
 
 The idea: only whole segments are deleted, from the oldest on. The leader appends a LOG_START frame
-with the new start of the log. Once that is committed, every replica deletes the segments below it.
-A segment is too old if its last record was *appended* before the limit, so records with a wrong
-date have no effect.
+(log entry) with the new start of the log. Once that is committed, every replica deletes the
+segments below it. A segment is too old if its last record was *appended* before the limit, so
+records with a wrong date have no effect.
 
 Partitions with few writes also have to delete their old records. So a segment only spans a part of
 the time limit. If even the newest record is too old, the log starts at its end, and the LOG_START
@@ -15,6 +15,9 @@ A follower whose disk is full lags, so it does not get that frame. It asks its l
 
 The rules it protects: the start of a log never moves back under any leader. Only data is deleted
 that is committed and durable here, and covered by the snapshot on disk.
+
+The reserve is the space that a shard sets aside for a full disk. A table (`is_table`) is a log of
+commands, which a snapshot replaces.
 """
 
 from __future__ import annotations
@@ -63,7 +66,7 @@ class Retention:
     def __init__(self, env: Environment) -> None:
         self._env = env
         self._rotation = CheckRotation(env.partitions)
-        self._follower = Follower()
+        self._follower = Follower()  # a cursor in the metadata's list of changes
         self._starts = 0
         """On a full disk, the number of such starts."""
         self._snapshot_at_ms = 0
@@ -95,14 +98,14 @@ class Retention:
         if partition.replica.damaged or partition.log.resetting:
             return
         try:
-            partition.keep_time()
+            partition.keep_time()  # updates the clock by which the log's records age
             self._look_at(partition)
         except Corruption as error:
             partition.integrity.damage_met(error)
 
     def _delete_overdue(self) -> bool:
         env = self._env
-        if env.is_pinned:
+        if env.is_pinned:  # a backup is reading the logs
             return False
         left = []
         for partition in [*env.partitions.values()] if self._overdue is None else self._overdue:
@@ -239,7 +242,8 @@ class Retention:
         kept_ms = settings.retention_ms
         if kept_ms is None or not all_older(partition, segment, following, kept_ms):
             return False
-        # A processor that was off together with its nodes still needs its records in transit.
+        # A stream processor that was off together with its nodes still needs its records in
+        # transit.
         is_in_transit = partition.name.topic.endswith(REPARTITION_SUFFIX)
         return not is_in_transit or untouched_for(partition, following, kept_ms)
 

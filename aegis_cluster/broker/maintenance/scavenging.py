@@ -1,8 +1,8 @@
 """Decides when a compaction pass over an event store is worth its cost.
 
 The idea: a pass reads all closed segments, so it has to free enough space. The event table counts
-hidden events, and the count at the last pass shows how many are new. `storage/compaction/rules.py`
-defines what a pass does, and `compaction.py` runs it.
+hidden events (those of deleted or truncated streams), and the count at the last pass shows how many
+are new. `storage/compaction/rules.py` defines what a pass does, and `compaction.py` runs it.
 """
 
 from __future__ import annotations

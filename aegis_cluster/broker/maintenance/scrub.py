@@ -1,9 +1,10 @@
 """Slowly rereads all stored data, to find damage while other replicas can still repair it.
 
-The idea: frames that nobody reads can be damaged unnoticed, until the last good copy is gone. So
-each shard checks its durable, committed frames again and again: the checksum, batch, chain and
-index of each, and then the runs of the log's snapshot. Damage is handled as if a client's read had
-found it: a leader hands over, and the replica is rebuilt (`repair`).
+The idea: frames (log entries) that nobody reads can be damaged unnoticed, until the last good copy
+is gone. So each shard checks its durable, committed frames again and again: the checksum, batch,
+chain (running hash of the log) and index of each, and then the runs (SSTables) of the log's
+snapshot. Damage is handled as if a client's read had found it: a leader hands over, and the replica
+is rebuilt (`repair`).
 
 The rule it protects: other work has priority. There is at most one small read at a time, in the
 helper thread, and the bytes per second are limited.
@@ -130,12 +131,12 @@ class Scrub:
         if first > last:
             return
         try:
-            ticket = frames.plan_read(first, last, SCRUB_BYTES_PER_READ)
+            planned_read = frames.plan_read(first, last, SCRUB_BYTES_PER_READ)
         except OffsetOutOfRange:
             self._next = LogIndex(last + 1)
             return
         self._busy = True
-        partition.integrity.read_later(ticket.read, partial(self._done, partition, last))
+        partition.integrity.read_later(planned_read.read, partial(self._done, partition, last))
 
     def _done(self, partition: Partition, last: LogIndex, result: ReadResult | None) -> None:
         self._busy = False

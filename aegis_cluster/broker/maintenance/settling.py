@@ -1,9 +1,10 @@
-"""Lets the leader of a compacted partition settle what all its replicas may forget.
+"""Lets a leader record ("settle") how far all replicas of a partition are compacted.
 
 The idea: after a pass of its own, the leader asks every member how far it has compacted. The
 request makes a pass due there. The least of all answers goes into the log (`replica/settled.py`).
-From that moment, the tombstones below it hide nothing on any replica, and their time begins. When
-it is over, by the log's clock, another frame says so, and each replica removes them.
+From that moment, the tombstones below it hide nothing on any replica, and their retention time
+begins. When it is over, by the log's clock, another frame (log entry) says so, and each replica
+removes them.
 
 The rule it protects: a reader that began at the start of the log gets the tombstone of every value
 that it has seen, if it ends within the tombstones' time, whichever replicas it has read from.
@@ -82,16 +83,16 @@ class Settling:
         self._asked_ms = {
             log_id: times for log_id, times in self._asked_ms.items() if log_id in led
         }
-        for log_id, (partition, own) in led.items():
+        for log_id, (partition, last_pass) in led.items():
             if log_id in self._busy:
                 continue
             settled = partition.settled
-            if (timed := self._timed(partition, settled, own)) != settled:
+            if (timed := self._timed(partition, settled, last_pass)) != settled:
                 self._write(partition, timed)
-            elif own.clean_to <= settled.clean_to and not has_old_terms(partition):
+            elif last_pass.clean_to <= settled.clean_to and not has_old_terms(partition):
                 self._asked_ms.pop(log_id, None)
             elif self._may_ask(partition):
-                self._ask(partition, own)
+                self._ask(partition, last_pass)
 
     def _timed(self, partition: Partition, settled: Settled, local_pass: LastPass) -> Settled:
         topic = self._env.topic_of(partition.log_id)
@@ -159,6 +160,7 @@ class Settling:
             return
         old = partition.settled
         new = old._replace(
+            # The last index that every member has applied and synced.
             held=LogIndex(min(answer.held for answer in answers)),
             clean_to=RecordOffset(min(answer.clean_to for answer in answers)),
             nodes=tuple(sorted({member.node for member in poll.answers})),

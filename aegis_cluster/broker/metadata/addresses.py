@@ -1,9 +1,9 @@
 """Keeps this shard linked to all nodes of its cluster, wherever they are now.
 
 The idea: a shard sends its address to each node that it gets a link to, and learns where that node
-reaches the others. While it misses a node, it asks again, and tries the addresses in its own file.
-So one living address is enough to find all, also while there is no controller. The node's first
-shard stores what it knows; see `cluster.address_book`.
+reaches the others. While it misses a node, it asks again, and tries the addresses in its
+configuration file. So one living address is enough to find all, also while there is no controller.
+The node's first shard stores what it knows; see `cluster.address_book`.
 
 The rule it protects: only addresses at which a node has answered are passed on, and a link that
 works is never given up for another address.
@@ -48,7 +48,7 @@ def first_shard(node: int) -> PeerKey:
 class AddressKeeper:
     """Maintains `env.addresses`.
 
-    store: durably writes the book. It may raise `OSError`.
+    store: durably writes the address book. It may raise `OSError`.
     """
 
     def __init__(
@@ -63,11 +63,11 @@ class AddressKeeper:
         self._claims: dict[NodeId, NodeAddress] = {}
         """Other addresses of nodes, which count once the link to the present one is down."""
         self._registered: dict[NodeId, NodeInfo] | None = None
-        """The nodes in the metadata, since it is fresh."""
+        """The nodes in the metadata, once that has caught up with the controller."""
         self._index = -1
         self._unnotified: set[NodeId] = set()
         self._turn = 0
-        self._trials = {first_shard(-1 - n): at for n, at in enumerate(self._book.listed)}
+        self._untried = {first_shard(-1 - n): at for n, at in enumerate(self._book.listed)}
         """The addresses in the node's file that have not answered yet, under keys of no node."""
         env.addresses |= {n: at for n, at in self._book.nodes.items() if self._stays(n)}
         env.parts.register(
@@ -122,11 +122,12 @@ class AddressKeeper:
         first = [
             initial_member.node for initial_member in env.context.initial_members[:METADATA_VOTERS]
         ]
+        # `follows_size`: the voters of the metadata log grow and shrink with the cluster.
         voters = tuple(replica_nodes(table, first)) if follows_size(table) else ()
         removed = tuple(sorted(table.removed))
         if (removed, voters) != (self._book.removed, self._book.voters):
             self._book = replace(self._book, removed=removed, voters=voters)
-            self._write_down()  # at once, because the supervisor and commands read these
+            self._persist()  # at once, because the supervisor and commands read these
 
     # ---- other nodes
 
@@ -186,7 +187,7 @@ class AddressKeeper:
         for node in sorted(self._unnotified):
             self._ask(first_shard(node))
         self._try_listed(is_needed=misses)
-        self._write_down()
+        self._persist()
 
     def _forget_removed(self) -> None:
         env = self._env
@@ -201,13 +202,13 @@ class AddressKeeper:
         """Find out who is at the addresses in this node's file, and at those of other nodes."""
         env = self._env
         for key, node in env.links.take_unexpected():
-            address = self._trials.pop(key, None) or env.addresses.get(key.node)
+            address = self._untried.pop(key, None) or env.addresses.get(key.node)
             if key.node < 0:
                 env.links.close(key)
             if address is not None:
                 self._claim(node, address)
         known = {*env.addresses.values(), *map(self._book.nodes.get, self._book.removed)}
-        for key, address in self._trials.items():
+        for key, address in self._untried.items():
             if is_needed and address not in known:
                 env.links.ensure(key, peers_endpoint(*address))
             else:
@@ -215,7 +216,7 @@ class AddressKeeper:
 
     # ---- the node's directory
 
-    def _write_down(self) -> None:
+    def _persist(self) -> None:
         env = self._env
         book = replace(self._book, nodes=self._book.nodes | env.addresses)
         if env.context.shard != 0 or self._is_storing or book == self._stored:

@@ -57,7 +57,8 @@ class Controller:
         is_proposer = False
         result: Command | Refused | None
         try:
-            # A new cluster's log begins with its release, so that no decision is made without it.
+            # A new cluster's log begins with its finalized release (like Kafka's metadata version),
+            # which decisions depend on. `ahead` is the metadata with all uncommitted commands.
             if raised := raised_to(state_machine.ahead, self._env.context.finalized):
                 _append(partition, raised)
             result = decide(state_machine.ahead)

@@ -2,7 +2,7 @@
 
 The idea: the controller decides this and writes it to the log of `__cluster/0`. Each node's first
 shard then notes it in the file `identity`, which an older program refuses to open. A cluster that
-was founded by this release has the note from the start, and its first controller adds it to the
+was created by this release has the note from the start, and its first controller adds it to the
 log.
 
 The rule it protects: no node loses its way back to the older release without its operator's
@@ -71,12 +71,12 @@ class Finalizing:
             return
         self._look_at_ms = env.now_ms + AGAIN_MS
         if self.release < decided:
-            self._write_down(decided)
+            self._persist(decided)
         else:
             wanted = self.release
             self._controller.submit(lambda table: controller.raised_to(table, wanted), _ignore)
 
-    def _write_down(self, release: int) -> None:
+    def _persist(self, release: int) -> None:
         if self._env.context.shard != 0:
             self.release = release
             return
@@ -112,7 +112,7 @@ class Finalizing:
         `answer` is called once this node has noted the release, or with the reason why that is
         impossible. After `NotReady` the caller may try again.
 
-        without: see `controller.finalize`.
+        without: the names of nodes that the operator has given up, which need not answer.
         """
 
         def decided(result: Command | AegisError | None, index: LogIndex) -> None:

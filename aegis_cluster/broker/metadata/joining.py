@@ -1,4 +1,4 @@
-"""Lets nodes join, and keeps the cluster's own topics at the size that fits it, as controller."""
+"""Lets nodes join, and keeps the replica counts of internal topics fitting, as controller."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Joining:
         self._env = env
         self._controller = controller
         self._sized_at = LogIndex(0)
-        """The index of the last table whose own topics needed no change."""
+        """The index of the last table whose internal topics needed no change."""
         env.parts.register(
             handlers={AddNode: self._add},
             peer_handlers={RegisterNode: self._register},
@@ -90,7 +90,7 @@ class Joining:
             is_new = (
                 info.node not in initial_members and not table.nodes.get(info.node, info).boot_id
             )
-            nodes = len(table.holders()) + is_new
+            nodes = len(table.holders()) + is_new  # holders: the nodes that may have replicas
             internal_replicas = 1 if nodes == 2 else internal_logs.size_for(table, nodes)
             if request.dry_run or not is_new:  # a successor registers when it starts
                 return None
@@ -128,4 +128,4 @@ class Joining:
 
 
 def _ignore(_result: Any, _index: LogIndex) -> None:
-    """Ignore the result, because the next look tries again."""
+    """Ignore the result, because the next check tries again."""

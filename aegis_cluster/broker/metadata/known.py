@@ -57,7 +57,7 @@ class Metadata:
         self._inherited: dict[NodeId, NodeInfo] = {}
         """The nodes as they were registered when the metadata became fresh."""
         self._heard = self._heard_ms = self._looked_at = 0
-        self._is_to_go = False
+        self._is_leaving = False
         self._asking = False
         self._needed: RecordOffset | None = None
         """The controller's high watermark at some time after this process started."""
@@ -99,7 +99,7 @@ class Metadata:
 
     def tick(self) -> None:
         """Read the metadata elsewhere while the local replica is missing, damaged or behind, and
-        once it is to go."""
+        once it is due to be removed."""
         if self._is_replica_good():
             self.reader = None
         elif self.reader is None:
@@ -139,11 +139,11 @@ class Metadata:
             return self.reader is None or state_machine.table.index >= self.reader.table.index
         if self._looked_at != env.table.index:
             self._looked_at = env.table.index
-            self._is_to_go = is_elsewhere(env, METADATA_LOG)
+            self._is_leaving = is_elsewhere(env, METADATA_LOG)
         is_late = (
             state_machine.table.index < self._heard and env.now_ms - self._heard_ms >= BEHIND_MS
         )
-        if self._is_to_go or is_late:
+        if self._is_leaving or is_late:
             return False
         return self.reader is None or state_machine.table.index >= self.reader.table.index
 

@@ -1,4 +1,4 @@
-"""Follows the log of `__cluster/0` from a shard without a replica, as a consumer.
+"""Follows the metadata log, `__cluster/0`, from a shard without a replica, as a consumer.
 
 It keeps a long poll open at the first shard of a node that holds a replica, and applies what
 arrives. If that node does not answer, it asks the next one. If the log no longer holds its offset,
@@ -109,7 +109,7 @@ class MetadataReader:
                 log.debug("Fetching the metadata failed: %s", copied)
                 self._candidate += 1
                 return
-            copied.loader.finish()
+            copied.loader.finish()  # `copied.package` is the snapshot's header
             self._take_over(state_machine.table, copied.package.high_watermark)
 
         self.copies.start(key, METADATA_LOG, state.loader(), done)
@@ -125,6 +125,8 @@ class MetadataReader:
 
     def _apply(self, frames: bytes) -> bool:
         before = self.table.index
+        # Frames are log entries. Each one's checksum is verified, but not the hash chain between
+        # them.
         for position, _ in iter_frames(frames):
             header = check_frame(METADATA_LOG, frames, position, previous_chain=None)
             if header.kind is not FrameKind.DATA:

@@ -1,6 +1,9 @@
 """Handles requests about the cluster's nodes, topics and release.
 
 Only the controller (`controller`) decides on changes. All other shards refuse them.
+
+Finalizing completes an upgrade: the cluster may then write a release's formats, and cannot go back.
+Metadata is fresh once it has caught up with the controller after a start.
 """
 
 from __future__ import annotations
@@ -203,6 +206,7 @@ class MetadataRequests:
 
         def decide(table: MetadataTable) -> CreateTopic | None:
             existing = table.topics.get(name)
+            # The token is an idempotency key, so this is a retry.
             if existing is not None and token and existing.token == token:
                 return None
             return controller.create_topic(
@@ -238,6 +242,7 @@ class MetadataRequests:
                 changes=changes,
                 replicas=replicas,
                 down=down,
+                # Set if the caller may not reduce the topic's retention.
                 must_keep=request.must_keep is True,
             ),
             with_index(exchange),
@@ -305,6 +310,7 @@ class MetadataRequests:
 
         Raises `NotReady` until that is done.
         """
+        # Whether the topic's name has to be shortened in the names of folders.
         is_cut = controller.has_cut_folders(self._env.table, topic, first, count)
         wanted = versions.LONG_TOPICS
         if is_cut and self._finalizing.begins_for(str(wanted), wanted.since):
@@ -358,7 +364,7 @@ def to_list(
 ) -> tuple[messages.Listed, list[str]]:
     """Return the topics for a reply, which need not exist.
 
-    rights_version: the index at which the sender may have got or lost the sight of any topic.
+    acl_version: the index of the last change of ACLs, which may have shown or hidden any topic.
     """
     if isinstance(request.partitions_max, int) and len(table.logs()) > request.partitions_max:
         return messages.Listed.NONE, []

@@ -1,4 +1,4 @@
-"""Handles requests about users: the controller changes them, and every shard can name them."""
+"""Handles requests about users: the controller changes them, and every shard can list them."""
 
 from __future__ import annotations
 

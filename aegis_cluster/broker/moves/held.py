@@ -1,4 +1,8 @@
-"""A shard's answers about what it holds: for the controller's plans, and for elections."""
+"""Reports a shard's partitions and free space to the controller, which plans replica moves.
+
+`Led` describes a partition that is led here. A `Tie` is a reason why a node cannot be drained or
+removed yet.
+"""
 
 from __future__ import annotations
 
@@ -127,7 +131,7 @@ class Holdings:
 
 
 def _share_left(partition: Partition, member: Member) -> float:
-    """Return how much of the log's frames a new member lacks."""
+    """Return how much of the log's frames (log entries) a new member lacks."""
     progress = partition.replica.progress.get(member)
     log = partition.log
     if progress is None:

@@ -1,4 +1,4 @@
-"""Carries out what the metadata asks for, while this shard is the controller.
+"""Drives replica moves, decommissions and rebalances, while this shard is the controller.
 
 The idea: each round collects the shards' reports, and appends what follows (`cluster.moves`): moves
 end, planned ones begin, an empty node is removed, a rebalance begins or ends. The plan is only a
@@ -105,7 +105,7 @@ class Mover:
     def _make_plan(self, reports: ShardReports) -> None:
         env = self._env
         table = self._env.table
-        if not reports.is_sure:
+        if not reports.is_sure:  # some shard has neither answered nor been found down
             self._act(reports)
             return
         copied = table.copy()
@@ -141,7 +141,7 @@ class Mover:
                 and node in reports.free_bytes
                 and table.nodes[node].boot_id
             ):
-                self._submit(partial(_welcome, node))
+                self._submit(partial(_activate_new_node, node))
 
     def _submit(self, decide: Any) -> None:
         """Append a command, unless an operator or an election has come between."""
@@ -149,9 +149,9 @@ class Mover:
         def decide_for_intent(table: MetadataTable) -> Command | None:
             return decide(table) if self._intent_of(table) == self._intent else None
 
-        self._controller.submit(decide_for_intent, self._say)
+        self._controller.submit(decide_for_intent, self._log_result)
 
-    def _say(self, result: object, _index: LogIndex) -> None:
+    def _log_result(self, result: object, _index: LogIndex) -> None:
         if isinstance(result, RemoveNode):
             log.info("%s is decommissioned.", moves.name_of(self._env.table, result.node))
 
@@ -170,6 +170,7 @@ class Mover:
         """Return what keeps a node from being removed or drained, apart from moves."""
         table = self._env.table
         since = self._empty_since.get(node, 0)
+        # Ties are the memberships and leaderships that still need the node.
         return reports.ties.get(node, []) + [
             f"{moves.name_of(table, other)} has not heard yet that it is empty"
             for other, index in sorted(reports.indexes.items())
@@ -191,6 +192,6 @@ class Mover:
         return known is not None and self._env.now_ms - known[1] >= STALLED_MS
 
 
-def _welcome(node: NodeId, table: MetadataTable) -> Command:
+def _activate_new_node(node: NodeId, table: MetadataTable) -> Command:
     """Begin the rebalance that is due for a new node, and in the next round note that."""
     return moves.set_rebalancing(table, is_on=True) or SetNodeState(node, NodeState.ACTIVE)

@@ -1,4 +1,8 @@
-"""Makes the parts of a shard that move replicas."""
+"""Creates the components of a shard that move replicas between nodes.
+
+`Pace` throttles the copying, `Holdings` reports this shard's partitions to the controller, and
+`Finalizing` knows which release's features the cluster may use.
+"""
 
 from __future__ import annotations
 

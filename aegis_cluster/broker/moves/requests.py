@@ -1,4 +1,9 @@
-"""Handles an operator's requests about nodes, balance and moves. Only the controller answers."""
+"""Handles an operator's requests about nodes, balance and moves. Only the controller answers.
+
+A move reassigns a partition's replicas, and `take_back` cancels moves. These requests need a
+cluster whose upgrade is finalized. The shards' reports have sizes and free space; they are "sure"
+once every shard has answered or is known to be down.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The controller asks all shards for what the metadata does not know.
+"""Collects the sizes of partitions and the free space from all shards, to plan replica moves.
 
 The rule it protects: a node counts as down only once it has missed requests for its report for a
 while. A link that is only just being opened says nothing about it.
@@ -32,7 +32,7 @@ DOWN_MS: Final = 1_000
 class ShardReports:
     """The answers of all shards.
 
-    empty: the leaving nodes that were empty at its beginning, whose ties it has.
+    empty: the leaving nodes that had no replicas when the shards were asked.
     free_bytes: for each node of which all shards answer, the bytes that it can take.
     indexes: the oldest metadata of each node that answers.
     ties: what still needs a node that leaves or is drained.
@@ -40,6 +40,7 @@ class ShardReports:
     """
 
     empty: list[NodeId] = field(default_factory=list)
+    # Each partition's size and progress, as its leader reports them.
     led: dict[LogId, Led] = field(default_factory=dict)
     free_bytes: dict[NodeId, int] = field(default_factory=dict)
     indexes: dict[NodeId, LogIndex] = field(default_factory=dict)
@@ -72,7 +73,7 @@ class ReportCollector:
         drained = [
             node for node in sorted(table.states) if table.states[node] is NodeState.DRAINING
         ]
-        empty = emptied(table)  # to look for a member takes a look at all replicas
+        empty = emptied(table)  # only these, because finding a member scans all replicas
         keys = [
             PeerKey(node, ShardId(shard))
             for node, info in sorted(table.nodes.items())

@@ -88,7 +88,7 @@ WAITING: Final = Share(
 
 @dataclass(slots=True, eq=False)
 class Client:
-    """One connection to one listener, from its hello on."""
+    """One connection to one listener, from its hello (the handshake request) on."""
 
     listener: Listener
     origin: bytes
@@ -106,7 +106,7 @@ class Client:
     release: int = 0
     """The release of the client library."""
     proof: str = ""
-    """See `Sockets.proof`."""
+    """The authenticated identity of the connection's key; empty without keys."""
     named: Caller | None = None
     """The user that its hello has named."""
     is_gateway: bool = False

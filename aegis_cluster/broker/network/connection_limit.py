@@ -1,4 +1,4 @@
-"""Turns clients away when a shard has no descriptors left for them, and sends them the reason.
+"""Turns clients away when a shard has no file descriptors left, and sends them the reason.
 
 The idea: a connection above the limit is accepted for a moment, so that its greeting can be
 answered with the reason. Then it is closed, and its client tries again.
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import Part
 
 SURPLUS_MAX: Final = 16
-"""The connections above the limit that are are accepted at a time, where the shard accepts them."""
+"""The connections above the limit that are accepted at a time, where the shard accepts them."""
 SAY_EVERY_S: Final = 60.0
 
 log = logging.getLogger(__name__)
@@ -32,7 +32,7 @@ class ConnectionLimit:
     def __init__(self) -> None:
         self.descriptors: Descriptors | None = None
         """The count of open descriptors. None: there is no limit."""
-        self._said_s = -math.inf
+        self._logged_s = -math.inf
 
     def note(self, connections: int) -> None:
         """Report the number of all accepted connections."""
@@ -50,8 +50,8 @@ class ConnectionLimit:
         """Whether a new client may stay beside so many connections."""
         if self.descriptors is None or served < self.descriptors.connections_max:
             return True
-        if time.monotonic() >= self._said_s + SAY_EVERY_S:
-            self._said_s = time.monotonic()
+        if time.monotonic() >= self._logged_s + SAY_EVERY_S:
+            self._logged_s = time.monotonic()
             log.error("New clients are turned away. %s", self._why())
         return False
 

@@ -40,11 +40,12 @@ class Connections:
         self._readiness = readiness
         self._watch_ends = watch_ends
         self._origins: dict[int, bytes] = {}
-        self._news: list[bytes] = []
+        self._newly_gone: list[bytes] = []
         self._past: dict[bytes, float] = {}
         """Disconnected clients, with the time until which more of their messages may be read."""
         self._silent: set[bytes] = set()
         """The disconnected clients that had sent nothing for a while before."""
+        # Limits what libzmq buffers for each connection, and closes ("cuts") those above the limit.
         self.read_ahead = ReadAhead(socket, encrypted=encrypted, now_s=time.monotonic())
         self.monitor = self.read_ahead.monitor
         if watch_ends:
@@ -57,13 +58,13 @@ class Connections:
         """
         descriptor = self.read_ahead.heard(frames)
         if self._watch_ends and descriptor is not None:
-            self._came_over(descriptor, frames[0].bytes)
+            self._assign_descriptor(descriptor, frames[0].bytes)
         return not self.read_ahead.is_cut(frames)
 
     @property
     def has_news(self) -> bool:
         """Whether `gone` may have something to report even if the monitor has no new event."""
-        return bool(self._news) or self.read_ahead.has_closed
+        return bool(self._newly_gone) or self.read_ahead.has_closed
 
     def gone(self) -> list[bytes]:
         """Return the clients that have disconnected since the last call.
@@ -76,8 +77,8 @@ class Connections:
             origin = next(iter(self._past))
             del self._past[origin]
             self._silent.discard(origin)
-        news = self._news
-        self._news = []
+        news = self._newly_gone
+        self._newly_gone = []
         return news
 
     def was_silent(self, origin: bytes) -> bool:
@@ -87,7 +88,7 @@ class Connections:
         """
         return origin in self._silent
 
-    def _came_over(self, descriptor: int, origin: bytes) -> None:
+    def _assign_descriptor(self, descriptor: int, origin: bytes) -> None:
         if self._origins.get(descriptor) == origin:
             return
         self._look()
@@ -95,12 +96,12 @@ class Connections:
         if (
             origin in self._past
             or not self.read_ahead.is_open(descriptor)
-            or (before is not None and self._is_there(before))
+            or (before is not None and self._is_connected(before))
         ):
-            self._leaves(origin)
+            self._mark_gone(origin)
             return
         if before is not None:
-            self._leaves(before)
+            self._mark_gone(before)
         self._origins[descriptor] = origin
 
     def _look(self) -> None:
@@ -109,14 +110,14 @@ class Connections:
             if origin is not None:
                 if was_silent:
                     self._silent.add(origin)
-                self._leaves(origin)
+                self._mark_gone(origin)
 
-    def _leaves(self, origin: bytes) -> None:
-        self._news.append(origin)
+    def _mark_gone(self, origin: bytes) -> None:
+        self._newly_gone.append(origin)
         self._past.pop(origin, None)  # keeps the order by time
         self._past[origin] = time.monotonic() + PAST_S
 
-    def _is_there(self, origin: bytes) -> bool:
+    def _is_connected(self, origin: bytes) -> bool:
         self._readiness.used(self._socket)
         try:
             self._socket.send_multipart([origin, *encode_probe()], zmq.DONTWAIT)

@@ -87,7 +87,7 @@ class PeerLink:
     beats: PeerLink | None = None
     """The connection for heartbeats, while there is one."""
     data_bytes: int = 0
-    """The frames that it has carried since they were last counted."""
+    """The bytes of frames (log entries) that it has carried since they were last counted."""
     data_ms: int = 0
     """When it has last carried `DATA_BYTES`."""
     alone_until_ms: int = 0
@@ -97,7 +97,7 @@ class Links:
     """All outgoing links of one shard. It does all input and output through its transport.
 
     on_large: called before a message of `LARGE_BYTES` is sent.
-    marks_of, on_marks: those that greetings show; see `broker.disk_rollback`.
+    marks_of, on_marks: get and check the counters in a hello that reveal a disk rollback.
     """
 
     def __init__(
@@ -131,7 +131,7 @@ class Links:
         self.has_queued = False
         """Whether `flush` may have something to send."""
         self.finalized = 0
-        """The release at which the cluster is finalized. Links to older nodes do not come up."""
+        """The release that the cluster has upgraded to. Links to older nodes do not come up."""
 
     def ensure(self, key: PeerKey, endpoint: str) -> None:
         """Open a link unless there is one. A link to a different address is replaced."""

@@ -1,10 +1,10 @@
 """Finds out whether this node's own network loses packets.
 
 The idea: TCP hides a lost packet as a delay of 200 ms or more, and the link stays up. So a shard
-times its signs of life. If replies from most other nodes are delayed again and again, the fault is
+times its heartbeats. If replies from most other nodes are delayed again and again, the fault is
 here; if they are from one, it is there.
 
-The rule it protects: a long way is no loss, since a delay is counted from the quickest reply of
+The rule it protects: high latency is no loss, since a delay is counted from the quickest reply of
 that node. One pause is none either, however many replies it holds up.
 """
 
@@ -27,7 +27,7 @@ LOSSY_MS: Final = 10_000
 
 
 @dataclass(slots=True)
-class _Way:
+class _Path:
     """The replies of one node."""
 
     quickest_ms: int
@@ -40,7 +40,7 @@ class PacketLoss:
     """Detects a node's packet loss from the round trips of one shard."""
 
     def __init__(self, now_ms: int) -> None:
-        self._ways: dict[NodeId, _Way] = {}
+        self._paths: dict[NodeId, _Path] = {}
         self._long_ago_ms = now_ms - AGAIN_MS
         self._suspect_until_ms = self._lossy_until_ms = now_ms
 
@@ -62,14 +62,14 @@ class PacketLoss:
         linked: the other nodes to which a link is up.
         """
         took_ms = now_ms - asked_ms
-        way = self._ways.setdefault(node, _Way(took_ms, self._long_ago_ms, now_ms))
-        way.quickest_ms = min(way.quickest_ms, took_ms)
-        if took_ms - way.quickest_ms < RESEND_MS or asked_ms < way.delayed_ms:
+        path = self._paths.setdefault(node, _Path(took_ms, self._long_ago_ms, now_ms))
+        path.quickest_ms = min(path.quickest_ms, took_ms)
+        if took_ms - path.quickest_ms < RESEND_MS or asked_ms < path.delayed_ms:
             return
-        if asked_ms - way.delayed_ms < AGAIN_MS:
-            way.lossy_until_ms = now_ms + AGAIN_MS
-        way.delayed_ms = now_ms
+        if asked_ms - path.delayed_ms < AGAIN_MS:
+            path.lossy_until_ms = now_ms + AGAIN_MS
+        path.delayed_ms = now_ms
         self._suspect_until_ms = now_ms + AGAIN_MS
-        lossy = {other for other, route in self._ways.items() if now_ms < route.lossy_until_ms}
+        lossy = {other for other, route in self._paths.items() if now_ms < route.lossy_until_ms}
         if len(lossy) > sum(other not in lossy for other in linked):
             self._lossy_until_ms = now_ms + LOSSY_MS

@@ -1,4 +1,4 @@
-"""The sockets of a shard without keys: TCP connections that the shard's loop reads and writes.
+"""The unencrypted sockets of a shard: TCP connections that the shard's loop reads and writes.
 
 The idea: connections wait in a queue. One is read only when all its earlier messages are handled,
 and then others come first. What a client sends faster than that waits in the kernel, which stops
@@ -6,9 +6,10 @@ the client. So the shard holds at most the last read of each connection, and one
 whole.
 
 The rules it protects:
-- Memory is limited in bytes, whatever others send: the connection that holds the most is cut.
-- Strangers take no capacity from others: a handshake has a deadline, and if too many are under way,
-  the oldest is cut.
+- Memory is limited in bytes, whatever others send: the connection that holds the most is cut
+  (closed).
+- Unidentified clients take no capacity from others: a handshake has a deadline, and if too many are
+  under way, the oldest is cut.
 - The other ends hear from a busy shard, too.
 """
 
@@ -91,6 +92,7 @@ class _Side:
     """All connections of clients, or all links to peers, and the bytes that wait for them."""
 
     def __init__(self) -> None:
+        # The connections ("lines") by their keys.
         self.lines: dict[Any, _SocketState] = {}
         self.blocked: set[_SocketState] = set()
         """The connections for which something waits."""
@@ -130,7 +132,7 @@ class PlainSockets(Sockets):
         """The registered descriptors that are readable."""
         self._listeners: dict[Listener, socket.socket] = {}
         self._listener_of: dict[int, Listener] = {}
-        self._resting: list[int] = []
+        self._paused_listeners: list[int] = []
         """The descriptors of listeners that accept nothing now."""
         self._lines: dict[int, _SocketState] = {}
         """All connections, by descriptor."""
@@ -161,7 +163,7 @@ class PlainSockets(Sockets):
         self._busy_since = math.inf
         """The time since when the loop does other things; infinite: it waits here."""
         self._is_closing = threading.Event()
-        self._pacemaker = NodeThread(target=self._keep_pace, name="pacemaker", daemon=True)
+        self._pacemaker = NodeThread(target=self._send_keepalives, name="pacemaker", daemon=True)
         self._pacemaker.start()
         try:
             for listener, endpoint in endpoints.items():
@@ -245,9 +247,10 @@ class PlainSockets(Sockets):
                 self._drop(next(iter(self._in_handshake)))
 
     def _rest(self, listener: Listener) -> None:
-        """Accept no connection of a listener until the next beat. They wait in the kernel."""
-        self._resting.append(self._listeners[listener].fileno())
-        self._poller.modify(self._resting[-1], 0)
+        """Accept no connection of a listener until the next heartbeat interval. They wait in the
+        kernel."""
+        self._paused_listeners.append(self._listeners[listener].fileno())
+        self._poller.modify(self._paused_listeners[-1], 0)
 
     def watch(
         self,
@@ -301,13 +304,14 @@ class PlainSockets(Sockets):
         if self._named.get((listener, line.link.name)) is line:
             del self._named[listener, line.link.name]
         if line.link.failure is not None:
-            self._say_cut(line, f"it sent {line.link.failure}")
+            self._report_closed(line, f"it sent {line.link.failure}")
 
-    def _say_cut(self, line: _SocketState, why: str) -> None:
+    def _report_closed(self, line: _SocketState, why: str) -> None:
         self._cut.append(f"The connection from {line.who} was cut: {why}.")
 
     def _follow(self, line: _SocketState, now: float) -> None:
         """Handle what has happened to a client's connection."""
+        # An idle client's connection may pause its pings.
         line.link.may_rest = line.key[0] is not Listener.PEERS and not line.is_queued
         for event in line.link.events(now):
             if event != CONNECTED:
@@ -420,7 +424,9 @@ class PlainSockets(Sockets):
         line.held = size
         if self._held > READ_AHEAD_BYTES_TOTAL_MAX:
             largest = max(self._clients.lines.values(), key=lambda client: client.held)
-            self._say_cut(largest, f"{largest.held >> 20} MB of its message are here, the most")
+            self._report_closed(
+                largest, f"{largest.held >> 20} MB of its message are here, the most"
+            )
             self._drop(largest)
 
     def receive(self, listener: Listener) -> tuple[bytes, list[Part]] | None:
@@ -468,8 +474,8 @@ class PlainSockets(Sockets):
         self._beat_at = now + BEAT_S
         for line in [line for line, until in self._surplus.items() if now >= until]:
             self._drop(line)
-        while self._resting:
-            self._poller.modify(self._resting.pop(), READ)
+        while self._paused_listeners:
+            self._poller.modify(self._paused_listeners.pop(), READ)
         for line in list(self._lines.values()):
             if line.side is self._clients and now >= line.link.due:
                 self._follow(line, now)
@@ -481,8 +487,8 @@ class PlainSockets(Sockets):
         self._cut = []
         return cut
 
-    def _keep_pace(self) -> None:
-        """Let the other ends hear something while the loop is busy."""
+    def _send_keepalives(self) -> None:
+        """Send pings from the pacemaker thread while the loop is busy."""
         while not self._is_closing.wait(BEAT_S):
             if time.monotonic() - self._busy_since > BEAT_S:
                 for line in list(self._lines.values()):

@@ -1,7 +1,7 @@
 """The base class for the sockets of a shard: its listeners, and its links to peers.
 
-The idea: a node without keys speaks ZeroMQ's protocol itself (`PlainSockets`). With keys, and
-within a process, libzmq does (`ZeroMQSockets`). The shard's loop sees no difference.
+The idea: a node without encryption keys speaks ZeroMQ's protocol itself (`PlainSockets`). With
+keys, and within a process, libzmq does (`ZeroMQSockets`). The shard's loop sees no difference.
 
 The rules it protects:
 - Only the loop's thread uses the sockets, and no call blocks.
@@ -77,8 +77,8 @@ class Sockets(ABC):
         self._keys = keys
         self._insecure = insecure
         self.proof = ""
-        """The `KeyOwner` of the client's message that `receive` has returned last, as text. Empty
-        without keys."""
+        """The authenticated sender (`KeyOwner`) of the client's message that `receive` has returned
+        last, as text. Empty without keys."""
         self.unread: Mapping[Listener, object] = dict.fromkeys(Listener, True)
         """False for a listener at which `receive` would find nothing."""
         self.has_other_input = True
@@ -221,7 +221,7 @@ class Sockets(ABC):
 
     @abstractmethod
     def cut_off(self) -> Iterable[str]:
-        """Cut connections that take too much memory, and return a sentence about each."""
+        """Close connections that take too much memory, and return a log message about each."""
 
     def keys_to_read(
         self,

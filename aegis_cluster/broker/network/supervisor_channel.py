@@ -1,5 +1,8 @@
 """Passes requests about the cluster view and leases from a shard to its supervisor.
 
+The supervisor is the parent process of a node's shards, and the view is the agreed list of live
+nodes.
+
 The idea: the shard does not know the view. It forwards a client's request unchanged to the
 supervisor, which runs the view, over a socket that this process inherited. It then forwards the
 answer to the client.
@@ -41,7 +44,7 @@ class SupervisorChannel:
         self._asked: dict[int, tuple[int, Exchange]] = {}
         """The deadline and the client of every request, by its number."""
         self.show_life: Callable[[], None] = lambda: None
-        """Notifies the supervisor that the loop turns."""
+        """Notifies the supervisor that the event loop is running."""
 
     @property
     def is_open(self) -> bool:

@@ -1,4 +1,4 @@
-"""The sockets of a shard with keys, or within one process, by libzmq.
+"""The libzmq sockets of a shard, for encrypted (CURVE) and in-process connections.
 
 The rules it protects:
 - Only this thread uses the sockets, and no call blocks (`DONTWAIT`, `ROUTER_MANDATORY`).
@@ -45,7 +45,8 @@ KEYS_READ_S: Final = 1.0
 RELIEF_S: Final = 0.005
 """The time that libzmq gets to close connections whose descriptors a file waits for."""
 UNMARKED_TO_PEER_BYTES: Final = 2 * MIB
-"""A mark wakes two threads, and costs more than copying a batch. There are only a few peers."""
+"""The bytes between two marks: zero-copy parts whose release shows what was sent. A mark wakes two
+threads, and costs more than copying a batch. There are only a few peers."""
 DROPPED_AT_ONCE: Final = 1_000
 """The limit for one turn of messages dropped from cut connections."""
 
@@ -111,6 +112,7 @@ class ZeroMQSockets(Sockets):
         except ConfigError:
             self.close()
             raise
+        # `read_ahead` limits what libzmq buffers, and closes ("cuts") connections above the limit.
         for connections in self._watched.values():
             connections.read_ahead.memory_share = memory_share
 
@@ -293,6 +295,7 @@ class ZeroMQSockets(Sockets):
                 continue
             if watched is None or not watched.read_ahead.refuses(frames):
                 if self._keys is not None and listener is not Listener.PEERS:
+                    # The identity that the ZAP handler has authenticated.
                     self.proof = _proof_in(frames[-1])
                     if not self.proof:
                         continue

@@ -1,4 +1,4 @@
-"""Books a shard's bytes in the controller's rate tracker, wherever the controller is."""
+"""Charges ("books") a shard's bytes to a quota at the controller, which tracks all rates."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Bookings:
         env.parts.register(tick=self._tick)
 
     def book(self, budget: Budget, size: int, done: Done) -> None:
-        """See `Pacer`."""
+        """Charge bytes to a user's quota. `done` gets the delay (None on failure) and the time."""
         self._ask(BookBytes(budget, size), self._env.now_ms + BOOK_MS, done)
 
     def _ask(self, request: BookBytes, until_ms: int, done: Done) -> None:

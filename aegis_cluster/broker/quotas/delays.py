@@ -8,6 +8,9 @@ writes do not wait, and the answer to its end waits until they are paid for.
 The rule it protects: a quota causes no error. A client is notified while its answers wait, and
 stops its deadlines. One of an earlier release cannot, and is answered in time even beyond its
 quota.
+
+A `Budget` identifies one quota. The `Pacer` is the rate limiter, which pays for bytes by booking
+them at the controller, and a `Turn` is a callback that waits in its queue.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Handles requests about quotas: the controller changes them and keeps the tracker of all rates."""
+"""Handles requests about quotas: the controller changes them and keeps the tracker of all rates.
+
+A `Budget` identifies one quota. Shards and gateways book (charge) bytes to it, and get the time to
+wait.
+"""
 
 from __future__ import annotations
 

@@ -131,7 +131,7 @@ class MemberReconciler:
         self._rotation = CheckRotation(env.partitions)
         self._look_at_ms = env.now_ms
         self._seen_index = LogIndex(0)
-        self._follower = Follower()
+        self._follower = Follower()  # a cursor in the metadata's list of changes
         self._moving: set[LogId] = set()
         """Partitions whose members are being changed."""
         self._unregistered_ms = 0
@@ -155,7 +155,7 @@ class MemberReconciler:
             self._look_at_ms = env.now_ms + LOOK_EVERY_MS
             urgent.update(self._logged, env.table.moves)  # a move may have a new leader here
             looked_at = self._rotation.due(everyone=changed is None, also=urgent)
-            self._say(looked_at)
+            self._log_problems(looked_at)
         self._moving = {
             partition.log_id
             for partition in looked_at
@@ -203,7 +203,7 @@ class MemberReconciler:
         for member in env.replicas_of(partition.log_id):
             is_able = replica.is_caught_up(member) and replica.progress[member].takes_entries
             if is_able and member in following.voters:
-                if not env.awaits_cut:
+                if not env.awaits_cut:  # a backup needs stable leaders for a moment
                     partition.step_aside(member, "its replica moves to another node")
                 return True
         return False
@@ -223,7 +223,7 @@ class MemberReconciler:
             for log_id, (topic, why) in sorted(problems.items())
         ]
 
-    def _say(self, partitions: Iterable[Partition]) -> None:
+    def _log_problems(self, partitions: Iterable[Partition]) -> None:
         problems = {log_id: why for log_id, (_, why) in self._problems(partitions).items()}
         for log_id, why in problems.items():
             if self._logged.get(log_id) != why:
@@ -271,7 +271,7 @@ class MemberReconciler:
                 topic,
                 f"{topic}/{placed.partition} had its only replica in an earlier data directory of"
                 f" node {me.node}. Give the node that directory back, or"
-                + self._way_on(f"{topic}/{placed.partition}"),
+                + self._recovery_advice(f"{topic}/{placed.partition}"),
             )
             for topic, info in table.topics.items()
             for placed in info.partitions
@@ -280,7 +280,7 @@ class MemberReconciler:
             and placed.replicas[0] != me
         }
 
-    def _way_on(self, name: str) -> str:
+    def _recovery_advice(self, name: str) -> str:
         if self._env.context.has_gone_back:
             return f" go on from its older copy with `aegis partition recover {name}`."
         return f" let it begin again with `aegis partition recover {name} --allow-empty`."

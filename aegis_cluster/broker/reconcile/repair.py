@@ -2,9 +2,9 @@
 
 The idea: a replica that has lost acknowledged data must not acknowledge anything, so it can't get
 the data by ordinary appends. Its shard copies the data instead. It fetches the start of the log and
-the state from the leader (`snapshot_transfer`), and then every committed frame after that. The
-target is the length of the leader's log when the state was captured. Once the replica has that much
-on disk, it is reopened as a healthy one.
+the state from the leader (`snapshot_transfer`), and then every committed frame (log entry) after
+that. The target is the length of the leader's log when the state was captured. Once the replica has
+that much on disk, it is reopened as a healthy one.
 
     ASK ──start, state──▶ COPY ──has the target on disk──▶ FINISH ──snapshot stored──▶ reopened
      ▲                      │
@@ -118,7 +118,7 @@ class Repair:
     target: LogIndex = NO_INDEX
     """The last index of the leader's log when the state was captured."""
     vote_round: int | None = None
-    """The round of writes that makes our vote for the leader durable."""
+    """The group commit that makes our vote for the leader durable."""
 
 
 class Repairs:
@@ -169,7 +169,7 @@ class Repairs:
             if partition.replica.damaged:
                 self._move_on(log_id, partition)
             elif partition.integrity.damage is not None:
-                self._stop_promising(partition)
+                self._stop_participating(partition)
 
     def report(self) -> list[dict[str, Any]]:
         """Return the damaged replicas, for a status answer."""
@@ -190,7 +190,7 @@ class Repairs:
             problems.append({"group": log_id, "topic": partition.name.topic, "why": why})
         return problems
 
-    def _stop_promising(self, partition: Partition) -> None:
+    def _stop_participating(self, partition: Partition) -> None:
         """Hand over leadership after damage was found, then mark the replica for rebuilding."""
         if partition.leads and not partition.integrity.is_alone and self._may_hand_over(partition):
             partition.step_aside(why="its replica is damaged")
@@ -318,6 +318,8 @@ class Repairs:
             return
         if not frames:
             return  # the remaining frames are not committed yet, or a move has to wait
+        # A gap replaces compacted frames, which the fetched state must cover. `package` is the
+        # snapshot's header.
         if repair.copied is None or _last_gap(frames) > repair.copied.package.state_index:
             repair.stage = Stage.ASK_AGAIN
             return
@@ -349,7 +351,8 @@ class Repairs:
         store = self._env.store
         package = copied.package
         body = package.body(rebuilding=False).to_values()
-        # With the clock's marks, the frames that the state includes need not be read again.
+        # With the saved points of the log's clock (`marks`), the frames that the state includes
+        # need not be read again.
         reads_all = package.marks is None or partition.is_table
         try:
             ticket = store.snapshots.begin(
@@ -385,7 +388,7 @@ class Repairs:
 
 def _checked(partition: Partition, data: Part) -> list[bytes]:
     """Return the frames in `data`, after checking that each follows the previous one."""
-    chain = partition.log.last_chain
+    chain = partition.log.last_chain  # the log's running hash
     index = partition.log.last_index
     frames = []
     for position, header in iter_frames(data):

@@ -51,7 +51,7 @@ class ReplicaReconciler:
         self._rotation = CheckRotation(env.partitions)
         self._replicas = replicas
         self._copies = copies
-        self._follower = Follower()
+        self._follower = Follower()  # a cursor in the metadata's list of changes
         self._newest_index = LogIndex(0)
         self.to_remove: OrderedDict[LogId, None] = OrderedDict()
         self._to_open: OrderedDict[LogId, None] = OrderedDict()
@@ -187,7 +187,7 @@ class ReplicaReconciler:
             partition = self._replicas.start(entry)
             if prefers_us(self._env, partition):
                 self._replicas.campaigns.want(partition)
-            partition.due()
+            partition.due()  # schedules the replica's next step
         self._plan([entry.log_id for entry in entries])  # they may have been deleted meanwhile
 
     # ---- registration
