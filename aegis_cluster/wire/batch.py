@@ -1,4 +1,4 @@
-"""Record batches: what a client packs and unpacks, and what the broker checks and stamps.
+"""Record batches: what a client packs and unpacks, and what the broker checks and rewrites.
 
 The idea: the batch is Kafka's record batch v2, the same bytes from producer to consumer. The
 broker reads its header and checks its CRC; only clients look at records.

@@ -1,8 +1,9 @@
 """Copies the values that pass between the application and this package.
 
-Data is copied at every level: containers, models, arrays, and objects whose attributes are data. A
-*handle* is any other object, such as a connection, a lock or the row of an ORM. A copy of a handle
-would not stand for the same thing, so a handle is passed on as it is. So is a sentinel.
+Data is copied at every level: containers, models (dataclasses, msgspec structs, Pydantic models),
+arrays, and objects whose attributes are data. A *handle* is any other object, such as a connection,
+a lock or the row of an ORM. A copy of a handle would not stand for the same thing, so a handle is
+passed on as it is. So is a sentinel.
 """
 
 from __future__ import annotations

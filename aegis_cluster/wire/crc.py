@@ -1,8 +1,8 @@
-"""CRC-32C (Castagnoli), the checksum of batches, frames and files.
+"""CRC-32C (Castagnoli), the checksum of record batches, log entries and files.
 
 The idea: callers use these functions, so the library behind them can be changed in one place.
 The rule it protects: only a compiled checksum is used. Pure Python takes a thousand times as
-long, so a healthy shard would miss its heartbeats; the import fails instead.
+long, so a healthy broker would miss its heartbeats; the import fails instead.
 
 Give a part of a batch as a memoryview: copying a batch takes ten times as long as its checksum.
 """

@@ -1,4 +1,8 @@
-"""Finds the types of the table that a JSON Schema or a feed's change declares."""
+"""Finds where a JSON value has types that JSON lacks, such as decimals, UUIDs and times.
+
+The declaration comes from a JSON Schema, or from a change event in a feed (a CDC topic). `Types` is
+a tree with the shape of the value, whose leaves are type names from `TYPES`.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +21,11 @@ _PARTS_MAX: Final = 5_000
 
 
 def of_schema(schema: Any) -> Types:
-    """A place has a type if all members of a union that have text there agree on it. A definition
-    has none within itself, and neither has a malformed schema."""
+    """Return the types that a JSON Schema declares.
+
+    A field has a type if all string members of its union agree on one. Recursive references and
+    malformed schemas give none.
+    """
     try:
         return _Walk(schema).types([(schema, ())])
     except (LookupError, TypeError, AttributeError, RecursionError):
@@ -40,9 +47,9 @@ class _Walk:
             has_parts = any(any(_inner_schemas(member)) for member, _ in members)
             return names.pop() if len(names) == 1 and not has_parts else None
         places: dict[str | None, list[_Part]] = {}
-        for member, way in members:
+        for member, references in members:
             for name, inner in _inner_schemas(member):
-                places.setdefault(name, []).append((inner, way))
+                places.setdefault(name, []).append((inner, references))
         if places.keys() == {None}:
             items = self.types(places[None])
             return [items] if items else None
@@ -53,18 +60,18 @@ class _Walk:
         }
         return {name: types for name, types in fields.items() if types} or None
 
-    def _members(self, schema: Any, way: tuple[str, ...]) -> Iterator[_Part]:
+    def _members(self, schema: Any, references: tuple[str, ...]) -> Iterator[_Part]:
         self._parts_left -= 1
         if not isinstance(schema, dict) or self._parts_left < 0:
-            yield {}, way
+            yield {}, references
         elif reference := schema.get("$ref"):
-            target = None if reference in way else self._target(reference)
-            yield from self._members(target, (*way, reference))
+            target = None if reference in references else self._target(reference)
+            yield from self._members(target, (*references, reference))
         elif members := schema.get("anyOf") or schema.get("oneOf"):
             for member in members:
-                yield from self._members(member, way)
+                yield from self._members(member, references)
         else:
-            yield schema, way
+            yield schema, references
 
     def _target(self, reference: str) -> Any:
         document, *steps = reference.split("/")
@@ -96,7 +103,7 @@ def _inner_schemas(schema: dict[str, Any]) -> Iterator[tuple[str | None, Any]]:
 class FeedColumn(NamedTuple):
     """A column of a feed.
 
-    type: a name of the table, "integer", "float" or "json".
+    type: a key of `TYPES`, "integer", "float" or "json".
     digits: a decimal's precision and scale.
     depth: the number of arrays around its values.
     """

@@ -44,10 +44,10 @@ class NodeInfo:
     """A node as it last registered. It registers again whenever this differs from its own file, so
     what others decide about a node has no place here.
 
+    incarnation: identifies its data directory.
     base_port: its first port; the ports of its shards follow from it.
-    shards: how many shards it runs; a log lives on shard `log_id % shards`.
+    shards: how many shards (broker processes) it runs; a log lives on shard `log_id % shards`.
     listeners: empty if it has no gateway for Kafka; None: it has not said, as before release 0.3.
-    epoch_base: see `cluster.leader_epochs`.
     rack: empty if it has none.
     gateway_key: the public key of its gateways, which all nodes trust.
     """
@@ -126,6 +126,7 @@ class PartitionInfo(NamedTuple):
 class TopicInfo:
     """A topic.
 
+    epoch_base: added to Raft terms, so that leader epochs rise when a topic is created again.
     token: identifies the request that created it, so that a repeat is recognised.
     random_id: its id for Kafka clients; empty for the cluster's own topics and those from before
         release 0.3.

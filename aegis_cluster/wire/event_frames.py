@@ -1,8 +1,9 @@
 """The annotation of an event store's frame: the streams of its events, and their versions.
 
-The leader chooses the versions and writes them next to the batch, so the broker never decodes a
-batch. Records follow the order of the streams: first all events of the first stream, then those of
-the second, and so on.
+A frame is a Raft log entry with one record batch, and its annotation is metadata beside the batch.
+The leader chooses the versions and writes them there, so the broker never decodes a batch. Records
+follow the order of the streams: first all events of the first stream, then those of the second, and
+so on.
 
 The frame of a transaction may also list streams without events, whose version the transaction
 depends on. Its versions are valid only if a marker commits them; that marker's annotation names the
@@ -114,7 +115,7 @@ def encode_annotation(
 
 
 def encode_seal(stamp: int) -> bytes:
-    """Encode the payload of a POSITION frame, after which all stamps are higher."""
+    """Encode the payload of a frame without records, after which all stamps are higher."""
     return bytes(msgpack.packb({STAMP_KEY: stamp}))
 
 

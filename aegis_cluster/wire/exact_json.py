@@ -1,4 +1,4 @@
-"""Reads and writes JSON whose numbers keep their digits, for what only passes through.
+"""Reads and writes JSON whose numbers keep their digits, for values that are only forwarded.
 
 The idea: a number that a float would round or spell differently, such as 19.90, is read as a
 `Number`. That is a float to all other code, and is written as the text from which it was read.
@@ -47,7 +47,7 @@ def decimal_of(value: float | Decimal) -> Decimal:
 
 
 class DeclaredValue:
-    """A dict, list or text with the `Declaration` of its record, as JSON."""
+    """A dict, list or text with its record's header of types (decimals, times and so on)."""
 
     types: dict[str, Any]
 

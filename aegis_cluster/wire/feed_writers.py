@@ -1,7 +1,10 @@
-"""The name of a feed's writer, which also says where the feed was restored from a backup.
+"""Reads and writes the notes that a CDC connector appends to its writer name.
 
-A restore writes that into each partition, and every connector keeps it behind its own name. The
-source and the targets of mirrors may be further than such a feed.
+Each partition of a feed (a CDC topic) stores its position in the source database and the name of
+its writer. Notes in that name say where the feed was restored from a backup (`@`), where a
+connector without notes last ran (`~`), at which offset the feed was consistent (`=`), and which
+catalog of table definitions applies (`^`). Every connector keeps the note of a restore, since the
+source and the databases that mirror it may be ahead of a restored feed.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ class CatalogNote(NamedTuple):
 
     digest: empty after a restore, for the one that was stored last.
     since: the offset from which the partition's rows fit it; None: the feed is not there yet.
-    indirect: see `Catalog.indirect`.
+    indirect: a Bloom filter of the tables that cannot be read without the catalog.
     """
 
     digest: str

@@ -1,11 +1,10 @@
-"""Fingerprints, which distinguish a frame from one with the same offsets in another history of its
-log.
+"""Fingerprints, which distinguish frames (Raft log entries) that have had the same offsets.
 
 A restore, a recovery or a disk's snapshot takes a log back, and offsets and terms then repeat.
 A fingerprint is a number of 63 bits, so it fits a column of any database:
 
     bits 20..62   the frame's append time
-    bits  1..19   of its chain, which covers all frames before it; 0: not known
+    bits  1..19   of its chained hash, which covers all frames before it; 0: not known
     bit   0       its reader has seen that its transaction was committed
 
 Where the frame is gone, its time is compared with the times of its term. 0 is no fingerprint.

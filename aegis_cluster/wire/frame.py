@@ -1,7 +1,7 @@
 """The frame: what Raft stores and sends, one per log index.
 
 The idea: a frame contains its log id, index and term, and a checksum that covers them.
-Layout, little endian, then the annotation, then the payload:
+Layout, little endian, then the annotation (metadata for the state machine), then the payload:
 
     bytes  0..3   size             whole frame, this header included
     bytes  4..7   crc              CRC-32C, see `_covered`
@@ -71,7 +71,7 @@ class FrameKind(IntEnum):
     MEMBERSHIP = 3
     LOG_START = 4
     POSITION = 5
-    """Changes the state without a record: a feed's position, or how far compaction is settled."""
+    """Changes the state without a record: a CDC position, or the progress of compaction."""
     GAP = 6
     """Stands for frames that compaction has removed, and for their offsets; see `gap`."""
 
@@ -120,7 +120,7 @@ def encode_frame(
     payload: Bytes,
     annotation: bytes = b"",
 ) -> bytes:
-    """Build one frame. The payload of a DATA frame is one stamped batch."""
+    """Build one frame. The payload of a DATA frame is a batch with its offset and epoch."""
     is_data = kind is DATA
     head = bytes(payload[:BATCH_UNCOVERED_BYTES]) if is_data else bytes(payload)
     _, header = _encode_header(
@@ -139,7 +139,7 @@ def encode_data_frame(
     base_offset: RecordOffset,
     annotation: bytes = b"",
 ) -> Framed:
-    """Stamp a checked client batch and build its frame, while copying it only once."""
+    """Set the offset and epoch of a checked client batch and build its frame, with one copy."""
     _, length, _, magic_and_crc = _STAMP.unpack_from(batch)
     head = _STAMP.pack(base_offset, length, term, magic_and_crc)
     header, start = _encode_header(

@@ -1,8 +1,8 @@
-"""The gap: one frame in the place of a run of frames that compaction has removed.
+"""The gap: one frame (Raft log entry) in the place of a run of frames removed by compaction.
 
-The idea: a gap has the index, term, time and chain of the last frame of its run. So the next frame
-follows it as it followed that one, and everybody who walks a log steps over the run at once. Its
-payload says where the run begins. Layout, little endian:
+The idea: a gap has the index, term, time and chain (the hash over all frames so far) of the last
+frame of its run. So the next frame follows it as it followed that one, and everybody who walks a
+log steps over the run at once. Its payload says where the run begins. Layout, little endian:
 
     bytes  0..7   chain before
     bytes  8..15  chain         as in the header, where no checksum covers it

@@ -1,4 +1,8 @@
-"""The greeting with which every link begins, and the version on which its two ends agree."""
+"""The handshake that opens a link (a connection), and the negotiation of its protocol version.
+
+A sender is a client or a shard, which is one broker process of a node. A cluster is finalized at a
+release once the upgrade to it can no longer be rolled back.
+"""
 
 from __future__ import annotations
 
@@ -74,8 +78,11 @@ def named_in(fields: Sequence[Any]) -> Caller | None:
 
 
 def marks_in(fields: Sequence[Any]) -> Any:
-    """Return the marks of its receiver that a node's HELLO, or the reply, shows at its end; see
-    `cluster.disk_marks`. Releases before 0.5 show none."""
+    """Return the disk marks at the end of a node's HELLO, or of the reply.
+
+    These are counters that the receiver has announced earlier, by which it detects that its disk is
+    an old copy. Releases before 0.5 send none.
+    """
     return fields[_HELLO_FIELDS + 1] if len(fields) > _HELLO_FIELDS + 1 else []
 
 

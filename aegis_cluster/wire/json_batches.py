@@ -1,6 +1,6 @@
 """Reads many JSON texts in one pass, whole or only some fields of each.
 
-The rule it protects: it never judges a text. Unless reading each one whole would certainly succeed
+The rule it protects: it never rejects a text. Unless reading each one whole would certainly succeed
 with the same values, it gives up, and the caller reads them one by one.
 """
 

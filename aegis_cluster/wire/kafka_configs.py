@@ -1,4 +1,4 @@
-"""The Kafka configs of a topic that the shards obey, read from their stored texts.
+"""The Kafka configs of a topic that the brokers apply, read from their stored texts.
 
 The rule it protects: a text that makes no sense counts as not set. Any client can store one.
 """

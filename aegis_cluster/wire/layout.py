@@ -1,7 +1,7 @@
 """The fixed header of Kafka's record batch v2.
 
-Frames, storage and the broker read these 61 bytes and no records, so this module imports neither
-the codec nor cramjam. Layout, big endian (KIP-98):
+Replication, storage and the broker read these 61 bytes and no records, so this module imports
+neither the codec nor cramjam. Layout, big endian (KIP-98):
 
     bytes  0..7   base_offset       stamped by the leader, outside the CRC
     bytes  8..11  batch_length      bytes that follow this field

@@ -53,7 +53,7 @@ class Marker(NamedTuple):
 
 
 def encode_marker(marker: Marker, timestamp_ms: int) -> bytes:
-    """Encode the marker as a batch, which the partition's leader then stamps."""
+    """Encode the marker as a batch, whose offset the partition's leader then sets."""
     kind = _COMMIT if marker.committed else _ABORT
     value = _VALUE.pack(0, marker.coordinator_term)
     return encode_batch(

@@ -7,7 +7,8 @@ and the other values of `types` are text in JSON, and a second header says where
 The rule it protects: a value that would not come back equal (a tuple, a key that is not a string,
 NaN) is refused before it is sent, never changed silently. A value of a subclass, such as a
 `StrEnum` or a `defaultdict`, comes back equal, with the type from which its class is derived. A
-model is written as JSON, and comes back equal to readers that name its type; see `models`.
+model (dataclass, msgspec struct or Pydantic model) is written as JSON, and comes back equal to
+readers that name its type; see `models`.
 
 msgspec writes and reads JSON in a fifth of the time of Python's own module, which is used only for
 text that msgspec refuses.
@@ -121,7 +122,7 @@ _remembered: Final = lru_cache(256)(_declaration)
 
 
 def declared_types(headers: Sequence[Header]) -> Types:
-    """Return where a record's JSON has values of the table of types. Do not change the result."""
+    """Return where a record's JSON has decimals, times and the like. Do not change the result."""
     declaration = declaration_in(headers)
     types: Types = declaration.model or declaration.values
     return types

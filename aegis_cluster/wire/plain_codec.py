@@ -7,6 +7,8 @@ A record of a batch v2 (KIP-98) is:
     · per header: name length varint, name, value length varint, value
 
 A varint is zigzag-encoded, 7 bits a byte, at most 10 bytes; the length -1 stands for null.
+
+A row is a record before it is packed: (timestamp, key, value, headers).
 """
 
 from __future__ import annotations

@@ -48,7 +48,10 @@ Part: TypeAlias = bytes | memoryview
 
 @unique
 class Api(IntEnum):
-    """The requests that a shard can serve. Numbers keep their meaning for ever."""
+    """The requests that a broker serves, as declared in `messages`.
+
+    Numbers keep their meaning for ever.
+    """
 
     HELLO = 0
     METADATA = 1
@@ -117,7 +120,7 @@ class Api(IntEnum):
     REASSIGN = 133
     MOVES_LIMIT = 134
     ELECT = 135
-    HELD = 136
+    HELD = 136  # the logs that a broker leads
 
     BACKUP_PIN = 170
     BACKUP_HOLD = 171
@@ -125,9 +128,9 @@ class Api(IntEnum):
     BACKUP_STATE = 173
     BACKUP_FRAMES = 174
     BACKUP_NOTE = 175
-    SURVEY = 140
+    SURVEY = 140  # the inventory of replicas
     RECOVER = 141
-    TRANSACTION_FATES = 142
+    TRANSACTION_FATES = 142  # outcomes of transactions
     TRANSACTION_OWNER = 143
 
     RULES_CHANGE = 200
@@ -146,20 +149,20 @@ class Api(IntEnum):
     AUDIT_RECORD = 223
     QUOTA_USAGE = 224
 
-    LATER_CANCEL = 240
+    LATER_CANCEL = 240  # LATER: delayed messages
     LATER_LIST = 241
     LATER_COUNT = 242
     LATER_SHIP = 243
 
-    STANDING = 250
-    FOUND = 251
-    DISK_MARK = 252
+    STANDING = 250  # a node's bootstrap status
+    FOUND = 251  # bootstrap a cluster
+    DISK_MARK = 252  # a counter that detects the rollback of a disk
 
     CLUSTER_VIEW = 40
     LEASE = 41
     NODE_STATE = 42
 
-    FEED_FENCE = 60
+    FEED_FENCE = 60  # FEED: a CDC topic
     FEED_APPEND = 61
     FEED_READ = 62
 
@@ -198,7 +201,7 @@ class Api(IntEnum):
     TASK_WATCH = 155
     TASK_PROGRESS = 156
     TASK_PASS = 157
-    TASK_FILE = 158
+    TASK_FILE = 158  # flush task records
     TASK_FIND = 159
     TASK_VALUES = 160
     TASK_LIST = 161

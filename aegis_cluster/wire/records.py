@@ -30,10 +30,13 @@ PAYLOAD_HEADER: Final = "aegis"
 """Names the kind of a payload. The names of all our headers begin with this."""
 KEY_HEADER: Final = "aegis-key"
 TYPES_HEADER: Final = "aegis-types"
-"""Holds a `Declaration`. It counts only before `PAYLOAD_HEADER`: behind it, a client of an earlier
-release has copied it from another message."""
+"""Declares the types that JSON lacks.
+
+It counts only before `PAYLOAD_HEADER`: behind it, a client of an earlier release has copied it from
+another message.
+"""
 TASK_HEADER: Final = "aegis-task-terms"
-"""See `task_header`."""
+"""Holds the options of a task, such as its priority."""
 RESERVED_HEADERS: Final = frozenset({PAYLOAD_HEADER, KEY_HEADER, TYPES_HEADER, TASK_HEADER})
 """Header names that users may not use."""
 IS_TEXT: Final = PAYLOAD_HEADER, b"s"
@@ -128,7 +131,7 @@ class RecordColumns:
     _headers: list[Headers] | None
     """The headers; None if no record has any. Records may share a list, so none is changed."""
     annotation: bytes = b""
-    """The annotation of the batch's frame, if the reader has set it."""
+    """The metadata in the batch's frame (its Raft log entry), if the reader has set it."""
     base_offset: int = 0
     """The batch's first offset, even if that record was removed."""
     appended_ms: int | None = None
@@ -136,7 +139,7 @@ class RecordColumns:
     never decreases within a partition.
     """
     fingerprint: int = 0
-    """The fingerprint of the frame, if the reader has set it; see `fingerprint`."""
+    """Identifies the frame by time and hash, if the reader has set it; see `fingerprint`."""
     uncompressed_bytes: int = 0
     """The size of the batch's records, if the reader has set it."""
     packed: PackedFields | None = None

@@ -1,6 +1,9 @@
 """Decides which parts of a consumer's reports a user may see. Nodes and gateways decide alike.
 
 The rule it protects: the text of an error may quote a message, so it needs `read`.
+
+A report is the status that a consumer sends for monitoring. Its subject is the consumer's kind,
+topic and name, and its fault is the last error.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The header that makes a message a task, and the *label* by which a coordinator orders it.
+"""The header that makes a message a task, and the *label* by which a queue schedules it.
 
 The header begins with a label's options, which are all that a queue needs before the delivery. The
 `Terms` follow only if there are any, so the headers of most tasks are equal, and quick to read.

@@ -2,6 +2,9 @@
 
 A task has at most one record of each type, except for `Attempt`. Only this module knows in which
 fields of a `TaskRow` a record is kept.
+
+A task's key is its position in the topic, or a name if it first waits in `__later+`, the internal
+topic of delayed messages. The same rows also hold values and counters that programs store by ID.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ def check_underscores(name: str, release: int) -> None:
     """Raise `InvalidTopic` for a name that a node may take for that of an internal topic, as
     release 0.1 does with all that begin with `__`.
 
-    release: at which the cluster is finalized.
+    release: the latest one to which the cluster has completed its upgrade.
     """
     if name.startswith("__") and not versions.may_write(versions.UNDERSCORED_TOPICS, release):
         raise InvalidTopic(str(versions.not_finalized("Topics that begin with '__'", release)))

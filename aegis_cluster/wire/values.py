@@ -1,9 +1,10 @@
 """Conversion of Python values to bytes and back, for state, changelogs and repartition topics.
 
 More types are possible than in a message (tuples, sets, keys of any type), because the functions of
-a processor may return them, and models keep their class. A value that would not come back equal and
-with the same type is refused, never changed. Only in records and keys, a value of a subclass of
-JSON's types comes back with the base type, as it does from a topic.
+a processor may return them, and models (dataclasses, msgspec structs, Pydantic models) keep their
+class. A value that would not come back equal and with the same type is refused, never changed. Only
+in records and keys, a value of a subclass of JSON's types comes back with the base type, as it does
+from a topic.
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ _DURATION: Final = 8
 _LOCAL_TIME: Final = 9
 _MODEL: Final = 10
 _BY_NAME: Final = 11
-"""Any other type of the table, as its name and its text."""
-_MODEL_WITH_REST: Final = 12
+"""Any other type in `TYPES`, as its name and its text."""
+_MODEL_WITH_REST: Final = 12  # a model with attributes that its JSON lacks
 _TYPED_TEXT: Final = 13
 _LIST: Final = b"\xdd"
 """Begins a list in MessagePack, before its length."""
@@ -58,7 +59,8 @@ class Zones:
     wanted: a time zone was left out.
     has_models: a model was encoded, which no release before 0.3 reads.
     has_new_types: something was encoded that no release before 0.4 reads.
-    keeps_unset: the cluster is finalized, so a Pydantic model may say which fields it was given.
+    keeps_unset: the cluster can no longer roll back, so a Pydantic model may say which fields it
+    was given.
     """
 
     are_kept: bool = True

@@ -1,4 +1,4 @@
-"""The topic in which a view publishes its rows, so that any reader can query it.
+"""The topic in which a materialized view publishes its rows, so that any reader can query it.
 
 It is compacted. A row's value is a JSON list with the text of each column, as DuckDB casts it. The
 record with the key `HEADER` has the names and types of the columns, and voids all records before

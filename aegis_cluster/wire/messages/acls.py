@@ -1,4 +1,8 @@
-"""Requests about the cluster's rules."""
+"""Requests about the cluster's ACL rules.
+
+A grant records the options of one `aegis acl add`, from which rules were made. A need is an
+operation on a resource. Native clients authenticate with keys, and the others at a gateway.
+"""
 
 from typing import Annotated, TypeVar
 

@@ -29,7 +29,7 @@ class AuditKind(StrEnum):
 class Event(NamedTuple):
     """An audit event.
 
-    door: "native", "kafka" or "http".
+    door: the listener: "native", "kafka" or "http".
     host: the caller's address, if it is known.
     operation, resource, name: the permission that was needed.
     detail: never a secret.
@@ -59,7 +59,7 @@ class AuditEntry(NamedTuple):
 
 
 class RecordAudit(Request[Nothing]):
-    """A gateway hands entries to its node, or a shard to the leader of the audit topic."""
+    """A gateway hands entries to its node, or a broker to the leader of the audit topic."""
 
     api = Api.AUDIT_RECORD
     entries: Annotated[list[AuditEntry], Meta(max_length=ENTRIES_MAX)]

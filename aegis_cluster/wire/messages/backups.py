@@ -1,4 +1,9 @@
-"""The requests of a backup; see docs/internals/design/backups.md. A token identifies one run."""
+"""The requests of a backup; see docs/internals/design/backups.md. A token identifies one run.
+
+A backup copies all logs up to one consistent point, the *cut*. It pins the logs of each shard
+(broker process) against deletion, holds them briefly to take the cut, and then reads their state
+snapshots and their frames (Raft log entries). Bulk data follows a reply's fields as a raw part.
+"""
 
 from typing import Annotated, Final
 
@@ -12,7 +17,7 @@ from aegis_cluster.wire.protocol import Api
 HOLD_MS_MAX: Final = 3_200
 
 Point = tuple[Number, Number, bytes, Number]
-"""A log after a frame: its index, term and chain, and the next offset."""
+"""A log after a frame: its index, term and chained hash, and the next offset."""
 
 
 class Pinned(Message):
@@ -97,7 +102,7 @@ class CutLogs(Request[Nothing]):
 
 
 class StateChunk(Message):
-    """The raw part is a list in msgpack: the package of a state, and then its slices."""
+    """The raw part is a list in msgpack: a state snapshot's header, and then its chunks."""
 
     is_last: bool
 
@@ -136,7 +141,8 @@ class NoteBackup(Request[Changed]):
     """Notify the controller of a backup that has ended.
 
     age_ms: of its cut, since clocks may differ.
-    has_failed: only for a cluster that is finalized at release 0.6; older nodes would overlook it.
+    has_failed: only for a cluster that has completed its upgrade to release 0.6; older nodes would
+    overlook it.
     """
 
     api = Api.BACKUP_NOTE

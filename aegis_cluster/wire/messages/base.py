@@ -86,7 +86,8 @@ class Request(Message, Generic[R]):
 class ToCoordinator(Request[R]):
     """A request about a group, a subscription or a transactional id.
 
-    The state is kept in one partition of `home`, and the leader of that partition answers.
+    The state is kept in one partition of the internal topic `home`, and the leader of that
+    partition answers.
     """
 
     home: ClassVar[str]

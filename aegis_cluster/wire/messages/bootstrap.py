@@ -38,12 +38,12 @@ class AskBootstrapStatus(Request[BootstrapStatus]):
     is_roll_call: a bootstrap may follow, so the node forgets what it has asked others before.
     """
 
-    api = Api.STANDING
+    api = Api.STANDING  # the released name of this request
     is_roll_call: bool
 
 
 class BootstrapCluster(Request[BootstrapStatus]):
     """Have the first of these nodes bootstrap a cluster of them, unless it has one."""
 
-    api = Api.FOUND
+    api = Api.FOUND  # the released name of this request
     initial_members: _Nodes

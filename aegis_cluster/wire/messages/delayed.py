@@ -1,4 +1,8 @@
-"""Delayed messages: the record that holds one, and the requests about them."""
+"""Delayed messages: the record that holds one, and the requests about them.
+
+A message waits in the internal topic `__later+`. When it is due, the leader there puts it into an
+outbox batch and ships that to the leader of the target partition.
+"""
 
 from typing import Annotated, Any, ClassVar, Final
 
@@ -163,9 +167,9 @@ class Shipped(Message):
 
 
 class Ship(Request[Shipped]):
-    """Between shards: append the batch in the raw part to `log`, unless it is there already.
+    """Between brokers: append the attached batch to `log`, unless it is there already.
 
-    source, term, index: the frame that has decided it. Those of one source rise.
+    source, term, index: the Raft log entry that has decided it. Those of one source rise.
     target: the name and first log of the topic for which a batch for `__later+` has tasks.
     """
 

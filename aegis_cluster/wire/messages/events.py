@@ -1,4 +1,9 @@
-"""Requests about streams of events."""
+"""Requests about streams of events.
+
+Events travel after a message's fields as raw parts: record batches in a request, frames (Raft log
+entries) in a reply. A *stamp* is a hybrid logical timestamp that orders appends across partitions,
+and a fingerprint identifies the last frame that a reader has seen.
+"""
 
 from typing import Annotated, Any
 
@@ -46,7 +51,7 @@ class Append(Message):
     """All events for one partition. Their records are one batch, in the order of the streams.
 
     after: the highest stamp that the writer has seen.
-    ranks: see `Annotation`.
+    ranks: the position of each stream among all streams of an append.
     reserved: the stamp that this partition has reserved; `after` is then the stamp to use.
     """
 
@@ -169,7 +174,7 @@ class PrefixRead(Message):
     """The raw part has the first frames, and `frames` names the others. Together they are all that
     hold the streams before the offset `end`.
 
-    is_last: from there on, the log costs less.
+    is_last: from there on, scanning the log is cheaper.
     """
 
     end: Number

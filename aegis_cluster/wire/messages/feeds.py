@@ -23,7 +23,8 @@ class FeedPosition(Message):
 
     major, minor: the source's own position, compared in order.
     mark: data that the source needs to continue from there.
-    may_have_lost: False if it has moved under the present leader.
+    may_have_lost: whether the partition may have lost appends; False if the position has moved
+    under the present leader.
     """
 
     epoch: Number
@@ -56,7 +57,7 @@ class FenceFeed(Request[FeedPosition]):
 
 
 class AppendToFeed(Request[Nothing]):
-    """Append the batch in the raw part, if there is one, and move the position."""
+    """Append the attached record batch, if there is one, and move the position."""
 
     api = Api.FEED_APPEND
     log: Log

@@ -1,4 +1,7 @@
-"""Requests about consumer groups. The group's name decides which coordinator answers."""
+"""Requests about consumer groups. The group's name decides which coordinator answers.
+
+Each partition has a Raft log, which a field `log` names by its id. Ids rise and are never reused.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
@@ -148,7 +151,7 @@ class GroupPosition(OfPartition):
 
     offset: the next one to read, `NO_POSITION` or `FROM_BEGINNING`.
     time_ms: time of the commit.
-    leader_epoch, note: see `hosted.NotedPosition`.
+    leader_epoch, note: the leader epoch and metadata of a Kafka client's commit.
     is_pending: a transaction may still change it.
     is_reset: it was committed by no member.
     """
@@ -285,7 +288,7 @@ class DeleteGroup(GroupRequest[Nothing]):
 class ListedGroup(Message):
     """A group.
 
-    hosted: `hosted.Heading.state`, unless the group has members of its own.
+    hosted: the group's state as the Kafka gateway has stored it, unless its members are native.
     """
 
     name: Text

@@ -157,7 +157,7 @@ class KeepMembers(GroupRequest[KeptMembers]):
 
     host: chosen by a gateway each time that it takes up a group.
     last_host, revision: as the sender knows them.
-    is_packed: the change is the raw part instead; see `MembersChange.packed`.
+    is_packed: the change is attached as bytes instead; see `MembersChange.packed`.
     """
 
     api = Api.MEMBERS_KEEP
@@ -171,7 +171,7 @@ class KeepMembers(GroupRequest[KeptMembers]):
 class NotedPosition(OfPartition):
     """An offset to commit, or `NO_POSITION` to delete one.
 
-    log: see `Position`.
+    log: the id of the partition's Raft log.
     leader_epoch, note: the client's own, which it gets back with the offset.
     """
 
@@ -186,7 +186,8 @@ class CommitHosted(GroupRequest[Nothing]):
     while the group has no members.
 
     number: rises with each commit of a host.
-    producer_id, producer_epoch: see `CommitOffsets`.
+    producer_id, producer_epoch: the producer of the transaction to commit with.
+    serial: the number of that transaction within the epoch.
     """
 
     api = Api.HOSTED_COMMIT

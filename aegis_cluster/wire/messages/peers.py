@@ -1,4 +1,7 @@
-"""Requests between shards, besides those about transactions."""
+"""Requests between shards (the broker processes of nodes), besides those about transactions.
+
+Frames, the entries of a Raft log, follow a message's fields as raw parts, without encoding.
+"""
 
 from typing import Annotated, Any, Final
 
@@ -154,7 +157,7 @@ class Relay(Request[Nothing]):
 
 
 class AnnounceMark(Request[Nothing]):
-    """Announce the number of the mark that this run has stored last; see `cluster.disk_marks`."""
+    """Announce a counter that the sender has stored, so that a rollback of its disk is detected."""
 
     api = Api.DISK_MARK
     number: Number

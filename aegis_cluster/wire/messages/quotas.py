@@ -142,7 +142,7 @@ class Booked(Message):
 
 
 class BookBytes(Request[Booked]):
-    """A shard or a gateway asks the controller when it may let so many bytes pass."""
+    """A broker or a gateway asks the controller when it may let so many bytes pass."""
 
     api = Api.QUOTA_BOOK
     budget: Budget

@@ -1,4 +1,9 @@
-"""Requests about topics and their records, and about the nodes that hold them."""
+"""Requests about topics and their records, and about the nodes that hold them.
+
+A shard, one broker process of a node, answers them. Each partition is a Raft log, whose entries are
+called frames. Batches and frames follow a message's fields as raw parts. A fingerprint identifies a
+frame, even if a restore has made offsets repeat.
+"""
 
 from enum import IntEnum
 from typing import Annotated, Any, Final
@@ -180,7 +185,7 @@ class Finalized(Message):
 
 
 class Finalize(Request[Finalized]):
-    """Finalize the cluster at its new release.
+    """Finalize an upgrade, which enables the new formats and rules out a rollback.
 
     wanted: the feature that needs it; empty if an operator asks.
     without: names of nodes that need not answer.
@@ -274,7 +279,7 @@ class StepDown(Request[SteppedDown]):
 
 
 class View(Message):
-    """A node's copy of the cluster view; see `node.view`."""
+    """A node's copy of the monitoring summary of the cluster; see `node.view`."""
 
     view: dict[str, Any]
 

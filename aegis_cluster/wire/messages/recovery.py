@@ -1,4 +1,8 @@
-"""Requests of `aegis partition recover` and `aegis cluster recover`. Each may be repeated."""
+"""Requests of `aegis partition recover` and `aegis cluster recover`. Each may be repeated.
+
+Recovery restarts a Raft log that has lost its majority. Each shard (broker process) lists its
+replicas, and one is chosen for each log. `__cluster` is the log of the metadata table.
+"""
 
 from typing import Annotated, Any, Final
 
@@ -19,7 +23,7 @@ class ReplicaInventory(OfPartition):
 
     is_led: it leads, or hears a leader.
     is_intact: it has all that it has acknowledged, and its log can go on.
-    time_ms: of the newest frame that it knows to be committed.
+    time_ms: of the newest log entry that it knows to be committed.
     is_incomplete: it has moved away or was being copied, so it is not intact, but the log can begin
         again in its place.
     is_outdated: its disk has gone back in time, and it is no member again yet.
@@ -46,7 +50,7 @@ class ShardInventory(Message):
 
     node: see `wire.descriptions`.
     is_ready: its metadata is fresh, and it has opened the replicas that this names.
-    table: the slices of its metadata, with the commands that are not known to be committed; as
+    table: a snapshot of its metadata, with the commands that are not known to be committed; as
         MessagePack.
     positions: for logs, the highest offset that a group or subscription has reached.
     """
@@ -60,7 +64,7 @@ class ShardInventory(Message):
 
 
 class AskInventory(Request[ShardInventory]):
-    api = Api.SURVEY
+    api = Api.SURVEY  # the released name of this request
     with_table: bool = False
     with_positions: bool = False
 

@@ -1,5 +1,9 @@
 """Requests that inspect and repair persistent subscriptions: describe, list, replay, purge, reset
 and delete. The requests of consumers are in `subscriptions`.
+
+A subscription is a work queue on a topic, and its token changes when it is reset or created again.
+A message that has used up its attempts becomes a dead letter in another topic, or else is *parked*:
+set aside in place until it is replayed or dismissed.
 """
 
 from typing import Annotated, Final
@@ -100,10 +104,10 @@ class SubscriptionState(Message):
 
     coordinator: number of its node.
     skipped: lost messages that consumers have settled.
-    limits: see `Polled`.
+    limits: the names of the limits that hold messages back.
     running: the oldest first.
     taken_back: grows with each replay of dead letters. Nodes before release 0.4 send neither.
-    has_tasks: see `Polled`.
+    has_tasks: the queue keeps the states of its topic's tasks.
     """
 
     token: Text
@@ -212,7 +216,7 @@ class WrittenLetter(Message):
     first: the offsets from here up to its own have no other letter of this subscription.
     original: its message; None if the topic no longer has that.
     key, digest: the hash and the digest of its key; see `task_header`.
-    options: those of its label, if it is a task.
+    options: its packed priority and `max_deliveries`, if it is a task.
     """
 
     first: Number
@@ -233,7 +237,7 @@ class FreshLetters(Message):
 class ReplayLetters(SubscriptionRequest[FreshLetters]):
     """Deliver the messages of dead letters again, each once.
 
-    session, number: as in `SettleMessages`; number 0 changes nothing.
+    session, number: identify the request, so that a repeat is recognised; number 0 changes nothing.
     log, start: the log of the letters, and its first offset.
     producer, epoch: the transaction that publishes the letters without an original again; they
         count as replayed if it is committed.

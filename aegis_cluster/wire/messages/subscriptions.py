@@ -1,6 +1,10 @@
 """Requests that open a persistent subscription and consume from it.
 
 Topic and name decide which coordinator answers. An operator's requests are in `subscription_admin`.
+
+A subscription is a work queue on a topic. Its coordinator never reads the topic: consumers read
+ahead, report which offsets hold messages, and are then given ranges of offsets to handle. A parked
+message has failed, and is set aside until an operator replays it.
 """
 
 from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, TypeVar
@@ -444,8 +448,8 @@ class Settled(Message):
 class SettleMessages(ConsumerRequest[Settled]):
     """Acknowledge, return or park messages.
 
-    number: rises with each request of a consumer; a repeated request has the same number. A raw
-        part has the results of tasks; see `tasks.RESULTS`.
+    number: rises with each request of a consumer; a repeated request has the same number. An
+    attachment has the results of tasks; see `tasks.RESULTS`.
     """
 
     api = Api.SUBSCRIPTION_SETTLE

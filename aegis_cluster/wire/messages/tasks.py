@@ -7,6 +7,9 @@ to try.
 
 A *task key* is `LOG.OFFSET` for a task in its topic, or `#NAME` for one that was given a name
 because its position was not known yet. `$ID` is that of a value which a program has stored.
+
+`__later+` is the internal topic of delayed messages, to which older rows are flushed. A schedule is
+one encoded delayed message, and a raw part is bytes that follow a request's fields.
 """
 
 from enum import StrEnum
@@ -107,7 +110,7 @@ def position_in(key: str) -> Position | None:
 
 
 class TaskRow(Message, gc=False):
-    """The stored form of a record. It replaces an older row with the same key and slot.
+    """The stored form of a record. It replaces an older row with the same key and slot (type).
 
     version: rises with each row of a topic.
     keep_ms: the row is forgotten so long after `time_ms`.
@@ -332,7 +335,8 @@ class ResolveTask(TaskRequest[Resolved]):
     """Retry or dismiss a task, if it has failed after so many attempts.
 
     lacks_letter: the client has found no dead letter of it.
-    key_hash, digest, options: see `WrittenLetter`.
+    key_hash, digest, options: the hash and digest of its message's key, and its packed priority and
+    `max_deliveries`.
     """
 
     api = Api.TASK_RESOLVE
@@ -467,7 +471,7 @@ class Noted(Message):
 class NoteProgress(ConsumerRequest[Noted]):
     """Store the raw part as the progress of a running task.
 
-    count: see `Run`.
+    count: the number of the delivery.
     """
 
     api = Api.TASK_PROGRESS
@@ -476,7 +480,7 @@ class NoteProgress(ConsumerRequest[Noted]):
     count: Number
 
 
-# ---- between shards
+# ---- between brokers
 
 
 class LogStart(Message):

@@ -219,7 +219,7 @@ class Owner(Message):
 
 
 class AskOwner(ListRequest[Owner]):
-    """Ask, as a shard that enforces rules, which transactional id a producer belongs to."""
+    """Ask, as a broker that enforces ACLs, which transactional id a producer belongs to."""
 
     api = Api.TRANSACTION_OWNER
     home = TRANSACTIONS_TOPIC

@@ -1,8 +1,8 @@
 """Finds changes between the schemas of two models that JSON Schema takes for harmless.
 
-A model's reader checks more than its schema can say: the bounds of decimals and times, the format
-of a text, and which member of a union a record is. Its schema has that as annotations, which
-validators and other registries ignore.
+A model is a dataclass, a msgspec struct or a Pydantic model. Its reader checks more than its schema
+can say: the bounds of decimals and times, the format of a text, and which member of a union a
+record is. Its schema has that as annotations, which validators and other registries ignore.
 
 Schemas of release 0.3 have no annotations. They are taken to have the reader's limits, or a program
 could not register its unchanged class after an upgrade.
@@ -54,10 +54,10 @@ class _ModelComparison:
         self._seen.add((id(reader), id(writer)))
         mine, theirs = map(_members, (reader, writer), self._roots)
         for written in theirs:
-            takers = _takers(mine, written)
-            if rivals := _new_rivals(takers, written, mine, theirs):
+            candidates = _takers(mine, written)
+            if rivals := _new_matches(candidates, written, mine, theirs):
                 yield f"{path}: records of {written.get('title')} could be read as {rivals[0]}."
-            problems = [list(self._member(taker, written, path)) for taker in takers]
+            problems = [list(self._member(candidate, written, path)) for candidate in candidates]
             yield from min(problems, key=len, default=())
 
     def _member(self, reader: Schema, writer: Schema, path: str) -> Iterator[str]:
@@ -73,12 +73,12 @@ class _ModelComparison:
                     yield f"{path}: the limit {name} = {limit} was added or made stricter."
         reader_inner = _inner(reader)
         for name, written in _inner(writer).items():
-            taker = (
+            candidate = (
                 reader_inner.get(name)
                 or reader_inner.get("items")
                 or reader_inner.get("additionalProperties")
             )
-            yield from self.of(taker, written, f"{path}/{name}")
+            yield from self.of(candidate, written, f"{path}/{name}")
 
 
 def _members(schema: Any, root: Schema) -> list[Schema]:
@@ -116,21 +116,21 @@ def _takers(members: list[Schema], written: Schema) -> list[Schema]:
     if "properties" not in written:
         return [member for member in alike if _format(member) == _format(written)] or alike
     fields = written["properties"]
-    knowing = [
+    covering = [
         member
         for member in alike
         if {*member.get("required", ())} <= fields.keys() <= member.get("properties", {}).keys()
         and not any(
-            _are_apart(field_schema, member["properties"][key])
+            _have_disjoint_tags(field_schema, member["properties"][key])
             for key, field_schema in fields.items()
         )
     ]
     return [
-        member for member in knowing if len(member.get("properties", ())) == len(fields)
-    ] or knowing
+        member for member in covering if len(member.get("properties", ())) == len(fields)
+    ] or covering
 
 
-def _are_apart(first: Schema, second: Schema) -> bool:
+def _have_disjoint_tags(first: Schema, second: Schema) -> bool:
     """Whether two fields are tags with no value in common."""
     if not (isinstance(first, dict) and isinstance(second, dict)):
         return False
@@ -140,13 +140,13 @@ def _are_apart(first: Schema, second: Schema) -> bool:
     return bool(values and other and not any(value in other for value in values))
 
 
-def _new_rivals(
-    takers: list[Schema], written: Schema, mine: list[Schema], theirs: list[Schema]
+def _new_matches(
+    candidates: list[Schema], written: Schema, mine: list[Schema], theirs: list[Schema]
 ) -> list[Any]:
     """The names of other classes that have begun to take the written one."""
     if "properties" not in written:
         return []
-    now = _titles(takers)
+    now = _titles(candidates)
     before = _titles(_takers(theirs, written))
     is_gone = written.get("title") not in _titles(mine)
     if is_gone:  # it may have a new name

@@ -1,8 +1,10 @@
-"""Reads a model back before it is sent, and compares.
+"""Checks that a model (dataclass, msgspec struct or Pydantic model) survives a JSON round trip.
 
 The rule it protects: a model whose values are of their declared types comes back equal, or is
 refused. Publishing does not validate: other values are written as they are, and the reader converts
 or refuses them.
+
+Throughout, `again` is the value as it was decoded again.
 """
 
 from __future__ import annotations

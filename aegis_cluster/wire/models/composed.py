@@ -251,21 +251,21 @@ class UnionReader:
             name = value.pop(NAME_KEY)
             entries = _ENTRIES(data)
             data = msgspec.json.encode({key: entries[key] for key in value})
-        misfits: list[Mismatch] = []
+        mismatches: list[Mismatch] = []
         for rank in self._members.ranks(value, name):
             fitting = {}
             for index in rank:
                 try:
                     fitting[index] = self._readers[index](data)
                 except Exception as error:  # noqa: BLE001 - a model's own checks raise anything
-                    misfits.append(Mismatch.of(error))
+                    mismatches.append(Mismatch.of(error))
             if fitting:
                 return self._only(fitting)
-        raise max(misfits, key=lambda misfit: misfit.path.count(".") + misfit.path.count("["))
+        raise max(mismatches, key=lambda misfit: misfit.path.count(".") + misfit.path.count("["))
 
     def _only(self, fitting: dict[int, Any]) -> Any:
-        rivals = {index: value for index, value in fitting.items() if self._has_fields[index]}
-        first, *others = rivals.values() or [next(iter(fitting.values()))]
+        candidates = {index: value for index, value in fitting.items() if self._has_fields[index]}
+        first, *others = candidates.values() or [next(iter(fitting.values()))]
         if any(other != first for other in others):
-            raise self._members.alike(rivals)
+            raise self._members.alike(candidates)
         return first

@@ -1,7 +1,10 @@
-"""Prepares values of other writers for the reader of a type.
+"""Adapts values that other libraries have encoded, so that they decode as a program's type.
 
 Avro and Protobuf name the branches of their unions, and have NaN. Pydantic writes bytes as UTF-8,
 or in base64's alphabet for URLs, and durations with years; msgspec reads none of these.
+
+`Types` is a tree with the shape of a JSON value, which says where text stands for bytes, a decimal
+or another type that JSON lacks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Takes type annotations apart: aliases, unions, collections and the fields of models."""
+"""Takes type annotations apart: aliases, unions, collections and the fields of models.
+
+A model is a dataclass, a msgspec struct or a Pydantic model.
+"""
 
 from __future__ import annotations
 

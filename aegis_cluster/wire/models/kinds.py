@@ -1,4 +1,4 @@
-"""Recognises models and their fields, without importing Pydantic."""
+"""Recognises models (dataclasses, msgspec structs, Pydantic models) without importing Pydantic."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """A model with the name of its class, for the state and the repartition topics of processors.
 
-The rule it protects: a name finds only a model class that the program has loaded itself, and
-nothing is imported for it. A model that would not come back equal is refused.
+A model is a dataclass, a msgspec struct or a Pydantic model. A name finds only a model class that
+the program has loaded itself, and nothing is imported for it. A model that would not come back
+equal is refused.
 """
 
 from __future__ import annotations
@@ -48,11 +49,11 @@ def encode_named(value: Any) -> tuple[bytes, list[Rest]]:
         if model is None or model.kind is not kind:
             model = _KNOWN[name] = Model(kind)
         data = encode_model(value, kind.__name__)
-        again = model.decode(data)
+        decoded = model.decode(data)
     except AegisError as error:
         raise UnsupportedPayload(f"A processor cannot keep this value: {error}") from error
     generic = {}
-    for difference in differences(value, again):
+    for difference in differences(value, decoded):
         field = difference.way[0][1] if difference.way else None
         if not any(
             declared.name == field and has_variables(declared.kind)
@@ -61,17 +62,17 @@ def encode_named(value: Any) -> tuple[bytes, list[Rest]]:
             why = difference.sentence(kind.__name__)
             raise UnsupportedPayload(f"A processor cannot keep this value: {why}")
         generic[str(field)] = getattr(value, str(field))
-    return name.encode() + b"\n" + data, list(_rests(value, again, [], generic))
+    return name.encode() + b"\n" + data, list(_rests(value, decoded, [], generic))
 
 
-def _rests(value: Any, again: Any, path: list[Any], generic: dict[str, Any]) -> Iterator[Rest]:
+def _rests(value: Any, decoded: Any, path: list[Any], generic: dict[str, Any]) -> Iterator[Rest]:
     items = items_of(value)
     if is_model(type(value)):
         attributes = _attributes(value, items)
         private = _private(value)
-        attributes = (attributes and _changed(attributes, vars(again))) | generic
-        private = private and _changed(private, _private(again))
-        unset = _given(again) - _given(value)
+        attributes = (attributes and _changed(attributes, vars(decoded))) | generic
+        private = private and _changed(private, _private(decoded))
+        unset = _given(decoded) - _given(value)
         if attributes or private or unset:
             yield Rest(path, attributes, private, sorted(unset))
     others: Mapping[Any, Any] = {}
@@ -79,7 +80,7 @@ def _rests(value: Any, again: Any, path: list[Any], generic: dict[str, Any]) -> 
         if is_simple(item) or key in generic:
             continue
         if isinstance(item, COLLECTIONS) or is_model(type(item)):
-            others = others or items_of(again)
+            others = others or items_of(decoded)
             yield from _rests(item, others[key], [*path, key if type(key) is str else index], {})
 
 
@@ -103,11 +104,11 @@ def _given(model: Any) -> set[str]:
     return getattr(model, "__pydantic_fields_set__", set())
 
 
-def _changed(original: dict[str, Any], again: dict[str, Any]) -> dict[str, Any]:
+def _changed(original: dict[str, Any], decoded: dict[str, Any]) -> dict[str, Any]:
     return {
         name: item
         for name, item in original.items()
-        if name not in again or differences(item, again[name])
+        if name not in decoded or differences(item, decoded[name])
     }
 
 

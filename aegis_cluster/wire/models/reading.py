@@ -2,6 +2,9 @@
 
 The rule it protects: a reader with a type gets a value of this type, or `CorruptRecord`, whatever
 the record holds and whatever the type's own checks raise.
+
+The type is usually a model: a dataclass, a msgspec struct or a Pydantic model. A record's
+declaration is a header with the writer's class name and the types that JSON lacks.
 """
 
 from __future__ import annotations
@@ -101,7 +104,7 @@ class Model:
         return self._read if is_plain or self._is_only_models else None
 
     def convert(self, payload: Any, *, omits_none: bool = False) -> Any:
-        """Convert a payload that is decoded already, which may have a `Branch` for any dict.
+        """Convert a payload that is decoded already, in which a dict may name its union member.
 
         omits_none: its format has no null.
 
@@ -139,10 +142,10 @@ class Model:
 
     @cached_property
     def _with_nan(self) -> Model:
-        twin: Model = copy(self)
+        variant: Model = copy(self)
         with suppress(TypeError):  # a class that only msgspec reads, which then names the field
-            twin._read = reader_of(self.kind, takes_nan=True)
-        return twin
+            variant._read = reader_of(self.kind, takes_nan=True)
+        return variant
 
     def _json(self, data: bytes, headers: Sequence[Header] = ()) -> Any:
         if data[:1] == b"\0":
@@ -200,9 +203,9 @@ class Model:
 
     def or_none(self) -> Model:
         """Return this type for a table, in which None deletes a key."""
-        twin: Model = copy(self)
-        twin._takes_none = True
-        return twin
+        variant: Model = copy(self)
+        variant._takes_none = True
+        return variant
 
     def _nothing(self) -> Any:
         if self._takes_none:
@@ -222,7 +225,7 @@ class Model:
 
 
 def model_of(kind: Any) -> Model:
-    """The model for the argument `type`, which channels give as a model. Raises `Misuse`."""
+    """The model for the argument `type`, which may be a `Model` already. Raises `Misuse`."""
     if isinstance(kind, Model):
         return kind
     return _of_class(kind) if isinstance(kind, type) else Model(kind)

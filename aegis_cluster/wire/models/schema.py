@@ -1,9 +1,9 @@
 """The JSON Schema of what a type writes, in a form in which a registry can judge its changes.
 
-Objects are closed: a model writes no other fields, and only then is a new field with a default a
-compatible change. Formats get a pattern, because registries pass over `format`, and text that
-becomes a UUID is no compatible change. What JSON Schema cannot say is in annotations; see
-`changes`.
+Objects are closed: a model (a dataclass, msgspec struct or Pydantic model) writes no other fields,
+and only then is a new field with a default a compatible change. Formats get a pattern, because
+registries pass over `format`, and text that becomes a UUID is no compatible change. What JSON
+Schema cannot say is in annotations; see `changes`.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def schema_of(model: _Model) -> Schema:
 
 
 def types_of_fields(kind: Any) -> Types:
-    """Where the JSON of a type has values of the table of types."""
+    """Where the JSON of a type has text that stands for a decimal, a time or the like."""
     try:
         return declared.of_schema(_document(kind))
     except Exception:  # noqa: BLE001 - a class without a schema can still be published

@@ -94,8 +94,8 @@ class Members:
             at: class_of(member).__name__ for at, member in numbered if is_model(class_of(member))
         }
         self._holders = {
-            holder: [at for at, member in numbered if _may_hold(member, holder)]
-            for holder in (dict, list)
+            container: [at for at, member in numbered if _may_hold(member, container)]
+            for container in (dict, list)
         }
         self.is_choice = any(len(some) > 1 for some in self._holders.values())
         """Whether several members are written as objects, or several as arrays."""
@@ -104,12 +104,14 @@ class Members:
         return [at for at, member_name in self._names.items() if member_name == name]
 
     def ranks(self, value: Any, name: str | None = None) -> list[list[int]]:
-        """The members to try. The first rank in which any fits counts, and only one of it may fit.
-        Raises `Mismatch`."""
+        """Return the members to try, in groups of falling priority.
+
+        The first group with a member that fits decides, and must have only one. Raises `Mismatch`.
+        """
         if len(named := self.named(name)) == 1:
             return [named]
-        holders = named or self._holders.get(type(value))
-        if not holders:
+        candidates_by_container = named or self._holders.get(type(value))
+        if not candidates_by_container:
             candidates = (
                 None if type(value) is str else type(value)
             )  # 1 is an int, though Decimal reads it
@@ -119,10 +121,14 @@ class Members:
                     range(len(self.kinds)), key=lambda at: self.kinds[at] is not candidates
                 )
             ]
-        if len(holders) == 1:
-            return [holders]
-        models = self._models([at for at in holders if at in self.shapes], value)
-        others = [at for at in holders if at not in self.shapes and _knows(self.kinds[at], value)]
+        if len(candidates_by_container) == 1:
+            return [candidates_by_container]
+        models = self._models([at for at in candidates_by_container if at in self.shapes], value)
+        others = [
+            at
+            for at in candidates_by_container
+            if at not in self.shapes and _knows(self.kinds[at], value)
+        ]
         if not models and not others:
             raise self._unknown(value)
         return [models, others]
@@ -158,7 +164,7 @@ class Members:
         return Mismatch(f"{names} fit alike; tell them apart by a field with a Literal")
 
     def likeliest(self, value: Any, name: str | None = None) -> Any:
-        """The type by which to prepare a value for its reader, who has the last word."""
+        """The type by which to prepare a value for its reader, which may still reject it."""
         try:
             return next(self.kinds[at] for rank in self.ranks(value, name) for at in rank)
         except Mismatch:
@@ -179,12 +185,12 @@ def members(kind: Any) -> Members:
     return known[1]
 
 
-def _may_hold(kind: Any, holder: type[Any]) -> bool:
+def _may_hold(kind: Any, container: type[Any]) -> bool:
     origin = class_of(kind)
     if has_fields(kind) or origin in MAPS:
-        return holder is dict
+        return container is dict
     if origin in LISTS or (isinstance(origin, type) and issubclass(origin, tuple)):
-        return holder is list
+        return container is list
     return origin in (Any, object) or is_model(origin)
 
 

@@ -1,8 +1,8 @@
 """Writes and reads Pydantic's models by their own rules, for programs that have imported it.
 
 The rule it protects: a model reads what it has written. Left alone, Pydantic does not for an alias
-of only one direction, and for computed fields of a model that minds extra ones. And it takes any
-member of a union that fits, so its choice is checked.
+of only one direction, and for computed fields of a model that forbids or keeps extra ones. And it
+takes any member of a union that fits, so its choice is checked.
 """
 
 from __future__ import annotations
@@ -200,18 +200,18 @@ def _moved(value: dict[str, Any], kind: Any) -> dict[str, Any]:
     return moved
 
 
-def _with(holder: Any, path: list[Any], value: Any) -> Any:
+def _with(container: Any, path: list[Any], value: Any) -> Any:
     if not path:
         return value
     step, *rest = path
     if isinstance(step, str):
-        holder = holder if type(holder) is dict else {}
-        holder.setdefault(step, None)
+        container = container if type(container) is dict else {}
+        container.setdefault(step, None)
     else:
-        holder = holder if type(holder) is list else []
-        holder += [None] * (step + 1 - len(holder) if step >= 0 else -step)
-    holder[step] = _with(holder[step], rest, value)
-    return holder
+        container = container if type(container) is list else []
+        container += [None] * (step + 1 - len(container) if step >= 0 else -step)
+    container[step] = _with(container[step], rest, value)
+    return container
 
 
 def _check_members(result: Any, value: Any, kind: Any) -> None:

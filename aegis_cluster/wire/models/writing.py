@@ -1,4 +1,4 @@
-"""Encodes a model as JSON.
+"""Encodes a model (a dataclass, msgspec struct or Pydantic model) as JSON.
 
 The rule it protects: a value that the libraries would replace in silence is refused. They write
 `null` for NaN, and Pydantic writes stars for a secret.
@@ -23,7 +23,7 @@ from aegis_cluster.wire.models.kinds import fields_of, is_model, is_pydantic
 _SERIES: Final = (list, tuple, set, frozenset, deque)
 _STARS: Final = b'"**********"'
 _FAILURES: Final = (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError)
-_NO_NUMBER: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
+_NON_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 _PACK: Final = msgspec.msgpack.Encoder(
     enc_hook=lambda value: float(value) if isinstance(value, float) else [*items_of(value).values()]
 ).encode
@@ -58,7 +58,7 @@ def encode_model(model: Any, name: str) -> bytes:
     if by_pydantic:
         _refuse_replaced_by_pydantic(model, data, name)
     elif b"null" in data:
-        _refuse_no_number(model, name)
+        _refuse_non_finite(model, name)
     return data
 
 
@@ -70,41 +70,43 @@ def _refuse_replaced_by_pydantic(model: Any, data: bytes, name: str) -> None:
                 " give it a field_serializer."
             )
     if b"null" in data:
-        _refuse_no_number(with_pydantic.dumped(model), name, data)
+        _refuse_non_finite(with_pydantic.dumped(model), name, data)
     if b"NaN" in data or b"Infinity" in data:
         json.loads(
             data,
-            parse_constant=lambda _: _no_number(next(_paths(model, name, _is_no_number), name)),
+            parse_constant=lambda _: _raise_non_finite(
+                next(_paths(model, name, _is_non_finite), name)
+            ),
         )
 
 
-def _refuse_no_number(value: Any, name: str, data: bytes = b"") -> None:
+def _refuse_non_finite(value: Any, name: str, data: bytes = b"") -> None:
     """Raise for a NaN or an infinity in a model.
 
     data: the JSON, in which Pydantic may have been asked to write such numbers as text.
     """
-    if not _may_have_no_number(value) or b'"NaN"' in data or b'Infinity"' in data:
+    if not _may_have_non_finite(value) or b'"NaN"' in data or b'Infinity"' in data:
         return
-    for path in _paths(value, name, _is_no_number):
-        _no_number(path)
+    for path in _paths(value, name, _is_non_finite):
+        _raise_non_finite(path)
 
 
-def _no_number(path: str) -> NoReturn:
+def _raise_non_finite(path: str) -> NoReturn:
     raise UnsupportedPayload(
         f"{path} is NaN or infinite, which JSON does not have; give None or text."
     )
 
 
-def _may_have_no_number(value: Any) -> bool:
+def _may_have_non_finite(value: Any) -> bool:
     """Whether a search is needed, which would take ten times as long for every model with a None.
     msgpack keeps the bits of each float."""
     try:
-        return _NO_NUMBER.search(_PACK(value)) is not None
+        return _NON_FINITE.search(_PACK(value)) is not None
     except _FAILURES:
         return True
 
 
-def _is_no_number(value: Any) -> bool:
+def _is_non_finite(value: Any) -> bool:
     return isinstance(value, float) and not isfinite(value)
 
 
