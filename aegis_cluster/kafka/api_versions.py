@@ -1,8 +1,9 @@
 """Advertises the requests that are answered, and the features that the cluster has switched on.
 
 The idea: the versions of requests depend on the program alone, because a client keeps them for as
-long as its connection lasts. The features follow the release at which the cluster is finalized,
-which is also their epoch, and clients use the newest that any broker has reported.
+long as its connection lasts. The features follow the release at which the cluster is finalized (the
+last completed upgrade), which is also their epoch, and clients use the newest that any broker has
+reported.
 """
 
 from __future__ import annotations

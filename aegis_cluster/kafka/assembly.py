@@ -1,4 +1,7 @@
-"""Puts a gateway together, for its process and for the simulator."""
+"""Builds a node's Kafka gateway, for its process and for the simulator.
+
+`Hosts` holds the consumer groups that the gateway coordinates.
+"""
 
 from __future__ import annotations
 

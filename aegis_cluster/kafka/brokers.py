@@ -1,11 +1,11 @@
 """The brokers: where Kafka clients reach the nodes, and which of the nodes are down.
 
 The idea: each node registers the addresses of its gateway in the cluster's metadata, and each
-gateway finds out by itself which nodes answer. A node is no broker if it has no gateway, or says
-that its gateway has fallen silent. What it leads is then served by another gateway, its *stand-in*,
-which forwards requests as any client of the cluster does. All gateways choose the same one, so a
-client is not sent back and forth. Only a cluster that is not finalized yet has the addresses in the
-cluster view instead.
+gateway finds out by itself which nodes answer, by a periodic probe (a *look*). A node is no broker
+if it has no gateway, or says that its gateway has fallen silent. What it leads is then served by
+another gateway, its *stand-in*, which forwards requests as any client of the cluster does. All
+gateways choose the same one, so a client is not sent back and forth. Until an upgrade is finalized,
+the addresses may be only in the cluster view, the nodes' monitoring summary.
 
 The rules it protects: every node that leads something has a broker that clients can connect to. And
 a gateway that is cut off still names the other brokers, because a client forgets all addresses that
@@ -67,7 +67,7 @@ class Broker(NamedTuple):
 class Brokers:
     """The brokers of the cluster, as one gateway knows them.
 
-    own: this gateway.
+    local_broker: this gateway.
     endpoint: the control endpoint of its node.
     """
 
@@ -252,8 +252,8 @@ class Brokers:
         except AegisError:
             return False
         is_up: bool = view.get("state") == "up"
-        for said in view.get("nodes", ()):
-            if is_up or said["node"] not in self._announced:
-                reply = {FIRST_LISTENER: said.get("kafka"), **said.get("kafka_listeners", {})}
-                self._announced[said["node"]] = reply if said.get("kafka") else {}
+        for entry in view.get("nodes", ()):
+            if is_up or entry["node"] not in self._announced:
+                reply = {FIRST_LISTENER: entry.get("kafka"), **entry.get("kafka_listeners", {})}
+                self._announced[entry["node"]] = reply if entry.get("kafka") else {}
         return is_up

@@ -1,7 +1,7 @@
 """Which replicas of each partition have caught up with its leader.
 
-The idea: only leaders know that, so all shards are asked about the topics that clients have named,
-beside the request that wants to know.
+The idea: only leaders know that, so all shards (broker processes) are asked about the topics that
+clients have named, in the background.
 
 The rule it protects: a client that looks for the leaders of its topics never waits for this.
 """
@@ -36,7 +36,7 @@ class InSync:
         self._nodes: dict[int, tuple[Sequence[NodeId], float]] = {}
         """By log, the nodes in sync, and until when that is used."""
         self._wanted: set[str] = set()
-        """The topics of the next look."""
+        """The topics of the next refresh."""
         self._asked_at = self._fresh_until = self._all_fresh_until = 0.0
         self._asking_all: asyncio.Task[None] | None = None
 

@@ -1,8 +1,8 @@
 """Who leads each partition, and where this gateway sends the requests for it.
 
-The idea: only the shards with a replica know its leader, so these are asked whenever a client asks.
-Requests go to the own node, whose shard refuses what it does not lead. Only a stand-in (`brokers`)
-sends them to another node.
+The idea: only the shards (broker processes) with a replica know its leader, so these are asked
+whenever a client asks. Requests go to the own node, whose shard refuses what it does not lead. They
+go to another node only if this gateway stands in for that node's missing gateway.
 
 The rule it protects: the leader epoch that clients get never goes back.
 """
@@ -38,13 +38,13 @@ ELECTION_PAUSES: Final = Backoff(0.005, 0.02)
 LEADERS_ANSWER_S: Final = 0.25
 """The longest wait for one shard's knowledge of leaders, for each `MANY_TOPICS`."""
 MANY_TOPICS: Final = 100
-"""Looks at so many topics are shared."""
+"""Concurrent lookups of at least this many topics are merged."""
 METADATA_S: Final = 5.0
 ABSENT_S: Final = 2.0
 """After a wait in vain for a link, requests fail at once for so long, unless it is ready. A client
 has many queued on its connection, and turns to the new leader only when all are answered."""
 LINKS_PER_SHARD: Final = 16
-"""Links to each shard. It limits what it does for one link, and many clients share them."""
+"""Connections to each shard. It limits what it does for one link, and many clients share them."""
 
 
 class Lead(NamedTuple):
@@ -70,7 +70,7 @@ class Leaders:
         self._cluster = gateway.cluster
         self._known: dict[LogId, Lead] = {}
         """The latest term that any shard has named."""
-        self._sweeps = 0
+        self._sweeps = 0  # how often the metadata had purged deleted topics at the last check
         self._routes: dict[tuple[str, int], Route] = {}
         """The routes that were used since the last news of any leader."""
         self._doubted: set[str] = set()
@@ -119,7 +119,7 @@ class Leaders:
             topics, leads = await self._look_here(names)
             await self._ask_replicas(topics, leads)
             logs = [partition.log_id for info in topics for partition in info.partitions]
-            # Another look may have learned of a later term while this one waited.
+            # Another lookup may have learned of a later term while this one waited.
             leads = {log: self._known[log] for log in logs if log in leads and log in self._known}
             if len(leads) == len(logs) or self._cluster.now() >= deadline:
                 return topics, leads
@@ -264,13 +264,13 @@ class Leaders:
         for info in topics:
             for partition in info.partitions:
                 log = partition.log_id
-                for number in self._witnesses(info, partition.partition, leads.get(log)):
+                for number in self._nodes_to_ask(info, partition.partition, leads.get(log)):
                     node = metadata.nodes.get(number)
                     if node is not None and not self._gateway.brokers.is_down(node.node):
                         wanted[metadata.routes.control(node, node.shard_of(log))][log] = info.name
         return wanted
 
-    def _witnesses(self, info: TopicInfo, partition: int, lead: Lead | None) -> Sequence[NodeId]:
+    def _nodes_to_ask(self, info: TopicInfo, partition: int, lead: Lead | None) -> Sequence[NodeId]:
         """Return the nodes that may know more of a partition's leader than the own one has said.
 
         A quiet replica is not notified when its leader hands over to a node that cannot reach it.

@@ -1,4 +1,8 @@
-"""Answers requests for the brokers, the leaders of partitions, and the coordinators."""
+"""Answers requests for the brokers, the leaders of partitions, and the coordinators.
+
+A node is cut off while it reaches no other node that knows a controller, and isolated once that has
+lasted longer than an election. Its clients are then made to ask another broker.
+"""
 
 from __future__ import annotations
 
@@ -75,9 +79,9 @@ async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -
         _hide_leaders(topics, {node for node, _, _ in brokers}, caller.version)
     if caller.connection.is_librdkafka:
         brokers = sorted(brokers + gateway.brokers.lately_reached_by(listener))
-    is_impatient = caller.connection.is_librdkafka and gateway.brokers.is_cut_off
-    if (is_impatient or gateway.brokers.is_isolated) and any(map(_lacks_leader, topics)):
-        _send_away(caller, "No majority answers this node in time")
+    should_switch = caller.connection.is_librdkafka and gateway.brokers.is_cut_off
+    if (should_switch or gateway.brokers.is_isolated) and any(map(_lacks_leader, topics)):
+        _close_after_response(caller, "No majority answers this node in time")
     if caller.version < _NAMELESS_SINCE:
         for topic in topics:
             topic.name = topic.name or ""
@@ -99,7 +103,7 @@ def _lacks_leader(topic: MetadataResponseTopic) -> bool:
     return is_unknown or any(row.leader_id < 0 for row in topic.partitions)
 
 
-def _send_away(caller: Caller, why: str) -> None:
+def _close_after_response(caller: Caller, why: str) -> None:
     """End the connection after this answer. However little a broker knows, librdkafka keeps asking
     the one that it has used last, and other clients one whose connection is idle."""
     caller.connection.refusal = f"{why}, so the client should ask another broker."
@@ -123,10 +127,10 @@ async def _all(gateway: Gateway, access: Access) -> list[MetadataResponseTopic]:
     """Tools ask for all topics, and often only once, so they wait for the replicas in sync."""
     in_sync = gateway.state(InSync)
     in_sync.renew()  # so that this wait is over by the end of an election
-    topics, leads = await gateway.state(Leaders).look(None)
+    topics, leaders_by_log = await gateway.state(Leaders).look(None)
     await in_sync.wait()
     seen = (info for info in visible(topics) if access.sees(Kind.TOPIC, info.name))
-    return [_topic(gateway, info, leads) for info in seen]
+    return [_topic(gateway, info, leaders_by_log) for info in seen]
 
 
 async def _named(
@@ -140,7 +144,7 @@ async def _named(
     names = [ids.name_of(row.topic_id) if _is_by_id(row) else row.name or "" for row in asked]
     refused = access.refused(Kind.TOPIC, (name for name in names if name is not None))
     valid = own_names(name for name in names if name and name not in refused)
-    topics, leads = await leaders.look(valid)
+    topics, leaders_by_log = await leaders.look(valid)
     missing = sorted(set(valid) - {info.name for info in topics})
     creates = request.allow_auto_topic_creation and gateway.settings.create_topics
     if creates:
@@ -149,11 +153,11 @@ async def _named(
         missing = [name for name in missing if kafkas_name(name) not in refused]
     if missing and creates:
         await create_unasked(gateway, creator, missing[:CREATED_MAX])
-        topics, leads = await leaders.look(valid)
+        topics, leaders_by_log = await leaders.look(valid)
     if topics:
         gateway.state(InSync).renew(topics)
     answers: dict[str | bytes, MetadataResponseTopic] = {
-        info.name: _topic(gateway, info, leads) for info in visible(topics)
+        info.name: _topic(gateway, info, leaders_by_log) for info in visible(topics)
     }
     for topic, name in zip(asked, names, strict=True):
         if name is None:
@@ -186,8 +190,12 @@ def _why_missing(gateway: Gateway, name: str, *, creates: bool) -> ErrorCode:
     return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if is_own else ErrorCode.INVALID_TOPIC_EXCEPTION
 
 
-def _topic(gateway: Gateway, info: TopicInfo, leads: Mapping[LogId, Lead]) -> MetadataResponseTopic:
-    partitions = [_partition(gateway, info, row, leads.get(row.log_id)) for row in info.partitions]
+def _topic(
+    gateway: Gateway, info: TopicInfo, leaders_by_log: Mapping[LogId, Lead]
+) -> MetadataResponseTopic:
+    partitions = [
+        _partition(gateway, info, row, leaders_by_log.get(row.log_id)) for row in info.partitions
+    ]
     is_internal = info.name == OFFSETS_TOPIC or not info.role.is_writable
     return MetadataResponseTopic(ErrorCode.NONE, info.name, topic_id(info), is_internal, partitions)
 
@@ -260,14 +268,14 @@ async def find_coordinator(
             try:
                 access.require(resource, key)
             except Refusal as refusal:
-                coordinators[number] = _nobody(key, *refusal_of(refusal))
+                coordinators[number] = _no_coordinator(key, *refusal_of(refusal))
     peer = caller.connection
     codes = (coordinator.error_code for coordinator in coordinators)
     has_failed = ErrorCode.COORDINATOR_NOT_AVAILABLE in codes
     peer.failed_searches = peer.failed_searches + 1 if has_failed else 0
     is_stuck = peer.is_librdkafka and peer.failed_searches >= SEARCHES_MAX
     if is_stuck or (has_failed and gateway.brokers.is_isolated):
-        _send_away(caller, "This node knows no coordinator")
+        _close_after_response(caller, "This node knows no coordinator")
     if caller.version >= 4:
         return FindCoordinatorResponse(coordinators=coordinators)
     (only,) = coordinators
@@ -280,31 +288,37 @@ async def _coordinators(
     gateway: Gateway, key_type: int, keys: list[str], listener: str
 ) -> list[Coordinator]:
     """Name the brokers whose nodes lead the partitions with the state of these keys."""
-    home = _HOMES.get(key_type)
-    if home is None:
+    coordinator_topic = _HOMES.get(key_type)
+    if coordinator_topic is None:
         why = f"There are no coordinators for keys of type {key_type}."
-        return [_nobody(key, ErrorCode.INVALID_REQUEST, why) for key in keys]
+        return [_no_coordinator(key, ErrorCode.INVALID_REQUEST, why) for key in keys]
     try:
-        info = await internal_topic(gateway.cluster, gateway.cluster.deadline_in(METADATA_S), home)
+        info = await internal_topic(
+            gateway.cluster, gateway.cluster.deadline_in(METADATA_S), coordinator_topic
+        )
         await gateway.brokers.ready()
-        _, leads = await gateway.state(Leaders).look([home])
+        _, leaders_by_log = await gateway.state(Leaders).look([coordinator_topic])
     except AegisError as error:
-        return [_nobody(key, ErrorCode.COORDINATOR_NOT_AVAILABLE, str(error)) for key in keys]
+        return [
+            _no_coordinator(key, ErrorCode.COORDINATOR_NOT_AVAILABLE, str(error)) for key in keys
+        ]
 
     def coordinator(key: str) -> Coordinator:
-        lead = leads.get(info.partitions[partition_for(key.encode(), len(info.partitions))].log_id)
+        lead = leaders_by_log.get(
+            info.partitions[partition_for(key.encode(), len(info.partitions))].log_id
+        )
         if lead is None:
-            return _nobody(key, ErrorCode.COORDINATOR_NOT_AVAILABLE, "It is being elected.")
+            return _no_coordinator(key, ErrorCode.COORDINATOR_NOT_AVAILABLE, "It is being elected.")
         broker = gateway.brokers.of(lead.node)
         if (address := broker.reached_by(listener)) is None:
             why = f"Its broker, node {broker.node}, has no {listener!r} in `kafka_listeners`."
-            return _nobody(key, ErrorCode.COORDINATOR_NOT_AVAILABLE, why)
+            return _no_coordinator(key, ErrorCode.COORDINATOR_NOT_AVAILABLE, why)
         return Coordinator(key, *address)
 
     return list(map(coordinator, keys))
 
 
-def _nobody(key: str, code: ErrorCode, why: str) -> Coordinator:
+def _no_coordinator(key: str, code: ErrorCode, why: str) -> Coordinator:
     return Coordinator(key, -1, "", -1, code, why)
 
 

@@ -52,6 +52,7 @@ def visible_changes(
     """Return the topics that have changed since the last call, as clients see them; None for those
     that are gone.
 
+    follower: the caller's cursor in the list of changes.
     before: the names that the caller has.
     """
     names = follower.take(metadata.changes)

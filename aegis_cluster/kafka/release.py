@@ -1,4 +1,8 @@
-"""Whether the cluster's release can store what Kafka clients ask for."""
+"""Whether the cluster's release can store what Kafka clients ask for.
+
+An `Addition` is a stored format with the release that has introduced it. It may be written once the
+cluster has completed its upgrade to that release.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +14,11 @@ if TYPE_CHECKING:
 
 
 async def can_store(cluster: ClusterClient, addition: versions.Addition, deadline: float) -> bool:
-    """A client gives up for good after a no, so all nodes are asked before: one that has just
-    joined does not know the release yet. Raises `Unavailable`."""
+    """Whether a format may be written.
+
+    Clients take a refusal as final, so all nodes are asked first: one that has just joined does not
+    know the release yet. Raises `Unavailable`.
+    """
     release = addition.since
     if cluster.metadata.release < release:
         await cluster.refresh([], deadline)

@@ -2,7 +2,7 @@
 
 The idea: asyncio joins the chunks, and copies again what the kernel does not take at once. So they
 wait here, and go to the socket directly. When that is full, the transport gets one byte, and
-reports its protocol when it has sent it.
+notifies its protocol when it has sent it.
 """
 
 from __future__ import annotations

@@ -70,13 +70,13 @@ class Server:
         self.handlers = handlers
         self.clients: set[Client] = set()
         self.pool = gateway.state(MemoryPool)
-        self.pacing = gateway.state(Pacing)
-        self.rules = gateway.state(Rules)
+        self.pacing = gateway.state(Pacing)  # enforces quotas
+        self.rules = gateway.state(Rules)  # the ACLs
         self.read_bytes = READ_BYTES
         self._user = None if users else ""
         self._numbers = itertools.count()
         self._quiet_until = 0.0
-        self._untold = 0
+        self._unlogged_closes = 0
         """The number of closed connections that the log does not have yet."""
 
     def accept(self, listener: str = FIRST_LISTENER) -> Client:
@@ -104,12 +104,14 @@ class Server:
             self._log_skipped()
             _log.warning("The connection from %s is closed. %s", peer.host, why)
         else:
-            self._untold += 1
+            self._unlogged_closes += 1
 
     def _log_skipped(self) -> None:
-        if self._untold:
-            _log.warning("More connections were closed since the last such line: %s.", self._untold)
-            self._untold = 0
+        if self._unlogged_closes:
+            _log.warning(
+                "More connections were closed since the last such line: %s.", self._unlogged_closes
+            )
+            self._unlogged_closes = 0
 
     def close(self) -> None:
         self._log_skipped()
@@ -142,7 +144,7 @@ class Client(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self.read_at_most(self._server.read_bytes)
-        self._outlet = ResponseWriter(self._transport)
+        self._response_writer = ResponseWriter(self._transport)
         host: str = (transport.get_extra_info("peername") or ("",))[0]
         self._peer.host = host.removeprefix("::ffff:")  # how a socket for IPv6 shows IPv4
         self._peer.hang_up = self.drop
@@ -185,7 +187,7 @@ class Client(asyncio.Protocol):
         vars(self._transport)["max_size"] = size  # asyncio has no call for this
 
     def count_held(self) -> None:
-        unsent = self._outlet.waiting + self._transport.get_write_buffer_size()
+        unsent = self._response_writer.waiting + self._transport.get_write_buffer_size()
         self._hold(self._connection.unread + unsent, unsent)
 
     def _hold(self, held: int, unsent: int) -> None:
@@ -202,7 +204,7 @@ class Client(asyncio.Protocol):
         self._hold(0, 0)
 
     def go_on(self) -> None:
-        self._outlet.flush()
+        self._response_writer.flush()
         self._advance()
 
     def _advance(self) -> None:
@@ -214,7 +216,7 @@ class Client(asyncio.Protocol):
         try:
             while not self._is_dropped:
                 if connection.has_output:
-                    self._outlet.send(connection.take_output())
+                    self._response_writer.send(connection.take_output())
                     self._active_at = self._loop.time()
                     self._unsent_before = 0
                 if self._may_write and (call := connection.next_call()) is not None:

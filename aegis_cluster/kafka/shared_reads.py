@@ -36,7 +36,7 @@ class SharedReads(Generic[T]):
         self._asking = asyncio.Lock()
         self._next: asyncio.Task[T | AegisError] | None = None
         self._names: set[str] | None = None
-        """The topics of the next round."""
+        """The topics of the next read."""
 
     async def join(self, names: Sequence[str] | None) -> T:
         """Return an answer about at least these topics. Raises what `ask` does."""

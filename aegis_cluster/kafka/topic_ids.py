@@ -48,7 +48,7 @@ class TopicNames:
         self._names: dict[bytes, str] = {}
         self._ids: dict[str, bytes] = {}
         self._index = -1
-        self._follower = Follower()
+        self._follower = Follower()  # a cursor in the list of changed topics
         self._read: WeakKeyDictionary[Peer, dict[str, tuple[bytes, float]]] = WeakKeyDictionary()
         """By name, the id that a connection has asked for last, and from when it is served."""
 

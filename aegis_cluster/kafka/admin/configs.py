@@ -120,8 +120,8 @@ def _documentation(config: DescribeConfigsResourceResult) -> str:
         return "This describes the broker. Its settings are in its configuration file."
     if config.name == BATCH_BYTES:
         return f"No batch has more than {limits.BATCH_BYTES_MAX} bytes here."
-    is_idle = config.name in WITHOUT_EFFECT or config.name in group_settings.WITHOUT_EFFECT
-    return "This is stored, and has no effect here." if is_idle else ""
+    has_no_effect = config.name in WITHOUT_EFFECT or config.name in group_settings.WITHOUT_EFFECT
+    return "This is stored, and has no effect here." if has_no_effect else ""
 
 
 async def _configs(

@@ -1,6 +1,9 @@
 """Hands partitions over to their preferred replicas, for `kafka-leader-election`.
 
 The rule it protects: no election loses an acknowledged record. So an unclean one is refused.
+
+Partitions are keyed by the id of their Raft log. A `Lead` is a leader with its term, and the
+request to hand over goes to the shard (broker process) that has the log on that node.
 """
 
 from __future__ import annotations
@@ -86,8 +89,8 @@ async def elect_leaders(
         outcome = outcomes[known[key].log_id] if key in known else _UNKNOWN
         if outcome == _ELECTED:
             access.record(Kind.CLUSTER, detail=f"{key[0]}/{key[1]}")
-        is_news = outcome != _NOT_NEEDED and access.sees(Kind.TOPIC, key[0])
-        if asked is not None or is_news:  # as Kafka answers
+        is_reported = outcome != _NOT_NEEDED and access.sees(Kind.TOPIC, key[0])
+        if asked is not None or is_reported:  # as Kafka answers
             results[key[0]].append(PartitionResult(key[1], *outcome))
     return ElectLeadersResponse(0, 0, [ReplicaElectionResult(*row) for row in results.items()])
 
@@ -127,8 +130,8 @@ async def _hand_over(gateway: Gateway, leads: Mapping[LogId, Lead], deadline: fl
 
     async def ask(endpoint: str, logs: list[LogId]) -> list[LogId]:
         with contextlib.suppress(AegisError):  # the next round asks again
-            said = await cluster.ask(endpoint, ElectPreferred(logs[:ROWS_MAX]), deadline)
-            results = zip(logs, said.results, strict=False)
+            reply = await cluster.ask(endpoint, ElectPreferred(logs[:ROWS_MAX]), deadline)
+            results = zip(logs, reply.results, strict=False)
             return [log_id for log_id, result in results if result == Election.UNABLE]
         return []
 

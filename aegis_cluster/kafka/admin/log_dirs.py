@@ -1,4 +1,4 @@
-"""Reports the sizes of the replicas on this gateway's node. Each shard counts as one directory."""
+"""Reports the sizes of this node's replicas, with one directory for each shard (broker process)."""
 
 from __future__ import annotations
 

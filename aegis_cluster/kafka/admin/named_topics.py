@@ -1,7 +1,7 @@
 """The topics that one request of an administrator names, which are looked up and changed together.
 
 The idea: the controller decides on changes without waiting for earlier ones. So all of a request
-are sent at once, and there is one look before them, and one wait after them.
+are sent at once, and there is one metadata lookup before them, and one wait after them.
 
 The rule it protects: a change is confirmed only when every node that answers knows it, because the
 client's next request may go to any of them. New partitions have their leaders by then, unless the

@@ -3,8 +3,8 @@
 The idea: the text of each config is stored beside the settings. It is described as long as it means
 what the setting is, so tools that compare see what they have set.
 
-The rule it protects: a config is accepted only if the topic keeps its promise. Those that tune
-Kafka's files and replicas are stored and have no effect, because programs set them as a habit.
+The rule it protects: a config is accepted only if the topic behaves as the config says. Those that
+tune Kafka's files and replicas are stored and have no effect, because programs set them as a habit.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ SETTINGS: Final = {
     "retention.ms": Setting("retention_ms", _limit, _limit_text),
 }
 _LAGS: Final = (kafka_configs.UNCOMPACTED_MS, kafka_configs.COMPACTION_LAG_MS)
-_PROMISES: Final = (
+_NEVER_IGNORED: Final = (
     AFTER_MS,
     BEFORE_MS,
     DIFFERENCE_MS,
@@ -165,7 +165,7 @@ def changes_for(
     if stores and texts:
         changes["kafka_configs"] = _in_chunks(texts)
     if not stores:
-        for name in _PROMISES:
+        for name in _NEVER_IGNORED:
             if texts.get(name) not in (None, CONFIGS[name].default):
                 raise ConfigError(str(versions.not_finalized(name, versions.FIRST)))
     after = {name: CONFIGS[name].default for name in _LAGS} | _stored(settings)

@@ -59,8 +59,10 @@ def sourced_configs(settings: TopicSettings, replicas: int) -> list[tuple[str, s
 
 
 def stores_configs(gateway: Gateway) -> bool:
-    """Whether all releases that may run can store configs. Those without effect are no reason to
-    finalize a cluster, or to refuse a topic."""
+    """Whether all releases that may run can store configs.
+
+    Those without effect are no reason to end an upgrade's rollback period, or to refuse a topic.
+    """
     return versions.may_write(versions.KAFKA_CONFIGS, gateway.cluster.metadata.release)
 
 

@@ -8,6 +8,9 @@ The members' data and assignments are bytes that only they understand.
 
 The rule it protects: a generation begins only when each member of the one before has joined again,
 is removed, or is static and silent. Nobody gets an assignment of a generation that is over.
+
+The group is stored as one `HostedMember` row for each member, and a `Heading` with the group's own
+fields. A commit `within` a transaction is checked less strictly.
 """
 
 from __future__ import annotations
@@ -110,7 +113,7 @@ class ClassicGroup(GroupBase[ClassicMember]):
             member = replace(member, instance=known.instance, **kept)
         leader = self._leader
         self._put(member, known, now_ms)
-        if known is not None and self._goes_on(member, known):
+        if known is not None and self._keeps_generation(member, known):
             if known.name == leader != member.name and not can_skip:
                 return replace(self._joined(member), leader=leader, members=())
             return replace(
@@ -236,7 +239,7 @@ class ClassicGroup(GroupBase[ClassicMember]):
         self.members[member.name] = member
         self._heard(member, now_ms)
 
-    def _goes_on(self, member: ClassicMember, known: ClassicMember) -> bool:
+    def _keeps_generation(self, member: ClassicMember, known: ClassicMember) -> bool:
         """Whether a member that joins again can stay in the present generation."""
         if self._phase == PREPARING or member.protocol_type != known.protocol_type:
             return False

@@ -1,10 +1,13 @@
 """The group protocol of KIP-848, as a plain object: the group assigns, and nobody stops for it.
 
 Each change of members, subscriptions or topics gives the group its next epoch, and each member a
-*target*. Its heartbeats take it there by the steps of `basics.handover`.
+*target*. Its heartbeats reconcile its assignment with that target.
 
 The rule it protects: a partition goes to the next member only after the last one has reported
 itself without it, or is no member any more.
+
+The group is stored as one `HostedMember` row for each member, and a `Heading` with the group's own
+fields. While ACLs are enforced (`is_guarded`), a member's `View` says which topics it may see.
 """
 
 from __future__ import annotations
@@ -156,7 +159,7 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
         self._followed: dict[_Subscription, dict[str, int]] = {}
         """The topics of each subscription when the targets were computed."""
         self._views: dict[str, View | None] = {}
-        """The views of the members that this host has heard. None: it sees all topics."""
+        """The views of the members that this gateway has heard from. None: it sees all topics."""
         self._reported: dict[str, Owned] = {}
         self._revokes_until_ms = {
             name: now_ms + member.rebalance_timeout_ms
@@ -202,13 +205,13 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
         member = self._advance(self.members[name], epoch, owned, now_ms)
         # The answer with its assignment may have been lost, so it is repeated until it is reported.
         is_known = self._reported.get(name) == _as_owned(member.assigned)
-        is_news = _is_full(request) or member.assigned != before.assigned or not is_known
+        sends_assignment = _is_full(request) or member.assigned != before.assigned or not is_known
         waits = not member.revoking and member.assigned != member.target
         return ConsumerGroupHeartbeatResponse(
             member_id=name,
             member_epoch=member.epoch,
             heartbeat_interval_ms=EAGER_HEARTBEAT_MS if waits else HEARTBEAT_MS,
-            assignment=_assignment(member.assigned) if is_news else None,
+            assignment=_assignment(member.assigned) if sends_assignment else None,
         )
 
     def check_commit(

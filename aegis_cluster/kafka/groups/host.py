@@ -7,6 +7,10 @@ gateway they find begins with the stored members.
 
 The rule it protects: no answer leaves before the coordinator has confirmed that this gateway is
 still the group's host, and has stored everything that the answer depends on.
+
+The gateway that runs a group is its *host*. The coordinator is the broker that stores the group:
+its members, and a heading with the group's own fields. Natives are members that use the cluster's
+own protocol, not Kafka's. A ticket is the future of a waiting request.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Answers the requests with which members join a group, stay in it and leave it."""
+"""Answers the requests with which members join a group, stay in it and leave it.
+
+Each handler passes a callback to the group's `Host`, which runs the group's state machine at this
+gateway. `Host.speaking` returns that state machine, or refuses if the group uses another protocol.
+A ticket identifies a request that is answered later.
+"""
 
 from __future__ import annotations
 

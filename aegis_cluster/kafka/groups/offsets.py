@@ -1,8 +1,11 @@
 """Answers the requests that commit, read and delete a group's offsets.
 
-The rule it protects: a member's commit names its epoch and its host, and the coordinator checks
-both when it appends. So a commit that was under way during a rebalance or a failover is not stored
-on a decision that no longer holds.
+The rule it protects: a member's commit names its epoch and its host (the gateway that runs the
+group's protocol), and the coordinator checks both when it appends. So a commit that was under way
+during a rebalance or a failover is not stored on a decision that no longer holds.
+
+An offset's note is Kafka's commit metadata. `within` names a transaction by producer id, epoch and
+serial, its number within that epoch. Natives are members that are not Kafka clients.
 """
 
 from __future__ import annotations
@@ -72,7 +75,7 @@ OFFSETS_AT_ONCE: Final = 500
 """The coordinator's reply has space for so many offsets with the longest notes."""
 TRIES_MAX: Final = 3
 _DELETED: Final = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-_OVERTAKEN: Final = ErrorCode.STALE_MEMBER_EPOCH
+_EPOCH_CHANGED: Final = ErrorCode.STALE_MEMBER_EPOCH
 """The error for an offset whose member had another epoch when the coordinator got it."""
 _OF_MEMBERS: Final = (
     ErrorCode.ILLEGAL_GENERATION,
@@ -187,7 +190,7 @@ async def _commit_as(
             codes |= {at: _DELETED for at in offsets if at.topic in outdated}
             offsets = {at: offset for at, offset in offsets.items() if at.topic not in outdated}
             codes |= await _commit(gateway, commit, offsets)
-            offsets = {at: offsets[at] for at in offsets if codes[at] == _OVERTAKEN}
+            offsets = {at: offsets[at] for at in offsets if codes[at] == _EPOCH_CHANGED}
             if not offsets:
                 break
         return codes | dict.fromkeys(offsets, ErrorCode.NOT_COORDINATOR)
@@ -300,7 +303,7 @@ def _commit_code(error: AegisError) -> ErrorCode:
     if isinstance(error, OutcomeUnknown) or error.details.get("replaced"):
         return ErrorCode.NOT_COORDINATOR
     if isinstance(error, MemberFenced) and error.details.get("stale"):
-        return _OVERTAKEN
+        return _EPOCH_CHANGED
     if isinstance(error, GroupNotEmpty):
         return ErrorCode.UNKNOWN_MEMBER_ID
     return coordinator_code_of(error)

@@ -1,7 +1,8 @@
 """Regular expressions that choose topics, matched in a time that grows only with the name's length.
 
-The idea: Python's parser reads the expression, and all ways through it are followed at once
-(Thompson, 1968). As in RE2, whose syntax Kafka takes, there are no references and no look-arounds.
+The idea: Python's parser reads the expression, and all paths through its NFA, whose states are
+called steps, are followed at once (Thompson, 1968). As in RE2, whose syntax Kafka takes, there are
+no references and no look-arounds.
 
 The rule it protects: no client's expression makes the gateway stand still, as `(a+)+b` would with
 Python's own matcher.

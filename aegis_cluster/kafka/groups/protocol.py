@@ -1,4 +1,7 @@
-"""The base of Kafka's group protocols: members with deadlines, and their stored rows."""
+"""The base of Kafka's group protocols: members with deadlines, and their stored rows.
+
+A group is stored as a `HostedMember` row for each member and a `Heading` with its epoch and phase.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +74,8 @@ class GroupBase(Generic[M]):
     """The members of one group. A member that changes is replaced by another object.
 
     epoch: the generation, or the group epoch.
-    answers: for requests that have waited, by their tickets. The caller takes them out.
+    answers: for requests that have waited, each with the ticket that identifies its request. The
+    caller takes them out.
     """
 
     kind: ClassVar[str]

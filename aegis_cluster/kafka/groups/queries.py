@@ -1,6 +1,8 @@
 """Answers the requests that list, describe and delete groups, from what the coordinator has stored.
 
-A group whose members are our own clients looks like a classic group of consumers.
+A group whose members are our own (native) clients looks like a classic group of consumers.
+
+Members that are Kafka clients are called hosted, and a heading holds the fields of a whole group.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The members of a share group (KIP-932): the protocol of KIP-848, in which nothing is revoked.
 
 Each member gets all partitions of its topics, so that none is idle while any has records.
+
+A group is loaded from its stored `Heading` (the group's own fields) and member rows.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ ASSIGNOR: Final = "simple"
 class ShareGroup(ConsumerGroup):
     """A share group.
 
-    topics: see `ShareSummary`.
+    topics: the topics for which the group keeps delivery state.
     """
 
     kind = SHARE

@@ -1,4 +1,4 @@
-"""The topics that groups can follow and commit in, as they were a moment ago.
+"""The topics that groups can subscribe to and commit in, cached for a short time.
 
 The rule it protects: a topic is missing here only if a node has listed all topics without it. The
 cluster's metadata cannot promise that, because it holds what anybody has asked for.
@@ -34,7 +34,7 @@ class Topics:
         self._infos: dict[str, TopicInfo] = {}
         self._cluster = gateway.cluster
         self._index = -1
-        self._follower = Follower()
+        self._follower = Follower()  # a cursor in the list of changed topics
         self._fresh_until = 0.0
         self._loading = asyncio.Lock()
 

@@ -1,4 +1,4 @@
-"""Checks a client's batch as Kafka's brokers do, and mends what they mend.
+"""Checks a client's batch as Kafka's brokers do, and repairs what they repair.
 
 The idea: a batch that is right goes on as it came. One that Kafka would take although some client
 could not read it, or would read it wrongly, is packed again.
@@ -75,7 +75,7 @@ def check(batch: Part, rules: WriteRules, version: int, release: int) -> Checked
     """Return the batch to store. Raises `InvalidBatch`, `MessageTooLarge`, `Refusal`.
 
     version: of the request.
-    release: at which the cluster is finalized.
+    release: the latest one to which the cluster has completed its upgrade.
     """
     if len(batch) > rules.batch_bytes_max:
         raise MessageTooLarge(

@@ -1,4 +1,4 @@
-"""Answers fetches: the batches in the frames of a shard's reply are passed on as they are.
+"""Answers Fetch requests with the record batches that the brokers return, unchanged.
 
 Every consumer has a session (`fetch_sessions`), whether it knows that or not. One that knows names
 only what has changed, and gets only that. librdkafka names everything (`repeated_fetch`), but
@@ -69,10 +69,10 @@ async def fetch(gateway: Gateway, caller: Caller, request: FetchRequest) -> Fetc
     except BaseException:
         reading.close()
         raise
-    news = _news_among(answers)
+    updated = _changed_among(answers)
     listed: Iterable[PartitionCursor] = reading.cursors.values()
     if request.session_epoch not in (FIRST_EPOCH, NO_EPOCH):
-        listed = news
+        listed = updated
     elif session.repeated is not None:
         if session.all_sent_at is None or now() >= session.all_sent_at + ALL_ROWS_S:
             session.all_sent_at = now()
@@ -153,8 +153,7 @@ def _change(reading: ConsumerReads, request: FetchRequest) -> None:
 async def _read(
     gateway: Gateway, access: Access, reading: ConsumerReads, request: FetchRequest
 ) -> dict[PartitionCursor, PartitionData]:
-    """Return the answers for the partitions that may have changed, as far as the gateway's memory
-    has memory for their records."""
+    """Return the answers for the changed partitions, with as many records as memory allows."""
     pool = gateway.state(MemoryPool)
     now = gateway.cluster.now
     deadline = now() + min(request.max_wait_ms, limits.FETCH_WAIT_MS_MAX) / 1_000
@@ -215,10 +214,10 @@ def _answers(
     return answers
 
 
-def _news_among(answers: Mapping[PartitionCursor, PartitionData]) -> list[PartitionCursor]:
+def _changed_among(answers: Mapping[PartitionCursor, PartitionData]) -> list[PartitionCursor]:
     """Return the partitions with records, an error, or other offsets than in their last
     response."""
-    news = []
+    updated = []
     for cursor, row in answers.items():
         offsets_now = (
             row.error_code,
@@ -228,8 +227,8 @@ def _news_among(answers: Mapping[PartitionCursor, PartitionData]) -> list[Partit
         )
         if row.records or row.error_code or offsets_now != cursor.last_sent:
             cursor.last_sent = offsets_now
-            news.append(cursor)
-    return news
+            updated.append(cursor)
+    return updated
 
 
 def _response(

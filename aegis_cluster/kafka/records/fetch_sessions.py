@@ -51,7 +51,7 @@ class KafkaFetchSession:
     epoch: int = 1
     name_bytes: int = 0
     """The size of its topics' names, if they are too long to exist."""
-    repeated: RepeatedFetch | None = None
+    repeated: RepeatedFetch | None = None  # the last request, to compare the next one with
     all_sent_at: float | None = None
     """When a response has had all partitions."""
 
@@ -84,7 +84,7 @@ class FetchSessionCache:
         """Return the session for a request that names all its partitions, and end the one that it
         replaces.
 
-        own: from `of_connection`.
+        connection_session: from `of_connection`.
         """
         if request.session_id > NO_SESSION and self._find(caller, request.session_id) is not None:
             self._drop(request.session_id)

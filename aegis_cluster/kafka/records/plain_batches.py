@@ -1,9 +1,9 @@
 """Keeps the order of batches that have no sequence numbers, because their producer is not
 idempotent.
 
-The idea: each batch names the unanswered one ahead of it, and the shard appends it only behind that
-(`broker.records.write_order`). Once a batch has failed, the next one may have been sent before the
-client knew. Only its repeat proves that the client knows; otherwise the connection has to end.
+The idea: each batch names the unanswered one ahead of it, and the leader appends it only behind
+that (`broker.records.write_order`). Once a batch has failed, the next one may have been sent before
+the client knew. Only its repeat proves that the client knows; otherwise the connection has to end.
 
 The rule it protects: no batch of a connection is stored behind one that its client will repeat.
 """
@@ -44,7 +44,7 @@ class PlainBatches:
         self._failures: dict[tuple[str, int], _FailedBatch] = {}
 
     def admit(self, partition: tuple[str, int], batch: Part) -> bool:
-        """Return whether a batch may go to its shard, because it cannot overtake a failed one."""
+        """Return whether a batch may go to its leader, because it cannot overtake a failed one."""
         failure = self._failures.get(partition)
         if failure is None:
             return True

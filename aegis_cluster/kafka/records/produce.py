@@ -1,12 +1,13 @@
-"""Writes: each batch is checked, and goes to its leader's shard as the client has packed it.
+"""Handles Produce: checks each batch, and forwards it to the leading shard (broker process).
 
 Every write waits for a majority, whatever `acks` asks for.
 
-The idea: a write whose routes and links are ready is sent as soon as it is read, and answered as
-soon as the shard's reply is. A task and its turns of the loop would cost more than all the rest.
+The idea: a write whose routes (the leaders' addresses) and links (connections) are ready is sent as
+soon as it is read, and answered as soon as the shard's reply is. A task and its turns of the loop
+would cost more than all the rest.
 
 The rule it protects: the batches of one connection are stored in the order of their requests, and
-none behind one that has failed for a passing reason (`first_batches`, `plain_batches`).
+none behind one that has failed for a transient reason (`first_batches`, `plain_batches`).
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ _ACKS: Final = (-1, _NO_ACKS, 1)
 _QUORUM: Final = Acks.QUORUM
 _REFUSED: Final = AegisError("The batch is rejected here.")
 _BEHIND: Final = NotReady("An earlier batch for this partition is missing; send both again.")
-_OUT_OF_STEP: Final = (
+_WOULD_REORDER: Final = (
     "A write has failed, and later ones would overtake it. The client connects again; with"
     " enable.idempotence, it could stay."
 )
@@ -135,7 +136,7 @@ class ProduceWriter:
         self._peer = peer
         self._leaders = gateway.state(Leaders)
         self._rules = gateway.state(TopicRules)
-        self._rights = gateway.state(Rules)
+        self._acl_rules = gateway.state(Rules)
         self._access: Access | None = None
         self._firsts = FirstBatches()
         self._plain = PlainBatches(gateway.cluster.now)
@@ -164,7 +165,7 @@ class ProduceWriter:
     def _send_at_once(self, write: Write) -> bool:
         """The shortcut for `_send_waiting`, if there is nothing to wait for. Returns whether it has
         sent the write."""
-        if not self._rights.copy.is_known or not self._rules.are_current(write.partitions):
+        if not self._acl_rules.copy.is_known or not self._rules.are_current(write.partitions):
             return False
         routes = self._leaders.open_routes(write.partitions, self._peer)
         if not routes or not self._check(write, routes):
@@ -176,7 +177,7 @@ class ProduceWriter:
         while self._waiting:
             write = self._waiting[0]
             try:
-                await self._rights.ready()
+                await self._acl_rules.ready()
                 routes = await self._open(write.partitions)
                 while not self._check(write, routes):
                     await asyncio.sleep(0)
@@ -208,7 +209,7 @@ class ProduceWriter:
         """Check further batches, until other connections have to go first. Returns whether all are
         checked."""
         release = self._gateway.cluster.metadata.release
-        access = self._access = self._access or self._rights.of(self._peer, ProduceRequest)
+        access = self._access = self._access or self._acl_rules.of(self._peer, ProduceRequest)
         is_checked = access.is_checked
         if is_checked and not write.routes:
             _check_transaction(access, write)
@@ -263,7 +264,7 @@ class ProduceWriter:
             _fail(item, _BEHIND)
             write.routes[index] = _REFUSED
             if not self._leaders.is_elsewhere(route):  # else the client leaves by itself
-                self._peer.refusal = _OUT_OF_STEP
+                self._peer.refusal = _WOULD_REORDER
         if item.response.error_code:
             self._note_failure(partition, item, item.header)
 
@@ -279,7 +280,7 @@ class ProduceWriter:
         named = []
         batches = []
         any_sequence = True
-        line: WriteSequence | None = None
+        sequence: WriteSequence | None = None
         for slot, (index, route) in enumerate(sub.routes.items()):
             item = write.items[index]
             partition = write.partitions[index]
@@ -289,12 +290,14 @@ class ProduceWriter:
             if item.ahead is not None:
                 any_sequence = False
             elif item.header.producer_id < 0:
-                line = line or WriteSequence(self._peer.number, write.number, [0] * len(sub.routes))
-                line.ahead[slot] = self._plain.sending(partition, write.number)
+                sequence = sequence or WriteSequence(
+                    self._peer.number, write.number, [0] * len(sub.routes)
+                )
+                sequence.ahead[slot] = self._plain.sending(partition, write.number)
         request = write.request
         joins = _joins(write)  # such a transaction begins with sequence 0 in each partition
         any_sequence = any_sequence and not joins
-        forwarded = Produce(named, _QUORUM, request.transactional_id, any_sequence, joins, line)
+        forwarded = Produce(named, _QUORUM, request.transactional_id, any_sequence, joins, sequence)
         wait_ms = min(max(request.timeout_ms, WAIT_MS_MIN), limits.REQUEST_WAIT_MS_MAX)
         deadline = self._gateway.cluster.now() + wait_ms / 1_000
         done = partial(self._replied, write, sub)

@@ -1,8 +1,8 @@
 """The partitions that one consumer reads, which stay with the gateway from fetch to fetch.
 
-The idea: they are wanted in sessions of the shards (`client.read.sessions`), so a fetch touches
-only those that have changed. While the consumer waits for more bytes, what has arrived is kept, and
-the shard is asked for what follows it.
+The idea: they are registered (*wanted*) in fetch sessions at the shards, the broker processes, so a
+fetch touches only those that have changed. While the consumer waits for more bytes, what has
+arrived is kept, and the shard is asked for what follows it.
 
 The rules it protects: no record is kept from one fetch to the next; its partition is asked for
 again at the offset that the consumer names. A quick shard does not keep a slow one out.
@@ -70,7 +70,7 @@ SHARD_ANSWER_S: Final = 5.0
 READ_ON_S: Final = 5.0
 READ_ON_BYTES: Final = limits.MIB
 """The time for passing over batches that compaction has emptied, and the least size of a step."""
-_MOMENT_S: Final = 0.001
+_RESOLUTION_S: Final = 0.001
 """Shards count whole milliseconds."""
 _REFUSED: Final = ErrorCode.TOPIC_AUTHORIZATION_FAILED
 _EMPTY: Final = FetchResult(0, 0, 0, 0)
@@ -105,7 +105,7 @@ class PartitionCursor:
 
 
 def batches_in(frames: Part, result: FetchResult) -> list[memoryview]:
-    """Return the batches in these frames, as far as the list of aborted records is complete."""
+    """Return the batches in frames (log entries), as far as the list of aborts is complete."""
     batches = [
         frame_payload(frames, header, at)
         for at, header in iter_frames(frames)
@@ -234,7 +234,7 @@ class ConsumerReads:
         is_first = True
         while True:
             left_s = deadline - now()
-            is_late = left_s <= _MOMENT_S
+            is_late = left_s <= _RESOLUTION_S
             is_enough = waits and self._has_enough(request.min_bytes)
             if is_enough and not self._unheard:
                 return
@@ -273,7 +273,7 @@ class ConsumerReads:
 
     def _poll(self, wait_s: float, *, renews: bool) -> None:
         """Send the changes to the shards, and see that none waits longer than the fetch does."""
-        ends_at = self._gateway.cluster.now() + wait_s + _MOMENT_S
+        ends_at = self._gateway.cluster.now() + wait_s + _RESOLUTION_S
         # Frames are larger than their batches, and a read from disk is counted at its limit.
         size = min(2 * self._bytes_max + limits.MIB, limits.FETCH_BYTES_MAX)
         for session in self._sessions:
@@ -283,7 +283,7 @@ class ConsumerReads:
                 session.poll(wait_s, size)
 
     async def _wait(self, seconds: float | None) -> None:
-        """Wait for the end of a request to a shard, for other rules, or for this time."""
+        """Wait for the end of a request to a shard, for a change of ACLs, or for this time."""
         held = self._size
         self._pool.count(held, held)
         self._news.clear()

@@ -1,4 +1,4 @@
-"""Keeps the rules for writes to each topic as new as the cluster's metadata.
+"""Caches each topic's limits for writes (sizes, keys, timestamps), and follows their changes.
 
 The idea: one request always waits at the own node for the next change of the metadata. After a
 change of a topic, the next write to it waits for its settings. All other writes ask nobody.
@@ -36,7 +36,7 @@ class TopicRules:
         self._gateway = gateway
         self._metadata = gateway.cluster.metadata
         self._index = -1
-        self._follower = Follower()
+        self._follower = Follower()  # a cursor in the list of changed topics
         self._rules: dict[str, WriteRules] = {}
 
     def are_current(self, partitions: Sequence[tuple[str, int]]) -> bool:

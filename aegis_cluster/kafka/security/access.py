@@ -1,10 +1,10 @@
-"""A client's permissions for one kind of request, by the gateway's copy of the cluster's rules.
+"""A client's permissions for one kind of request, by the gateway's copy of the cluster's ACLs.
 
     access = access_of(gateway, caller, request)
     access.require(Kind.GROUP, request.group_id)  # the operation is the one in `permissions`
 
-The idea: the shards trust the gateway, whose links, caches and groups serve all its users at once.
-So each handler asks here before it acts for a client, or reveals a name.
+The idea: the brokers trust the gateway, whose connections, caches and groups serve all its users at
+once. So each handler asks here before it acts for a client, or reveals a name.
 
 The rule it protects: a refusal is the same whether the resource exists or not.
 """

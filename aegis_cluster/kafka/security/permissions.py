@@ -29,7 +29,7 @@ class Needs(NamedTuple):
     """The permissions of a request.
 
     operations: one for each kind of resource that a request names.
-    on_cluster: the operation on the cluster that does for all of them.
+    on_cluster: the operation on the cluster that is sufficient in their place.
     """
 
     operations: Mapping[Kind, Operation]
@@ -47,7 +47,7 @@ _DELETE = Operation.DELETE
 _CREATE = Operation.CREATE
 _ALTER = Operation.ALTER
 _DESCRIBE = Operation.DESCRIBE
-_SHOW = Operation.DESCRIBE_CONFIGS
+_DESCRIBE_CONFIGS = Operation.DESCRIBE_CONFIGS
 _SET = Operation.ALTER_CONFIGS
 
 NEEDS: Final[Mapping[type[KafkaRequest[Any]], Needs]] = {
@@ -67,7 +67,9 @@ NEEDS: Final[Mapping[type[KafkaRequest[Any]], Needs]] = {
     topics.CreateTopicsRequest: _needs(_CREATE, topic=_CREATE),
     topics.DeleteTopicsRequest: _needs(_DELETE, topic=_DELETE),
     topics.CreatePartitionsRequest: _needs(topic=_ALTER),
-    topics.DescribeConfigsRequest: _needs(topic=_SHOW, group=_SHOW, cluster=_SHOW),
+    topics.DescribeConfigsRequest: _needs(
+        topic=_DESCRIBE_CONFIGS, group=_DESCRIBE_CONFIGS, cluster=_DESCRIBE_CONFIGS
+    ),
     topics.AlterConfigsRequest: _needs(topic=_SET, group=_SET, cluster=_SET),
     topics.IncrementalAlterConfigsRequest: _needs(topic=_SET, group=_SET, cluster=_SET),
     topics.DescribeLogDirsRequest: _needs(cluster=_DESCRIBE),
@@ -110,7 +112,7 @@ NEEDS: Final[Mapping[type[KafkaRequest[Any]], Needs]] = {
     security.DescribeAclsRequest: _needs(cluster=_DESCRIBE),
     security.CreateAclsRequest: _needs(cluster=_ALTER),
     security.DeleteAclsRequest: _needs(cluster=_ALTER),
-    security.DescribeClientQuotasRequest: _needs(cluster=_SHOW),
+    security.DescribeClientQuotasRequest: _needs(cluster=_DESCRIBE_CONFIGS),
     security.AlterClientQuotasRequest: _needs(cluster=_SET),
     security.DescribeUserScramCredentialsRequest: _needs(cluster=_DESCRIBE),
     security.AlterUserScramCredentialsRequest: _needs(cluster=_ALTER),

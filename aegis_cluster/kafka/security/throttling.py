@@ -4,6 +4,9 @@ A response waits until its bytes are paid for, but never so long that its client
 still owed then is in its `throttle_time_ms`, and delays the connection's next write or fetch.
 
 The rule it protects: a quota causes no error, and closes no connection.
+
+A budget is a quota's rate together with the clients that share it. The `Pacer` is a rate limiter
+that books (reserves) bytes of a budget at the controller, and a `Turn` is one entry in its queue.
 """
 
 from __future__ import annotations

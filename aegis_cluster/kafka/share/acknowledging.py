@@ -1,4 +1,8 @@
-"""Passes on what a member says of its records, as far as it holds them."""
+"""Forwards a share-group member's acknowledgements to the coordinator of the group's queue.
+
+The member's `Holder` knows which records it has acquired. Each acknowledged range of offsets
+becomes a `Mark`: an ack, a nack, or an extension of the lock.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ if TYPE_CHECKING:
 GAP, ACCEPT, RELEASE, REJECT, RENEW = range(5)
 KINDS: Final = {GAP: "ack", ACCEPT: "ack", RELEASE: "nack", REJECT: "ack", RENEW: "extend"}
 FAIL: Final = "fail"
-"""Stands for a `nack` after which a record is parked, or becomes a dead letter."""
+"""A final `nack`: the record is set aside for an operator, or becomes a dead letter."""
 
 
 def batches_of(topics: Sequence[ShareTopic]) -> dict[Partition, list[AcknowledgementBatch]]:

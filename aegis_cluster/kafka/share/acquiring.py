@@ -1,7 +1,12 @@
-"""Gets the records for one fetch of a session.
+"""Acquires the records for one ShareFetch request (KIP-932).
 
 Each *round* reads ahead where the coordinator knows no more messages, offers it those, takes some,
 and loads their batches. Only the reading waits, so nothing is locked for a member that has gone.
+
+A share group has a queue for each topic, whose coordinator locks offsets but does not read the log.
+An `Offer` lists offsets that hold messages, a `Holder` is the member's consumer of a queue, and a
+`Mark` acknowledges or releases a range of offsets. A queue's token, its id, shows whether a Kafka
+client has created it.
 """
 
 from __future__ import annotations
@@ -40,7 +45,7 @@ ROUND_S: Final = 0.5
 PAUSE_S: Final = 0.05
 """The pause after a round that has changed nothing."""
 OVERTIME_S: Final = 1.0
-"""A fetch that gets on may take so much longer than it wants to wait."""
+"""A fetch that makes progress may take so much longer than it wants to wait."""
 SCAN_BYTES: Final = 256 * limits.KIB
 SCANS_BYTES: Final = 4 * limits.MIB
 """The bytes that are read ahead in one partition, and in all."""
@@ -96,17 +101,19 @@ class Acquiring:
     @property
     def _is_done(self) -> bool:
         last_codes = self._session.partitions
-        has_news = any(last_codes.get(partition) != code for partition, code in self.codes.items())
-        return bool(self.loads) or has_news or not self._is_wanted
+        has_new_errors = any(
+            last_codes.get(partition) != code for partition, code in self.codes.items()
+        )
+        return bool(self.loads) or has_new_errors or not self._is_wanted
 
     async def _round_in_turn(self, deadline: float) -> bool:
         session = self._session
         now = self._gateway.cluster.now
         key = session.group, frozenset(session.partitions)
-        line = self._gateway.state(ShareSessionCache).lines.setdefault(key, asyncio.Lock())
+        lock = self._gateway.state(ShareSessionCache).lines.setdefault(key, asyncio.Lock())
         try:
             async with asyncio.timeout(min(deadline - now(), 4 * ROUND_S)):
-                await line.acquire()
+                await lock.acquire()
         except TimeoutError:
             return False
         try:
@@ -116,14 +123,14 @@ class Acquiring:
                 await asyncio.sleep(max(0, min(PAUSE_S, until - now())))
             return made_progress
         finally:
-            line.release()
+            lock.release()
 
     async def _round(self, until: float) -> bool:
         """Try once to acquire records. Returns whether another round may get further at once."""
         holders = await self._holders()
         made_progress = False
         offers = await self._scan(holders, until)
-        self._drop_withdrawn()
+        self._drop_unauthorized()
         topics = list(holders)
         first = self._number % max(1, len(topics))  # so that no topic keeps the others out
         for topic in topics[first:] + topics[:first]:
@@ -150,7 +157,7 @@ class Acquiring:
             made_progress |= holder.queue.scans != before
         return made_progress
 
-    def _drop_withdrawn(self) -> None:
+    def _drop_unauthorized(self) -> None:
         for topic, routes in self._routes.items():
             if routes and not self._session.still_reads(next(iter(routes.values())).topic):
                 self._fail(topic, list(routes), ErrorCode.TOPIC_AUTHORIZATION_FAILED)
@@ -217,12 +224,12 @@ class Acquiring:
                     cursor.rank = next(reading.ranks)  # the others come first next time
         finally:
             reading.end()
-        if not await self._has_read_rightly(tokens, committed=committed):
+        if not await self._isolation_holds(tokens, committed=committed):
             offers = {}
             self._read = {}
         return offers | await self._losses({key: starts[key] for key in outside})
 
-    async def _has_read_rightly(self, tokens: Sequence[str], *, committed: bool) -> bool:
+    async def _isolation_holds(self, tokens: Sequence[str], *, committed: bool) -> bool:
         """Whether the isolation level of a scan still holds, or makes no difference to it."""
         batches = (batch for _, read in self._read.values() for batch in read)
         if not any(batch_header(batch).is_transactional for batch in batches):

@@ -1,4 +1,8 @@
-"""Describes and changes the configs of groups."""
+"""Describes and changes the configs of share groups.
+
+A group keeps its delivery state in one queue for each topic. The lock duration and the delivery
+limit are also applied to the settings (rules) of these queues.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Answers ShareFetch and ShareAcknowledge, the requests of a session."""
+"""Answers ShareFetch and ShareAcknowledge, the requests of a session.
+
+`Acquiring` locks records for the member, and returns each partition's batches as a load.
+"""
 
 from __future__ import annotations
 
@@ -42,11 +45,13 @@ async def share_fetch(
     now = gateway.cluster.now
     batches = batches_of(request.topics)
     deadline = now() + min(request.max_wait_ms, limits.FETCH_WAIT_MS_MAX) / 1_000
-    said = {partition: some for partition, some in batches.items() if some}
+    acknowledgements = {partition: some for partition, some in batches.items() if some}
     access = access_of(gateway, caller, request)
     try:
         access.require(Kind.GROUP, request.group_id or "")
-        session = await _session_of_fetch(gateway, caller, request, acknowledges=bool(said))
+        session = await _session_of_fetch(
+            gateway, caller, request, acknowledges=bool(acknowledgements)
+        )
         if request.share_session_epoch != CLOSES:
             _change_partitions(session, request)
     except Refusal as refusal:
@@ -57,7 +62,7 @@ async def share_fetch(
     async with session.busy:
         session.access = access
         session.renew_configs()
-        codes = await acknowledge(session, said, renews=request.is_renew_ack)
+        codes = await acknowledge(session, acknowledgements, renews=request.is_renew_ack)
         if session.partitions and request.max_records > 0 and request.max_bytes > 0:
             await acquiring.run(deadline)
     if request.share_session_epoch == CLOSES:
@@ -135,7 +140,7 @@ def _change_partitions(session: ShareSession, request: ShareFetchRequest) -> Non
 def _fetched(
     session: ShareSession, acquiring: Acquiring, acknowledged: Mapping[Partition, ErrorCode]
 ) -> dict[Partition, ShareFetchedPartition]:
-    """Return a row for each partition with records or acknowledgements, or whose code is news."""
+    """Return a row for each partition with records or acknowledgements, or with a changed code."""
     rows = {}
     for key, last_code in (
         dict.fromkeys((*acknowledged, *acquiring.loads)) | session.partitions

@@ -2,6 +2,10 @@
 
 Kafka's acknowledgements name only offsets, so the number of each delivery is kept here. The
 coordinator alone knows whether its lock still holds.
+
+A queue holds a share group's delivery state for one topic, and is identified by a token. An `Offer`
+reports to its coordinator which offsets of a log hold messages, and a `Mark` settles a range of
+them. The prefix `OF_GATEWAY` distinguishes these consumers from native ones.
 """
 
 from __future__ import annotations

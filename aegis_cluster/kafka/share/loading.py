@@ -1,7 +1,9 @@
-"""Reads the batches of the messages that a member has got in one partition.
+"""Reads the batches of the messages that a share-group member has acquired in one partition.
 
 The rule it protects: a message counts as removed only if the leader has a later batch, or if its
 log starts later.
+
+A run is a range of offsets that were delivered together.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ if TYPE_CHECKING:
     one."""
 
 FRAME_BYTES: Final = 100
-"""A size above what a frame adds to its batch."""
+"""A size above what a log entry adds to its batch."""
 
 
 class Load:

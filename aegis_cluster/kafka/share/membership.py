@@ -1,4 +1,8 @@
-"""Answers the heartbeats of share groups, and describes their members."""
+"""Answers the heartbeats of share groups, and describes their members.
+
+A group's `Host` runs its state machine at this gateway, and `speaking` refuses a group of another
+type. The stored heading holds the fields of the whole group, such as its epoch.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Describes, moves and deletes the positions of a share group's queues."""
+"""Describes, alters and deletes the offsets of a share group.
+
+The group keeps its delivery state in one queue (a persistent subscription) for each topic. A
+queue's token is an id that changes at each reset, and begins with `OF_GATEWAY` if a Kafka client
+has created the queue. The list of topics is changed through the group's `Host`, which runs its
+state machine; `speaking` refuses a group of another type.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Finds, creates and deletes the queues of share groups. All calls raise `AegisError`."""
+"""Finds, creates and deletes the queues of share groups. All calls raise `AegisError`.
+
+A queue is the persistent subscription that holds a group's delivery state for one topic, and its
+rules are its settings. Its token is an id, which begins with `OF_GATEWAY` unless a native client
+has created the queue. The mode "look" opens an existing queue, and "have" creates a missing one.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +78,7 @@ async def stored_group(gateway: Gateway, group: str) -> tuple[MembersState, Sequ
     """Return the members and the topics of a share group. Raises `Refusal` if there is none."""
     if len(group) <= GROUP_NAME_CHARS_MAX:
         stored = await ask(gateway, AskMembers(group))
-        summary = ShareSummary.read(stored.heading.state)
+        summary = ShareSummary.read(stored.heading.state)  # the fields of the whole group
         if summary.kind == SHARE and not stored.natives:
             return stored, summary.topics
     raise Refusal(ErrorCode.GROUP_ID_NOT_FOUND, f"There is no share group {group:.300}.")
@@ -94,7 +99,7 @@ async def check_permission(
     gateway: Gateway, access: Access, operation: Operation, topic: str, group: str
 ) -> None:
     """Raise `Refusal` if one of our own clients has created the queue, and the user lacks this
-    right on it. For the queues that a group has created, the permissions on the group do."""
+    right on it. For the queues that a group has created, the permissions on the group suffice."""
     if access.is_checked:
         with contextlib.suppress(SubscriptionNotFound, TopicNotFound):
             if not (await configured(gateway, topic, group, {})).token.startswith(OF_GATEWAY):

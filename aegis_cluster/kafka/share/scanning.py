@@ -1,4 +1,7 @@
-"""Finds the offsets that have a message, from the headers of batches where these suffice."""
+"""Finds the offsets that have a message, from the headers of batches where these suffice.
+
+The result is an `Offer`, from which a share group's coordinator learns what it can deliver.
+"""
 
 from __future__ import annotations
 
@@ -52,10 +55,11 @@ def offer_of(
 ) -> Offer:
     """Describe the batches of a read at `first`, as far as one offer can.
 
-    aborted: see `FetchResult`; None: the records of all transactions count.
+    aborted: producer, first and last offset of each aborted range; None: the records of all
+    transactions count.
     """
     runs = list[Span]()
-    wholes = list[Span]()
+    batch_spans = list[Span]()
     may_abort = False
     end = first
     capacity = SUBSCRIPTION_REPORT_OFFSETS_MAX
@@ -73,12 +77,12 @@ def offer_of(
         if count > capacity and runs:
             break
         if count > 1:
-            wholes.append((spans[0][0], spans[-1][1]))
+            batch_spans.append((spans[0][0], spans[-1][1]))
         for low, high in spans:
             end = min(high, low + capacity)
             add_span(runs, low, end)
             capacity -= end - low
             if end < high:
-                return Offer(log, first, end, tuple(runs), tuple(wholes), may_abort=may_abort)
+                return Offer(log, first, end, tuple(runs), tuple(batch_spans), may_abort=may_abort)
         end = max(end, offset_after(batch))
-    return Offer(log, first, end, tuple(runs), tuple(wholes), may_abort=may_abort)
+    return Offer(log, first, end, tuple(runs), tuple(batch_spans), may_abort=may_abort)

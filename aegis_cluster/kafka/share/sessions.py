@@ -1,6 +1,9 @@
 """Share sessions: the partitions that one member reads at this gateway, and what it holds there.
 
 A session ends when its member closes it or its connection. Others then get its records at once.
+
+A group keeps its delivery state in one queue for each topic, which a member consumes through a
+`Holder`. A queue's token is its id, and begins with `OF_GATEWAY` if a Kafka client has created it.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ EPOCH_MAX: Final = 2**31 - 1
 CONFIGS_S: Final = 2.0
 """A session asks for its group's configs this often, and whenever an answer depends on them."""
 ALIVE_S: Final = 3.0
-"""A member sends nothing while it works on records, so the gateway speaks for it this often."""
+"""A member sends nothing while it works on records, so the gateway sends a keepalive this often."""
 
 
 class ShareSession:
@@ -79,9 +82,9 @@ class ShareSession:
         now = self.gateway.cluster.now()
         if self.holders and now >= self._configs_until:
             self._configs_until = now + CONFIGS_S
-            self.gateway.tasks.once(self, self._renew_aside)
+            self.gateway.tasks.once(self, self._refresh_in_background)
 
-    async def _renew_aside(self) -> None:
+    async def _refresh_in_background(self) -> None:
         with contextlib.suppress(AegisError):
             await self.current_configs()
 

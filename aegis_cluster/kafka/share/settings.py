@@ -1,4 +1,7 @@
-"""The configs of a share group, and what they mean for its queues."""
+"""The configs of a share group, and what they mean for its queues.
+
+A group has a queue for each of its topics, and `Rules` are the settings of a queue.
+"""
 
 from __future__ import annotations
 

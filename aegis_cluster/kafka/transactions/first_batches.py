@@ -1,9 +1,10 @@
 """Decides whether a batch is the first that its idempotent producer still has to get stored.
 
-Kafka's producers send five batches without waiting. If one fails for a passing reason, those behind
-it must fail likewise. A partition that does not know the producer would otherwise store the second
-in the place of the first, and librdkafka would count both as stored. One that knows it would answer
-that a batch is missing, at which librdkafka numbers all its batches anew, also the stored ones.
+Kafka's producers send five batches without waiting. If one fails for a transient reason, those
+behind it must fail likewise. A partition that does not know the producer would otherwise store the
+second in the place of the first, and librdkafka would count both as stored. One that knows it would
+answer that a batch is missing, at which librdkafka numbers all its batches anew, also the stored
+ones.
 
 The idea: a producer repeats its batches from the oldest on. So a batch whose sequence goes back is
 the first, even if the producer has given up an earlier one.

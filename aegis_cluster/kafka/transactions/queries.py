@@ -1,4 +1,7 @@
-"""Describes and lists transactions, those of our own clients too."""
+"""Describes and lists transactions, those of our own clients too.
+
+A state's `serial` counts the transactions of the producer's epoch, and `parts` are its partitions.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,12 @@
 """The steps of a transaction: partitions and groups are added to it, and it is ended.
 
-The rule it protects: what a gateway sends about offsets or the end names the transaction's serial,
-or an epoch that ends with it. So a request that is late or repeated within the cluster never
-affects the next transaction. The serial is that of the client's own transaction, because the client
-was still waiting after it had been read.
+The rule it protects: what a gateway sends about offsets or the end names the transaction's serial
+(its number within the producer's epoch), or an epoch that ends with it. So a request that is late
+or repeated within the cluster never affects the next transaction. The serial is that of the
+client's own transaction, because the client was still waiting after it had been read.
+
+An identity is a producer id and epoch, and an outcome's `follower` is the identity for the next
+transaction. The second protocol is that of KIP-890, and the first is the one before it.
 """
 
 from __future__ import annotations
