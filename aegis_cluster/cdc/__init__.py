@@ -23,7 +23,7 @@ A change passes through these modules in this order:
 In: a `StreamingEngine` and a source. Out: `ChangeEvent`s. It depends on the client library alone.
 
 A change is in its feed exactly once, even after crashes: its position in the source is stored in
-the same frame, and the feed's leader refuses a position that it already has.
+the same log entry, and the feed's leader refuses a position that it already has.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 A bad change has an id, which the error names. The id of a row depends on its table and its key, not
 on its position, since a snapshot has other positions after each restart. A change is skipped only
-if `skip` has its id, and only once the feed's control topic has a record of it.
+if `skip` has its id, and only once the change feed's control topic (the connectors' compacted
+metadata topic) has a record of it.
 """
 
 from __future__ import annotations

@@ -2,7 +2,10 @@
 
 The settings are those of a subscription (`CDCConfig`). A change of a table with settings is
 decoded, filtered and encoded again. Changes of other tables pass unchanged. Positions stay the
-same, so the feed's order and completeness do not depend on this.
+same, so the change feed's order and completeness do not depend on this.
+
+A change `is_everywhere` if it concerns a whole table, as a truncate does. Its `halves` are the rows
+before and after. Shadow copies that migration tools make of masked tables are left out.
 """
 
 from __future__ import annotations
@@ -40,8 +43,8 @@ class Tracker:
         self._is_idle = not tables
 
     def tracked(self, batch: SourceBatch) -> SourceBatch:
-        """Return the batch with its changes filtered and masked. Its position and mark stay the
-        same."""
+        """Return the batch with its changes filtered and masked. Its position and resume state stay
+        the same."""
         if self._is_idle or not batch.changes:
             return batch
         tracked: list[Change] = []

@@ -1,12 +1,12 @@
 """Publishes the status of connectors, and sends them commands, wherever they run.
 
-Both are messages of the feed's `control_topic`, so any client of the cluster can read and write
-them. The *status* and the *tables* of a feed have its name in their keys, so compaction keeps the
-newest ones. Each *command* has its own key. The command `snapshot` waits until a connector runs,
-which carries it out and deletes it. The command `stop` stops all connectors that are running or
-waiting when it is sent. Its sender deletes it at once: these connectors still read it, and
-compaction removes it. The command `rows` asks for a snapshot only if the feed lacks one; see
-`snapshot_notes`.
+Both are messages of the change feed's `control_topic`, so any client of the cluster can read and
+write them. The *status* and the *tables* of a feed have its name in their keys, so compaction keeps
+the newest ones. Each *command* has its own key. The command `snapshot` waits until a connector
+runs, which carries it out and deletes it. The command `stop` stops all connectors that are running
+or waiting when it is sent. Its sender deletes it at once: these connectors still read it, and
+compaction removes it. The command `rows` (a `Wish`) asks for a snapshot only if the feed lacks one;
+see `snapshot_notes`.
 """
 
 from __future__ import annotations

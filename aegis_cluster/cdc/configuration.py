@@ -2,7 +2,7 @@
 
     [cdc]
     source = "sqlite:shop.db"       # or "postgresql://user@host/shop", "mysql://user@host/shop"
-    name = "shop"                   # the feed's name; default: the database's name
+    name = "shop"                   # the change feed's name; default: the database's name
     tables = ["users", "orders"]    # default: all
     exclude = ["tmp_*"]             # tables to leave out
     skip = ["files:3fa9c2d41b"]     # bad changes to go on without; see `CDCEngine(skip=…)`

@@ -1,12 +1,17 @@
-"""Copies a source's changes into its feed, without loss or duplicates.
+"""Copies a source's changes into its change feed, without loss or duplicates.
 
 The connector fences the feed against older connectors, reads the last position of each partition,
 and starts the source before all of them. Changes that a partition already has are skipped. Each
-frame carries the position of its last change, so records and position are stored together or not at
-all. A batch is confirmed to the source once all partitions have it.
+frame (a log entry with a batch of records) carries the position of its last change, so records and
+position are stored together or not at all. A batch is confirmed to the source once all partitions
+have it.
 
 Changes in memory are bounded: one batch is being sent while the next ones are read. A connector
 that lost its lease stops. If it has not noticed the loss, the feed refuses its changes.
+
+For verifications, batches pass through `checkpoints`, which finds the points at which the feed has
+caught up, and `holds`, which pauses the feed. The `Tracker` filters and masks columns. A batch's
+`mark` or `tail` is the source's resume state, and a wish is a reader's request for a snapshot.
 """
 
 from __future__ import annotations
@@ -63,7 +68,7 @@ LEASE_WAIT_S: Final = 3.0
 TEND_S: Final = 10.0
 """The interval between checks of the log that the database keeps for the connector."""
 COPIES: Final = "copies"
-"""The kind of the message in the control topic that has `Copies.stored`."""
+"""The kind of the message in the control topic that lists shadow copies of masked tables."""
 HANGING_S: Final = 30.0
 """Even an idle source gives a batch every moment. Without one for this long, the report says so."""
 WARNINGS_SHOWN: Final = 10

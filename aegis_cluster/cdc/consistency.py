@@ -1,10 +1,11 @@
-"""Marks the points at which a feed adds up to a state that its database has had.
+"""Marks the points at which a change feed adds up to a state that its database has had.
 
 Such a *consistent point* lies between two transactions, and holds for all tables that no snapshot
 is reading. The change before it has the field `incomplete`, with the names of the other tables.
 
 A snapshot may turn out to be complete after its last row was sent. A record of its own would
-surprise consumers, so the connector then notes the offset in its name as the feed's writer.
+surprise consumers, so the connector then encodes the offset in its writer id, which each partition
+stores and readers can ask for.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """Stores what connectors know about their feeds in small compacted topics.
 
-Feeds share the topic `aegis.cdc`, until `separate` gives one its own, so that rules can keep their
+Feeds share the topic `aegis.cdc`, until `separate` gives one its own, so that ACLs can keep their
 users apart. Programs of release 0.2 know only the shared one.
 
-The key of a message is its kind, a slash, and a name that begins with the feed's. Readers pass over
-kinds that they do not know, and over what a feed's own topic says about other feeds.
+The key of a message is its kind, a slash, and a name that begins with the change feed's. Readers
+pass over kinds that they do not know, and over what a feed's own topic says about other feeds.
 """
 
 from __future__ import annotations

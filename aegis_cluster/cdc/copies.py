@@ -2,7 +2,7 @@
 
 Tools that alter a table without locking it (gh-ost, pt-online-schema-change, Alembic and others)
 fill a copy under another name, and then swap the two. Settings go by names, so the copy would bring
-the hidden values into the feed. It is left out, and the table is read again after the swap.
+the hidden values into the change feed. It is left out, and the table is read again after the swap.
 
 A copy has such a tool's name, or it is new and has all columns that the table has, or had. Tables
 that were there when the feed began are not new, however alike they are.

@@ -1,4 +1,9 @@
-"""Captures a database into its feed, and subscribes to the feed."""
+"""Captures a database into its feed, and subscribes to the feed.
+
+The feed is the topic with the database's changes. Its followers are mirrors, which apply it to
+another database, and publishers to other topics. A `Tracker` filters and masks columns. An engine
+`is_exclusive` if no other process can use its cluster, so it needs no status or commands.
+"""
 
 from __future__ import annotations
 

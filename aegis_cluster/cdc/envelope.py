@@ -1,4 +1,4 @@
-"""Encodes a change for a feed, in Debezium's envelope, so that its consumers can read it.
+"""Encodes a change for a change feed, in Debezium's envelope, so that its consumers can read it.
 
     key    {"id": 1}
     value  {"before": …, "after": …, "source": {…}, "op": "c|u|d|r|t", "ts_ms": …}
@@ -6,7 +6,8 @@
 Each delete is followed by a tombstone, a record with the same key and no value, so that a compacted
 copy of the table drops the row. The value has more fields, which Debezium's consumers ignore:
 `types` has the types of some columns (see `values`), `declared` their types in the database, and
-`last` marks the last change of a transaction. For `incomplete`, see `consistency`.
+`last` marks the last change of a transaction. At a transaction boundary, `incomplete` lists the
+tables whose snapshot is unfinished.
 
 The key is the row's primary key, so all changes of one row are in one partition, in order.
 """

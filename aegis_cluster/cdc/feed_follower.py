@@ -1,4 +1,8 @@
-"""Reads a feed in a background task, which restarts after temporary failures."""
+"""Reads a change feed in a background task, which restarts after temporary failures.
+
+`_subject` identifies the follower in the monitoring. `advising` adds to a permission error the
+command that grants the access.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,13 @@
-"""Writes frames to a change feed, and retries each one until it is committed.
+"""Writes record batches ("frames") to a change feed, and retries each one until it is committed.
 
 The idea: the leader refuses a position that it already has, so a frame without a reply can be sent
 again. The error `StalePosition` then means that an earlier attempt was stored. Each partition has
 one frame in flight at a time.
+
+A position is a change's place in the source database, and a mark is the source's opaque resume
+state. Each partition also stores the name of its current writer. The connector encodes notes in
+that name: the offset of the last consistent point (a transaction boundary outside any snapshot),
+and the digest of the table definitions (the catalog).
 """
 
 from __future__ import annotations

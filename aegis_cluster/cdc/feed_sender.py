@@ -1,6 +1,10 @@
 """Sends a source's batches of changes to the partitions of its feed, the topic of those changes.
 
-Each frame carries the position of its last change. A partition gets no change that it already has.
+Each frame (a log entry with a batch of records) carries the position of its last change. A
+partition gets no change that it already has.
+
+A frame may also store the source's resume state, a `mark` or `tail`. A share is one partition's
+part of a batch. A consistent point is a transaction boundary outside any snapshot.
 """
 
 from __future__ import annotations
@@ -125,7 +129,7 @@ class FeedSender:
         """Return the changes for each partition: those with its keys and those that concern whole
         tables, without the ones that it already has.
 
-        only: see `SourceBatch`.
+        only: the partitions that may lack these changes; None: all.
         """
         count = len(self._positions)
         if count == 1 and only is None:
@@ -156,7 +160,7 @@ class FeedSender:
         """Yield frames, each with the position of its last change and whether it is the last frame.
         A change of more than `FRAME_BYTES` has its own frame.
 
-        ends: see `batch_ends`.
+        ends: a header with the batch's last position in each partition.
         """
         first = size = 0
         marked: tuple[int, bytes] | None = None

@@ -40,7 +40,7 @@ async def without_connector(
 
     wait: until the lease of a connector that was killed has ended.
     """
-    if engine.is_exclusive:
+    if engine.is_exclusive:  # no other process can run a connector
         yield
         return
     timeout = LEASE_TTL_S + 2

@@ -1,9 +1,9 @@
 """Publishes the rows that a program inserts into an outbox table as messages, exactly once.
 
 A program cannot both change its tables and send a message safely, unless the message is part of the
-same database transaction. So it inserts the message into a table. The feed captures the row, and a
-router publishes it together with the feed's offset in one transaction of the cluster. Deletes are
-ignored, so the program may delete a row at once.
+same database transaction. So it inserts the message into a table. The change feed captures the row,
+and a router publishes it together with the feed's offset in one transaction of the cluster. Deletes
+are ignored, so the program may delete a row at once.
 
 A row with an `OutboxTask` is enqueued before that transaction commits. The task's ID makes a
 repeat harmless.

@@ -1,7 +1,9 @@
 """Finds out which rows of a snapshot the routers of an outbox have published before.
 
-The idea: the feed is their memory, so every router gets the same answer. The control topic has the
-checkpoint at which the first one began. If the feed does not continue there, it has forgotten rows.
+The idea: the feed is their memory, so every router gets the same answer. A router publishes an
+outbox table's rows from the change feed as messages. The connectors' metadata topic (the control
+topic) has the checkpoint at which the first one began. If the feed does not continue there, it has
+forgotten rows.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ KIND: Final = "outbox"
 
 
 async def first_start(engine: StreamingEngine, feed: str, table: str, group: str) -> dict[str, Any]:
-    """Return the feed's log, start and end as the first router saw them; store them if it is this
+    """Return the feed's id, start and end as the first router saw them; store them if it is this
     one. A group with positions and without such a note has read the feed from its beginning."""
     name = f"{feed}/{table}"
     with suppress(Forbidden):

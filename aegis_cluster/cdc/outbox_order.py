@@ -1,7 +1,9 @@
 """Keeps new rows of an outbox from overtaking older ones that a snapshot has yet to read.
 
-New rows wait in memory until the feed says that their table is complete (see `consistency`).
-Nothing is committed meanwhile, so the next router finds the same rows.
+New rows wait in memory until the change feed says that their table's snapshot is complete: by a
+mark, the field `incomplete` of a record, or by an offset that the connector has noted in the
+partition's metadata. Nothing is committed meanwhile, so the next router (the outbox's publisher)
+finds the same rows.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Decides how long changes wait, so that several are sent together.
 
-The idea: a frame costs a cluster's nodes some milliseconds, whether it holds one change or a
-thousand. So a single change is sent at once, and the more changes there are, the longer they wait.
-This saves CPU time, which a busy database often shares with the connector.
+The idea: an append to the log costs a cluster's nodes some milliseconds, whether it holds one
+change or a thousand. So a single change is sent at once, and the more changes there are, the longer
+they wait. This saves CPU time, which a busy database often shares with the connector.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
-"""Publishes a feed's changes to other topics, exactly once.
+"""Publishes a change feed's changes to other topics, exactly once.
 
 A publisher reads the feed in a consumer group, and commits messages and offsets in one transaction
 of the cluster. After a crash the next one continues after the last commit. Several publishers of
 the same name share the feed's partitions, unless their messages get other keys. Then one of them
 reads all partitions in the source's order, and the others wait outside of the group.
+
+`advising` adds to a permission error the command that grants the access.
 """
 
 from __future__ import annotations

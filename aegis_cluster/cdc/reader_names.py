@@ -1,4 +1,4 @@
-"""Warns of tables that a reader names, and of which its feed gets no changes.
+"""Warns of tables that a reader names, and of which its change feed gets no changes.
 
 A feed also has changes of dropped tables, and others may be created later, so such a name can be
 right.

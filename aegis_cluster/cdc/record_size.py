@@ -1,4 +1,4 @@
-"""Encodes changes so that each record fits into its feed.
+"""Encodes changes so that each record fits into its change feed.
 
 The limit is meant for a row, but the record of an update has two rows. If they do not fit together,
 the old one is left out. A row without a key is identified by its old values, so its update becomes

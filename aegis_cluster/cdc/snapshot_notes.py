@@ -1,8 +1,9 @@
-"""Takes the snapshots that are requested of a connector, and notes where the feed has them.
+"""Takes the snapshots that are requested of a connector, and notes where the change feed has them.
 
 A feed's records do not show whether a snapshot is whole: retention may have taken its beginning,
 and that of an empty table has none. So the connector notes the feed's end before it requests a
-snapshot, and again at the next checkpoint. The notes are in the feed's `control_topic`.
+snapshot, and again at the next checkpoint, when the feed has caught up with the database. The notes
+are in the feed's `control_topic`.
 
 The rule it protects: who reads a feed from a note's `begin` to its `end` has all rows of its table.
 """
@@ -144,7 +145,7 @@ class NotedSnapshots:
             await self._source.snapshot(name)
 
     def _parent(self, table: str) -> CatalogTable | None:
-        """Return the table of this name if it has partitions or heirs."""
+        """Return the table of this name if it has partitions or inheritance children."""
         catalog = self._checkpoints.catalog
         found = catalog.named(table) if catalog else []
         return found[0] if catalog and found and catalog.parts(found[0]) != found[:1] else None

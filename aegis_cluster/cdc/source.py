@@ -3,8 +3,8 @@
 A source returns changes in batches, whose positions only rise. The rows of a snapshot are sent in
 *chunks* between the changes. Each chunk is read at a known position, and sent after the changes up
 to that position. So no row is missing, and none is older than a change before it. The batch of a
-chunk has a *mark*, which the feed stores in the same frame. The marks of all partitions show a
-source where to continue an interrupted snapshot.
+chunk has a *mark*: opaque resume state, which the change feed stores in the same log entry (frame).
+The marks of all partitions show a source where to continue an interrupted snapshot.
 """
 
 from __future__ import annotations
@@ -129,10 +129,11 @@ class SourceBatch:
     token: the argument for `confirm`.
     more: whether the source had further changes at the time of reading.
     position: every partition stores this position and the mark, even without changes.
-    checkpoint: see `verify.checkpoints`.
+    checkpoint: a request to learn when the feed has caught up, which this batch answers.
     tail: like `mark`, but a later one replaces it, and it is stored only if all changes of the
         batch are.
-    consistency: its last consistent point, which the connector adds.
+    consistency: its last transaction boundary with the tables that are incomplete there, which the
+    connector adds.
     """
 
     changes: Sequence[Change] = ()

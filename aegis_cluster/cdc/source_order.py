@@ -1,4 +1,4 @@
-"""Reads the partitions of a feed in the order of their database.
+"""Reads the partitions of a change feed in the order of their database.
 
 A connector sends a batch to all partitions at once, and the next one when all have it. So once a
 change's batch is whole, all earlier changes lie before the partitions' present ends. A header on

@@ -1,4 +1,4 @@
-"""Reads the changes of selected tables from a feed.
+"""Reads the changes of selected tables from a change feed.
 
 A named subscription is a consumer group of the feed's topic, so it continues where it stopped.
 Changes are selected in the subscriber's process.

@@ -22,7 +22,7 @@ class TableChoice(NamedTuple):
 
     tables: names and patterns of the tables to capture; None: all.
     exclude: names and patterns of those among them that are left out.
-    descendants: a wanted table brings its partitions and heirs.
+    descendants: a wanted table brings its partitions and inheritance children.
     """
 
     tables: Sequence[str] | None = None
@@ -67,7 +67,7 @@ class TableChoice(NamedTuple):
         return is_wanted and not is_table(source, self.exclude)
 
     def stored(self) -> list[str] | None:
-        """Return the choice as one list, for a mark; None: all tables."""
+        """Return the choice as one list, for the stored resume state; None: all tables."""
         if self.tables is None and not self.exclude:
             return None
         return [*(self.tables or ["*"]), *(_EXCLUDED + name for name in self.exclude)]

@@ -7,6 +7,9 @@ its settings do not apply to the new name.
 Changes that are still to be captured may be older than the current names. Columns that may be
 masked today under another name are left out (`outdated`). Rows whose columns were renamed are read
 again.
+
+`spelled` normalizes the case of a name as the database does. A copy is a shadow table that an
+online migration tool fills, and then swaps with the original.
 """
 
 from __future__ import annotations

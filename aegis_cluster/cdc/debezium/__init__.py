@@ -1,4 +1,4 @@
-"""Publishes a feed's changes in Debezium's form, with a topic for each table."""
+"""Publishes a change feed's changes in Debezium's form, with a topic for each table."""
 
 from __future__ import annotations
 

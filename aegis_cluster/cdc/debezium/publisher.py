@@ -1,8 +1,11 @@
-"""Publishes a feed's changes in Debezium's form, with a topic for each table.
+"""Publishes a change feed's changes in Debezium's form, with a topic for each table.
 
 `records` writes the records and `types` their values. `declared_columns` reads the types of columns
 from the database. The changes of one key are in one partition of their topic, in order and without
 duplicates.
+
+`UNFIT` are the errors that concern one record. `advising` adds to a permission error the command
+that grants the access.
 """
 
 from __future__ import annotations

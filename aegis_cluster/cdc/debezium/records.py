@@ -5,6 +5,9 @@
 With schemas, key and envelope are each in `{"schema": …, "payload": …}`, as Kafka Connect's JSON
 converter writes them. An old row has all columns, even if the database sent only the key. The other
 columns are null, or have an empty value if they are declared NOT NULL.
+
+The `halves` of a change are its rows before and after. `UNCHANGED` is a TOAST value that PostgreSQL
+has not sent.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ if TYPE_CHECKING:
 
     Columns = Mapping[str, ColumnDeclaration]
     Declared = Mapping[str, str] | None
-    """See `RowChange.declared`; None: the change is SQLite's, or that of an earlier release."""
+    """The SQL types of the columns when a change was made; None for SQLite and earlier releases."""
 
 log = logging.getLogger(__name__)
 _INT64: Final[Schema] = {"type": "int64"}

@@ -1,7 +1,7 @@
 """Writes values in Debezium's form, and schemas in that of Kafka Connect's JSON converter.
 
-Each writer takes a value from a feed. It raises Python's own errors, such as `TypeError`, for a
-value of another type.
+Each writer takes a value from a change feed. It raises Python's own errors, such as `TypeError`,
+for a value of another type.
 """
 
 from __future__ import annotations

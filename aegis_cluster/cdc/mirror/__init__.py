@@ -1,4 +1,4 @@
-"""Applies a feed to another database, exactly once."""
+"""Applies a change feed to another database, exactly once."""
 
 from __future__ import annotations
 

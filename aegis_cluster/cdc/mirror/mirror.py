@@ -1,4 +1,4 @@
-"""Applies a feed's changes to another database, exactly once and in the source's order.
+"""Applies a change feed's changes to another database, exactly once and in the source's order.
 
 The changes of a poll and the next offsets are written in one transaction of the target. After a
 crash, reading continues at the target's offsets. Two mirrors may write one feed into one target:
@@ -7,6 +7,11 @@ mirrors have different `tables`.
 
 An insert replaces the row with the same key, so a snapshot may repeat rows. A delete of a row
 without a key removes one equal row.
+
+A repair is the resending of rows that a verification has found to differ. Offsets have fingerprints
+of their records, which reveal a recreated or restored feed. Releases up to 0.3 store hashes of the
+feed's and cluster's ids instead (`identities`), which `old_objection` checks. `UNCHANGED` is a
+TOAST value that PostgreSQL has not sent.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Beside a partition's offset, two rows with negative numbers have its fingerprint, and the offset
 that this belongs to. Releases up to 0.3 pass over both, and may move the offset alone.
+
+A mirror applies a change feed to a target database. A fingerprint identifies the record before an
+offset, and so reveals a feed that was recreated or restored.
 """
 
 from __future__ import annotations

@@ -202,7 +202,7 @@ class BinlogColumn(NamedTuple):
     is_json: bool = False
     """Whether the column has MySQL's binary JSON."""
     declared: str | None = None
-    """See `values.declared`."""
+    """The column's SQL type; None for texts and bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,7 +219,7 @@ class TableMap:
     key: tuple[str, ...]
     hidden: tuple[str, ...] = ()
     declared: Mapping[str, str] | None = None
-    """See `RowChange.declared`."""
+    """The SQL types of the columns, by name."""
 
 
 Sides = tuple["dict[str, Any] | None", "dict[str, Any] | None"]

@@ -54,7 +54,7 @@ class Definition(NamedTuple):
     charset: str = ""
     collation: str = ""
     is_nullable: bool = True
-    is_counter: bool = False
+    is_counter: bool = False  # AUTO_INCREMENT
     expression: str = ""
 
     def described(self, name: str) -> Column:
@@ -102,7 +102,7 @@ class CatalogueTable:
 
     @property
     def declared(self) -> dict[str, str]:
-        """See `RowChange.declared`."""
+        """The SQL types of the columns, except for texts and bytes."""
         types = ((name, declared_as(column.type)) for name, column in self.definitions.items())
         return {name: declared for name, declared in types if declared is not None}
 

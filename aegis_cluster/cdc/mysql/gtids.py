@@ -13,7 +13,7 @@ from typing import Final
 from uuid import UUID
 
 UNKNOWN: Final = "?"
-"""Replaces a set whose text is too long for a feed's mark."""
+"""Replaces a set whose text is too long for the connector's stored resume state."""
 
 
 class Domains:

@@ -86,9 +86,9 @@ def gtids_at_end(control: Any, at: LogPosition) -> tuple[str, bool]:
 def check_contains(
     files: dict[int, tuple[str, int]], progress: CaptureProgress, newest: int
 ) -> None:
-    """Raise `LostLog` unless the log's files reach from the feed's mark to its last change.
+    """Raise `LostLog` unless the log's files reach from the resume position to its last change.
 
-    newest: the first number in the position of that change.
+    newest: that change's place, encoded as (`base` + file) * `STEP` + offset.
     """
     if progress.at.file not in files:
         raise LostLog(f"The server has no file {progress.at.file} of its log any more.")

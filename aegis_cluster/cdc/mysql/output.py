@@ -1,7 +1,8 @@
 """Queues the batches of a feed, and gives positions to marks and to rows that are not from the log.
 
-A mark is written only between transactions, and after all changes that it covers. Changes after it
-carry a copy of it with a *tail*, which says up to which transaction their partition has them.
+A mark is the connector's resume state, which the change feed stores with its records. It is written
+only between transactions, and after all changes that it covers. Changes after it carry a copy of it
+with a *tail*, which says up to which transaction their partition has them.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ class Output:
     def send(self, changes: list[RowChange], only: frozenset[int] | None = None) -> None:
         """Queue changes.
 
-        only: see `SourceBatch`.
+        only: the partitions that lack them; None: any may.
         """
         self.position = max(self.position, changes[-1].position)
         stream = self.stream

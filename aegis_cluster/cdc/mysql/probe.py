@@ -41,10 +41,7 @@ ROWS_AT_FIRST: Final = 200
 
 
 class MySQLProbe(Probe):
-    """See `Probe`.
-
-    opened: gets the connections.
-    """
+    """Read-only access to the captured tables. `opened` gets the connections, to close them."""
 
     def __init__(
         self, address: Address, name: str, choice: TableChoice, opened: contextlib.ExitStack
@@ -73,7 +70,10 @@ class MySQLProbe(Probe):
         return bool(self._scope.wanted([source.full_name]))
 
     def sees(self, table: LiveTable, given: str, *, insist: bool) -> bool:
-        """See `Probe`. MySQL without GTIDs needs the lock, which waits for the table's writers."""
+        """Whether queries see all transactions up to `given`, a log position with its GTIDs.
+
+        MySQL without GTIDs needs a lock (`insist`), which waits for the table's writers.
+        """
         at, gtids = json.loads(given)
         if not is_mariadb(self._control):
             ((mode,),) = ask(self._control, "SELECT @@GLOBAL.gtid_mode")

@@ -1,6 +1,6 @@
 """Defines the positions of a MySQL feed, and the progress that its marks store.
 
-A server's log is a sequence of numbered files. A feed's position consists of two numbers:
+A server's log is a sequence of numbered files. A change feed's position consists of two numbers:
 
     first    (base + the file's number) * 2**32 + the offset where the transaction's GTID ends
     second   (the event's number in the transaction, from 1) * 2**32 + the row's number in the event
@@ -9,8 +9,9 @@ Rows that a snapshot reads between two transactions have the place where the nex
 second number below 2**32. `base` keeps positions rising when the files' numbers begin again, on
 another server or after `RESET MASTER`.
 
-The newest mark stores the place from which the log is read again after a crash. The feed has all
-changes before the mark. Each partition's position determines which later changes it has.
+A mark is the connector's resume state, which the feed stores in the same log entry (frame) as its
+changes. The newest mark stores the place from which the log is read again after a crash. The feed
+has all changes before the mark. Each partition's position determines which later changes it has.
 
 Releases 0.1.0 and 0.2.0 read marks with a fixed number of values. So `Notes` are stored among the
 tables that wait for snapshots, as a name that no table can have, which they pass over.
@@ -93,7 +94,7 @@ class Notes(msgspec.Struct, omit_defaults=True):
     cascades: bool = False
     """Whether there may be foreign keys that change rows."""
     has_written: bool = False
-    """Whether rows were changed that may have had such keys, which no look has seen."""
+    """Whether rows were changed that may have had such keys, unseen in the catalogue."""
     merges: bool = False
     """Whether there may be MERGE tables."""
     tables: list[str] | None = None
@@ -107,7 +108,7 @@ class Notes(msgspec.Struct, omit_defaults=True):
     databases: list[str] = []
     """The captured databases, if names of tables have one."""
     replicated: str = ""
-    """See `settings.check_replication`."""
+    """A text that changes when the server applies replicated changes without logging them."""
     read: LogPosition | None = None
     """How far the log was read, if a prepared transaction holds the mark back."""
     tail: Tail | None = None

@@ -1,7 +1,11 @@
-"""Captures MySQL or MariaDB: finds the feed's place in the log, and reads on from there.
+"""Captures MySQL or MariaDB: finds the change feed's place in the log, and reads on from there.
 
 The reader detects a log that was deleted or reset, or that belongs to another server. Between two
 transactions, it writes marks (`output`) and lets rows of tables be read (`snapshots`).
+
+A mark is the resume state that the feed stores with its changes. The `overlap` is the part of a new
+server's log that the feed already has. The schema is settled once the stream has reached the place
+at which the catalogue was read, and its `needs` are the tables to read again.
 """
 
 from __future__ import annotations
@@ -508,7 +512,7 @@ class MySQLReader:
     # ---- requests of the source
 
     def ask_for(self, table: str) -> SnapshotRequest:
-        """See `LogReader.ask_for`."""
+        """Request a snapshot of a table."""
         request = SnapshotRequest(self._scope.named(table))
         known = self._schema.captured
         if request.table not in known:
@@ -517,7 +521,7 @@ class MySQLReader:
         return request
 
     def has_asked(self, request: SnapshotRequest) -> bool:
-        """See `LogReader.has_asked`."""
+        """Whether the feed has recorded a request for a snapshot."""
         return 0 < request.number <= self.confirmed
 
     def progress(self) -> SnapshotProgress | None:
@@ -525,7 +529,7 @@ class MySQLReader:
         return self._snapshots.progress() if self._dump is not None else None
 
     def consistency(self) -> consistency.Consistency | None:
-        """See `Database.consistency`."""
+        """Return which tables are incomplete after the last transaction; None if unknown."""
         output = self._output
         schema = self._schema
         is_known = self._is_live and schema.is_settled and not schema.needs.lost
@@ -546,7 +550,7 @@ class MySQLReader:
         return self._output.progress.first(place)
 
     def room_after(self, end: LogEnd, count: int) -> BatchBoundary | None:
-        """See `Database.room_after`."""
+        """Reserve `count` positions once all changes up to `end` were returned; else None."""
         stream = self._stream
         output = self._output
         schema = self._schema
@@ -563,7 +567,7 @@ class MySQLReader:
         )
 
     def is_left(self) -> bool:
-        """See `LogReader.is_left`. A server that is shutting down reports it only in reply to a
+        """Whether the server is shutting down, which it reports only in reply to a
         request."""
         try:
             self._control.ping(reconnect=False)

@@ -1,4 +1,4 @@
-"""Measures how far a feed is behind the server's log, and warns before the log is deleted.
+"""Measures how far a change feed is behind the server's log, and warns before the log is deleted.
 
 MySQL and MariaDB delete their log by age, even if a feed still needs it.
 """

@@ -4,6 +4,9 @@ The catalogue is always that of now, and the stream may be far behind. So each s
 by its text, and by the catalogue as it was *settled*: as it was read at the stream's own place.
 Each time the stream gets there, the two catalogues are compared. A difference that no statement has
 explained has its table read again.
+
+A look is one reading of the catalogue. A link is a cascading foreign key or a MERGE table, by which
+a write changes another table without the log. A mark is the connector's stored resume state.
 """
 
 from __future__ import annotations

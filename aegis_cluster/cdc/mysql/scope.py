@@ -1,4 +1,4 @@
-"""Names the tables of a feed, and compares names as the server does.
+"""Names the tables of a change feed, and compares names as the server does.
 
 The feed of one database calls a table `orders`. That of several calls it `shop.orders`, and its
 changes have the database as their schema.

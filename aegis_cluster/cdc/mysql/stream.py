@@ -5,6 +5,9 @@ held until it commits. While a prepared one (XA) is open, a restart reads the lo
 
 Some changes are not in the log row by row. `schema` then finds the tables that have to be read
 again. What cannot be read at all is a *gap*, at which the connector stops or reads rows again.
+
+A link is a cascading foreign key or a MERGE table, by which a write changes another table without
+the log. That table is then stale.
 """
 
 from __future__ import annotations

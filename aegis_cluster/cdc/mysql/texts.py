@@ -1,7 +1,8 @@
 """Decodes Unicode of MySQL and MariaDB, so that the log and queries give equal texts.
 
 The servers accept some texts that are not Unicode, such as a lone surrogate. A query returns those
-in the form of UTF-8, and the feed keeps these bytes, as it does for SQLite (`surrogateescape`).
+in the form of UTF-8, and the change feed keeps these bytes, as it does for SQLite
+(`surrogateescape`).
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ class Basis(NamedTuple):
     columns: all columns, by their numbers. A dropped column is None, or `GONE` and its name if the
         feed's rows may still have it. If the last one is `GONE` alone, rows may have values under
         names that are not listed.
-    stamp: None: an earlier release has saved this basis.
+    stamp: the versions of its system catalog rows; None in a basis of an earlier release.
     """
 
     oid: int

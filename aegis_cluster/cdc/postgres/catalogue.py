@@ -1,4 +1,8 @@
-"""Reads which tables of a PostgreSQL database can be captured, with their columns and keys."""
+"""Reads which tables of a PostgreSQL database can be captured, with their columns and keys.
+
+A `Basis` is a table's oid, key and columns. Its stamp has the versions of its system catalog rows,
+which reveal changes that replication does not send (a `Gap`). Heirs are inheritance children.
+"""
 
 from __future__ import annotations
 
@@ -250,7 +254,7 @@ class Catalogue:
         return described(self._ask, self._sending)
 
     def traces(self) -> object:
-        """See `description.traces`."""
+        """Return a value that changes whenever partitions or enums do."""
         return traces(self._ask)
 
     def since(self, before: Mapping[Name, Basis], catalog: Catalog) -> Tables:

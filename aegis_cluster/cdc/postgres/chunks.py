@@ -1,6 +1,12 @@
 """Makes snapshots of PostgreSQL's tables, chunk by chunk, between the stream's transactions.
 
-`snapshot` explains how a chunk and the stream fit together. This module selects the next table.
+As in DBLog, a chunk is sent when the stream reaches a message that was logged after the chunk was
+read. Its `Window` has the rows that changed in between, and is torn if one lacked TOAST values.
+This module selects the next table.
+
+Progress is stored in numbered marks, which the change feed commits with its records. `Asked` is a
+table that waits for a snapshot. The output is settled once the stream is past all that the feed
+has.
 """
 
 from __future__ import annotations
@@ -94,7 +100,7 @@ class Snapshots:
     # ---- requests
 
     def ask_for(self, table: str) -> Asked:
-        """See `LogReader.ask_for`."""
+        """Request a snapshot of a table."""
         published = self._publication.tables
         names = {f"{schema}.{name}": (schema, name) for schema, name in published}
         meant = names.get(table) or names.get(f"public.{table}")
@@ -110,7 +116,7 @@ class Snapshots:
         return asked
 
     def has_asked(self, asked: Asked) -> bool:
-        """See `LogReader.has_asked`."""
+        """Whether the feed has recorded a request."""
         return asked.number >= 0 and self._output.has(asked.number)
 
     def take_requests(self) -> None:

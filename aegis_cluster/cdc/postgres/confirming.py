@@ -1,8 +1,8 @@
-"""Decides how far a slot may be confirmed, so that a feed notices if it has lost changes.
+"""Decides how far a slot may be confirmed, so that a change feed notices if it has lost changes.
 
 The idea: a slot also moves without changes, so a feed's last change says nothing about it. But the
-number of a mark is raised to the LSN that is to be confirmed, and the slot follows once every
-partition has that mark.
+number of a mark (the resume state that the connector stores in the feed) is raised to the LSN that
+is to be confirmed, and the slot follows once every partition has that mark.
 
 The rule it protects: a slot is ahead of a partition only if that was restored or recovered, or if
 another program has moved the slot.

@@ -18,7 +18,7 @@ LOCK_MS: Final = 200
 connector."""
 _GONE: Final = ("42P01", "42703", "3F000")
 """The codes for an unknown table, column and schema, whose names the catalogue had just before."""
-_PATIENT: Final = (
+_READER_OPTIONS: Final = (
     "-c statement_timeout=0 -c idle_in_transaction_session_timeout=0 -c idle_session_timeout=0"
     " -c row_security=off -c synchronous_commit=local"
 )
@@ -41,7 +41,7 @@ def connect_reader(dsn: str, **more: Any) -> Any:
     options = library().extensions.parse_dsn(dsn).get("options", "")
     connection = connect(
         dsn,
-        options=f"{options} {SESSION} {_PATIENT} -c lock_timeout={LOCK_MS}",
+        options=f"{options} {SESSION} {_READER_OPTIONS} -c lock_timeout={LOCK_MS}",
         application_name="aegis cdc",
         **more,
     )

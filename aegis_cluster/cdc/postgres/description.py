@@ -1,4 +1,4 @@
-"""Describes the tables of a PostgreSQL database for the feed's catalog."""
+"""Describes the tables of a PostgreSQL database for the change feed's catalog."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ _BY_CODE_POINTS: Final = {"C", "POSIX", "C.UTF-8", "C.utf8", "ucs_basic", "pg_c_
 
 
 class Sending(NamedTuple):
-    """The part of a table that the feed gets; see `CatalogTable`."""
+    """The columns and key that the feed gets of a table; `obstacle` says why it gets none."""
 
     columns: Sequence[str | None]
     record_key: tuple[str, ...]

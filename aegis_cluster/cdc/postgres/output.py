@@ -1,4 +1,8 @@
-"""Builds the batches of a PostgreSQL source, with their positions and marks."""
+"""Builds the batches of a PostgreSQL source, with their positions and marks.
+
+A position is a commit's LSN and a sequence number. A mark is the numbered snapshot progress, which
+the change feed stores with its records so that a connector can resume.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ class Output:
         return self.position
 
     def moment(self) -> Moment:
-        """Return the `Moment` for rows that are read between the stream's transactions."""
+        """Return the LSN and time for rows that are read between the stream's transactions."""
         return Moment(self.position[0], time.time_ns() // 1_000_000, None)
 
     def mark(self, lsn: int = 0, *, more: bool = True) -> int:
@@ -59,7 +63,7 @@ class Output:
     def read(self, changes: list[EncodedChange], only: frozenset[int] | None) -> None:
         """Add rows of a snapshot, with a mark of the progress.
 
-        only: see `SourceBatch`.
+        only: the partitions that lack them; None: any may.
         """
         changes[-1].as_last()
         mark = self.progress.mark()

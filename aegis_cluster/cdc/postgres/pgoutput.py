@@ -2,9 +2,9 @@
 
 A logical replication slot sends a dozen kinds of small binary messages (PostgreSQL's manual,
 "Logical Replication Message Formats"). Values are kept as the bytes of their text, and `rows`
-writes them for the feed. In version 2 a large transaction is *streamed*: it arrives in blocks
-before it has committed. Each message in a block names its transaction or subtransaction, which
-`unstreamed` removes.
+writes them for the change feed. In version 2 a large transaction is *streamed*: it arrives in
+blocks before it has committed. Each message in a block names its transaction or subtransaction,
+which `unstreamed` removes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Reads PostgreSQL's tables for a verification, in the same way as a snapshot does."""
+"""Reads PostgreSQL's tables for a verification, in the same way as a snapshot does.
+
+A table's `basis` has its oid, key and columns. A `Moment` has the LSN and time of a change.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +28,7 @@ if TYPE_CHECKING:
 
 
 class PostgresProbe(Probe):
-    """See `Probe`.
-
-    opened: gets the connections.
-    """
+    """Read-only access to the captured tables. `opened` gets the connections, to close them."""
 
     def __init__(self, options: Options, opened: contextlib.ExitStack) -> None:
         control, self._reading = (

@@ -4,6 +4,10 @@ Slot and publication are created on demand. The stream begins first, and existin
 chunks between its transactions. The slot is confirmed up to the last commit in the feed, or up to
 the end of the server's log while tables are quiet, so that the server keeps no more log than
 needed.
+
+A mark is the numbered resume state that the change feed stores with its records. The output is
+settled once the stream is past all that the feed has. The table watch compares the catalogue with
+the `basis`, the definitions that the feed's rows match. `PutBack` means a restored server.
 """
 
 from __future__ import annotations
@@ -426,7 +430,7 @@ class PostgresReader:
         return have
 
     def tend(self, keeps_max: int | None) -> str | None:
-        """See `PostgresSource.tend`."""
+        """Drop the slot if it retains more WAL than `keeps_max`, or return a warning, if any."""
         have = None if self._slot_stream is None else self._look_at_slot(self._slot_stream)
         if self._slot_stream is None or have is None:
             return None
@@ -453,7 +457,7 @@ class PostgresReader:
         return self._snapshots.is_busy
 
     def consistency(self) -> Consistency | None:
-        """See `Database.consistency`."""
+        """Return which tables are incomplete after the last transaction; None if unknown."""
         output = self._output
         is_open = not self._stream.is_between
         if output.progress.stage != DONE:
@@ -473,7 +477,7 @@ class PostgresReader:
         return lsn_of(lsn)
 
     def room_after(self, end: int, count: int) -> BatchBoundary | None:
-        """See `Database.room_after`."""
+        """Reserve `count` positions once all changes up to `end` were returned; else None."""
         stream = self._stream
         output = self._output
         is_past = stream.end_lsn >= end and stream.is_between and output.is_settled
@@ -485,7 +489,7 @@ class PostgresReader:
         )
 
     def is_left(self) -> bool:
-        """See `LogReader.is_left`. A server that is shutting down closes its connections."""
+        """Whether the server is shutting down, and so has closed its connections."""
         try:
             # This fails once the connection has ended. Data may also arrive without a request.
             if system.is_readable(self._control):

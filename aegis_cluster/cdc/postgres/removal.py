@@ -1,6 +1,7 @@
-"""Takes the slot and the publication of a feed out of PostgreSQL.
+"""Takes the slot and the publication of a change feed out of PostgreSQL.
 
-A publication that an administrator has created or narrowed stays, and gets its comment back.
+A publication that an administrator has created, or narrowed with column lists or row filters,
+stays, and gets its comment back.
 """
 
 from __future__ import annotations

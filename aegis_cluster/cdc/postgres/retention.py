@@ -1,8 +1,8 @@
 """Measures how much log the server keeps for a slot, and warns before it is too much.
 
-PostgreSQL keeps its log on the database's disk until the feed has it. So the connector warns early,
-and drops the slot at the limit `keeps_max`. Then changes are missing from the feed, which the next
-start reports.
+PostgreSQL keeps its log on the database's disk until the change feed has it. So the connector warns
+early, and drops the slot at the limit `keeps_max`. Then changes are missing from the feed, which
+the next start reports.
 
 `synchronous_standby_names = '*'` also counts readers of slots as standbys: then commits wait until
 the feed has them.

@@ -1,7 +1,10 @@
-"""Writes PostgreSQL's rows in the feed's form, without creating Python values.
+"""Writes PostgreSQL's rows in the change feed's form, without creating Python values.
 
 Each column has one of the `writers`, and each table a template for its rows. If a writer cannot
 write a value, `types` and `envelope` write the row, which is slower and gives the same values.
+
+That form is Debezium's JSON envelope. `UNCHANGED` is a TOAST value that was not sent. `Fragments`
+are the parts of many rows' JSON: bytes that all share, or a list with those of each row.
 """
 
 from __future__ import annotations
@@ -96,7 +99,7 @@ class TableRows:
     columns: names and type ids.
     key: the columns that identify a row.
     identity: the columns of the replica identity, to which an old row may be limited.
-    declared: see `RowChange`.
+    declared: the SQL types of the columns.
     """
 
     def __init__(
@@ -228,7 +231,7 @@ class TableRows:
         """Give changes of one operation the keys and envelopes that `change` would. So far each has
         only the end of its envelope.
 
-        columns: see `Run.add`.
+        columns: the values by column; those of the old rows first, if there are both.
 
         Returns the indexes of those that are left as they were. Raises `UnicodeDecodeError` before
         it changes any.

@@ -1,6 +1,7 @@
 """Reads the messages of a replication slot, and confirms them.
 
-PostgreSQL may delete log that is confirmed, so only changes that the feed has may be confirmed.
+PostgreSQL may delete log that is confirmed, so only changes that the change feed has may be
+confirmed.
 
 Two cursors of psycopg2 share the connection. A cursor that reads also answers the server by itself.
 Once it has confirmed a position, it raises that with every keepalive, which would be wrong for

@@ -12,6 +12,8 @@ That happens with transactions that wait for a standby.
 
 A table without a key is read as a whole under one snapshot, and later changes that the snapshot saw
 are skipped.
+
+Progress is stored as a mark, in the same log entry (frame) of the change feed as the rows.
 """
 
 from __future__ import annotations
@@ -258,7 +260,7 @@ class PendingRows:
 
     before: the key of the row before the first one.
     end: the key of the last one.
-    only: see `SourceBatch`.
+    only: the partitions that lack the rows; None: any may.
     token: the message that marks the chunk's place in the stream.
     """
 

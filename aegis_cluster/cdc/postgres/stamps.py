@@ -155,7 +155,7 @@ class Stamp:
                 return Gap("was rewritten, and may have been UNLOGGED")
             changed |= {*altered}
         if not changed:
-            # Live tables of its new parent have passed over its rows.
+            # Readers that materialize its new parent have skipped its rows.
             is_attached = before.ties is not None and {*(self.ties or ())} - {*before.ties}
             return Gap("has become a part of another table", False) if is_attached else None
         return Gap(f"may have other values in {', '.join(sorted(changed))}", bool(changed & {*key}))

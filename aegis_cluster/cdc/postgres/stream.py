@@ -3,6 +3,9 @@
 The position of a change is the LSN of its transaction's commit, and its place in the transaction. A
 transaction that is *streamed* before its commit is written to a file, which is read once it commits
 and deleted if it rolls back. So a large transaction takes disk space and no memory.
+
+A run collects changes of one kind to one table, to encode them together. A `Moment` has the fields
+that a transaction's changes share. `UNCHANGED` is a TOAST value that was not sent.
 """
 
 from __future__ import annotations
@@ -32,9 +35,9 @@ REMEMBERED: Final = 100_000
 """The number of transactions that are remembered, to compare them with those that a snapshot
 sees."""
 PAUSE_BYTES: Final = 16_384
-"""After so many bytes, `take_from` returns at the end of a transaction, where a mark may be due."""
+"""After so many bytes, `take_from` returns at the end of a transaction, to save progress."""
 _BEGIN, _COMMIT = b"BC"
-_MISFITS: Final = (ArithmeticError, LookupError, TypeError, ValueError, struct.error)
+_DECODING_ERRORS: Final = (ArithmeticError, LookupError, TypeError, ValueError, struct.error)
 _SPOOL_HEADER: Final = struct.Struct(">II")
 
 
@@ -78,7 +81,7 @@ class _Spool:
         self._file.close()
 
 
-def _raise_misfit(error: Exception) -> NoReturn:
+def _raise_malformed(error: Exception) -> NoReturn:
     if isinstance(error, AegisError):
         raise error
     raise PeerViolation(
@@ -182,8 +185,8 @@ class ChangeStream:
                         break
                 if size >= bytes_max or len(out) > rows_max:
                     break
-        except _MISFITS as error:
-            _raise_misfit(error)
+        except _DECODING_ERRORS as error:
+            _raise_malformed(error)
         self._unpaused += size
         return size
 
@@ -221,8 +224,8 @@ class ChangeStream:
         try:
             while self._runs:
                 self._runs.popitem()[1].write()
-        except _MISFITS as error:
-            _raise_misfit(error)
+        except _DECODING_ERRORS as error:
+            _raise_malformed(error)
 
     # ---- transactions
 

@@ -2,6 +2,11 @@
 
 The stream has only changes of rows. So the catalogue is compared with each table's `Basis` from
 time to time, and at the start with the one that the last connector saved.
+
+A basis is the oid, key and columns that the change feed's rows match. It is void if those rows have
+to be truncated, and unsure if they may have unlisted columns. Its stamp has the versions of the
+table's system catalog rows. A mark is the resume state that the feed stores, with the tables that
+wait for snapshots (`asked`).
 """
 
 from __future__ import annotations
@@ -58,7 +63,7 @@ class TableWatch:
     """The number of the mark that has to be in the feed before `basis` is saved."""
     _catalog: Catalog | None = None
     _traces: object = None
-    """The catalog's traces of partitions and enums before the last comparison; None: the database
+    """A checksum of partitions and enums before the last comparison; None: the database
     has neither."""
 
     def start(self) -> None:

@@ -1,4 +1,4 @@
-"""Describes the tables of a SQLite database for the feed's catalog."""
+"""Describes the tables of a SQLite database for the change feed's catalog."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A captured SQLite file: its connection, our tables in it, and the position in its log."""
+"""A captured SQLite file: its connection, our tables in it, and the position in its log.
+
+The log is the table into which triggers write each change. With `void`, a table is truncated in the
+change feed before its rows are read again.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +37,8 @@ BUSY_S: Final = 5.0
 _TOO_OLD: Final = (3, 37, 0)
 START: Final = "s"
 """An entry of the log: the rows of a table have to be read from here on."""
-GONE: Final = "g"
-CANDIDATE: Final = "x"
+GONE: Final = "g"  # the table was dropped
+CANDIDATE: Final = "x"  # a row that OR REPLACE may delete; not a change yet
 NEWS: Final = f"SELECT 1 FROM {LOG} WHERE id > ? AND op <> '{CANDIDATE}'"
 
 

@@ -23,10 +23,7 @@ if TYPE_CHECKING:
 
 
 class SQLiteProbe(Probe):
-    """See `Probe`.
-
-    opened: gets the connection.
-    """
+    """Read-only access to the captured tables. `opened` gets the connection, to close it."""
 
     def __init__(self, path: Path, choice: TableChoice, opened: contextlib.ExitStack) -> None:
         if not path.is_file():
@@ -57,7 +54,7 @@ class SQLiteProbe(Probe):
         return self._choice.has(source)
 
     def sees(self, table: LiveTable, given: str, *, insist: bool) -> bool:
-        """See `Probe`. A change and its entry in the log become visible together."""
+        """Whether queries see all captured changes: always, since triggers log them atomically."""
         return True
 
     def chunks(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:

@@ -1,4 +1,8 @@
-"""Reads the rows of SQLite tables in chunks, each at the end of the log."""
+"""Reads the rows of SQLite tables in chunks, each at the end of the log.
+
+The log is the table into which triggers write changes. Each chunk has a mark with its range of
+keys, which the change feed stores with the rows, so that a snapshot resumes after a crash.
+"""
 
 from __future__ import annotations
 

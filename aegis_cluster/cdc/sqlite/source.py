@@ -8,8 +8,12 @@ the end of the log, and the chunk includes exactly the changes before it.
 created again, and the table's rows are read again, since changes may have been missed. A *truncate*
 comes first if deletes may have been missed.
 
-A change is trimmed only once it is in the feed. All transactions are short, so that writers need
-not wait. A file that is older than its feed, such as a restored copy, is detected and read again.
+A change is trimmed only once it is in the change feed. All transactions are short, so that writers
+need not wait. A file that is older than its feed, such as a restored copy, is detected and read
+again.
+
+`floor` is the feed's highest position. Candidates are log entries for rows that OR REPLACE might
+have deleted, and are skipped.
 """
 
 from __future__ import annotations
@@ -409,14 +413,14 @@ class _Database:
         return int(self._file.one(f"SELECT max(id) FROM {LOG} WHERE op <> '{CANDIDATE}'") or 0)
 
     def room_after(self, end: int, count: int) -> BatchBoundary | None:
-        """See `Database.room_after`."""
+        """Reserve `count` positions once all changes up to `end` were returned; else None."""
         if self._file.seen < end or self._snapshots.pending or self.consistency() is None:
             return None
         positions = [self._file.next_position() for _ in range(count)]
         return BatchBoundary(positions[0] if positions else self._file.floor)
 
     def consistency(self) -> Consistency | None:
-        """See `Database.consistency`."""
+        """Return which tables are incomplete after the last transaction; None if unknown."""
         if (
             self._group_end is not None
             or self._file.pragma("schema_version") != self._file.schema_version

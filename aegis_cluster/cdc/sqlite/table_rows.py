@@ -37,7 +37,7 @@ def rows_between(
     values = []
     for sign, key in ((">", after), ("<=", end)):
         if key is not None:
-            bound, given = holes(key)
+            bound, given = holes(key)  # placeholders, and their values
             where.append(f"{order} {sign} ({', '.join(bound)})")
             values += given
     condition = f" WHERE {' AND '.join(where)}" if where else ""

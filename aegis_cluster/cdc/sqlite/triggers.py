@@ -1,4 +1,9 @@
-"""Keeps the triggers of a captured SQLite file in line with its tables."""
+"""Keeps the triggers of a captured SQLite file in line with its tables.
+
+The triggers write changes into a log table. Ours are late if a trigger of the application fires
+before them, which disorders the log if that trigger `leads_back` to the same table. `floor` is the
+change feed's highest position.
+"""
 
 from __future__ import annotations
 

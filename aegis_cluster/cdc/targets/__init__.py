@@ -1,1 +1,1 @@
-"""Writes rows with a feed's values to other databases, for mirrors and for table sinks."""
+"""Writes rows with a change feed's values to other databases, for mirrors and for table sinks."""

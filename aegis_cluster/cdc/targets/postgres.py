@@ -1,4 +1,7 @@
-"""Writes a mirror's changes to PostgreSQL."""
+"""Writes a mirror's changes to PostgreSQL.
+
+A mirror applies a change feed to another database, and stores its offsets in a table there.
+"""
 
 from __future__ import annotations
 
@@ -193,7 +196,7 @@ class PostgresTarget(Addressed, Target):
                 self._names.clear()
 
     def _rows_of(self, writer: str, schema: str) -> list[Any]:
-        """Return whether a writer's rows of offsets are its mark, once for each answer."""
+        """Return whether a writer's rows of offsets are its `FOLLOWS_PATH` row, without repeats."""
         readable = (
             f"SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname ="
             f" {PLACEHOLDER} AND relname = '{OFFSETS}' AND has_schema_privilege(n.oid, 'USAGE')"
@@ -254,7 +257,7 @@ class PostgresTarget(Addressed, Target):
     def stored(self, table: str, rows: Sequence[Mapping[str, Any]]) -> list[Sequence[Any]]:
         """See `Target`. Values are texts, since not every type has an equality."""
         bound = [self.bound(table, row) for row in rows]
-        row = f"({', '.join(f'({hole})::text' for hole in bound[0][0])})"
+        row = f"({', '.join(f'({placeholder})::text' for placeholder in bound[0][0])})"
         values = [value for _, of_row in bound for value in of_row]
         return self.ask(f"VALUES {', '.join([row] * len(rows))}", *values)
 
@@ -344,8 +347,8 @@ class PostgresTarget(Addressed, Target):
                 try:
                     with self.reading():
                         self.types_of(table)
-                        (hole,), values = self.bound(table, {name: row[name]})
-                        record = f"jsonb_to_record(jsonb_build_object('v', ({hole})::text))"
+                        (placeholder,), values = self.bound(table, {name: row[name]})
+                        record = f"jsonb_to_record(jsonb_build_object('v', ({placeholder})::text))"
                         self.ask(f"SELECT v FROM {record} AS r (v {types[name]})", *values)
                 except SourceError:
                     return f"{name} ({types[name]})"

@@ -2,6 +2,9 @@
 
 Changes that lead from one valid state to another may pass through states that a constraint rejects,
 as when two rows swap a unique value. In `in_any_order`, such a row is set aside until the end.
+
+A target is the database that is written to, and a mirror applies a change feed to one. `UNCHANGED`
+is a TOAST value that PostgreSQL has left out of a change.
 """
 
 from __future__ import annotations
@@ -62,8 +65,8 @@ class RowWriter:
             self._aside.pop(repr((table, key)), None)
         where, values = self._where(table, key)
         if is_exact and (spelled := {n: v for n, v in key.items() if isinstance(v, _SPELLED)}):
-            holes, more = self._target.bound(table, spelled)
-            same = map(self._target.same_text.format, map(quoted, spelled), holes)
+            placeholders, more = self._target.bound(table, spelled)
+            same = map(self._target.same_text.format, map(quoted, spelled), placeholders)
             where = " AND ".join([where, *same])
             values = values + more
         self._target.write(f"DELETE FROM {self._target.named(table)} WHERE {where}", values)
@@ -156,9 +159,10 @@ class RowWriter:
         }
         where, more = self._where(table, {**key, **identities})
         if changed:
-            holes, values = self._target.bound(table, changed)
+            placeholders, values = self._target.bound(table, changed)
             setting = ", ".join(
-                f"{quoted(name)} = {hole}" for name, hole in zip(changed, holes, strict=True)
+                f"{quoted(name)} = {placeholder}"
+                for name, placeholder in zip(changed, placeholders, strict=True)
             )
             sql = f"UPDATE {self._target.named(table)} SET {setting} WHERE {where}"
             if self._target.execute(sql, [*values, *more]) > 0:
@@ -184,19 +188,22 @@ class RowWriter:
         """Return the condition for a row's key, which may contain NULL in SQLite."""
         nothing = [name for name, value in key.items() if value is None]
         some = {name: value for name, value in key.items() if value is not None}
-        holes, values = self._target.bound(table, some)
-        equal = [f"{quoted(name)} = {hole}" for name, hole in zip(some, holes, strict=True)]
+        placeholders, values = self._target.bound(table, some)
+        equal = [
+            f"{quoted(name)} = {placeholder}"
+            for name, placeholder in zip(some, placeholders, strict=True)
+        ]
         return " AND ".join([*equal, *(f"{quoted(name)} IS NULL" for name in nothing)]), values
 
     def insert(self, table: str, row: Row, key: Iterable[str] = ()) -> None:
         """Insert a row. With a key, it replaces the row with the same key, except for values that
         the change lacks."""
         known = {name: value for name, value in row.items() if value is not UNCHANGED}
-        holes, values = self._target.bound(table, known)
+        placeholders, values = self._target.bound(table, known)
         target = self._target
         key = tuple(key)
         unchangeable = target.identity_columns(table)
-        sql = _insert(target.named(table), tuple(known), target.overriding, tuple(holes))
+        sql = _insert(target.named(table), tuple(known), target.overriding, tuple(placeholders))
         if key:
             spelled = [name for name in key if isinstance(known.get(name), _SPELLED)]
             sql += _on_conflict(key, tuple(known), unchangeable, tuple(spelled))

@@ -1,4 +1,7 @@
-"""Writes a mirror's changes to SQLite."""
+"""Writes a mirror's changes to SQLite.
+
+A mirror applies a change feed to another database, and stores its offsets in a table there.
+"""
 
 from __future__ import annotations
 

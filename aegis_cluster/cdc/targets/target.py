@@ -1,4 +1,7 @@
-"""The interface between a mirror and its target database, with the parts that all targets share."""
+"""The interface between a mirror and its target database, with the parts that all targets share.
+
+A mirror applies a change feed, the topic of one database's changes, to another database.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Compares a feed, and its mirrors, with the live tables, while the application goes on writing.
 
-The idea: a table is read between two *checkpoints*, at which the feed has all that the database had
-committed. A row that was read is right if the feed had it at some moment between the two. So rows
-in flight are settled by the order of the log, and never by waiting.
+The idea: a table is read between two *checkpoints*, at which the change feed has all that the
+database had committed. A row that was read is right if the feed had it at some moment between the
+two. So rows in flight are settled by the order of the log, and never by waiting.
 
 - `verification` does the steps, by the options in `config`: a `comparison`, whose `verdicts` make a
   `report`, and perhaps a `repair`.

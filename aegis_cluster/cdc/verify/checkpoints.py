@@ -1,4 +1,4 @@
-"""Finds points between a connector's batches at which the feed has all that was committed.
+"""Finds points between a connector's batches at which the change feed has all that was committed.
 
 A request notes where the database's log ends. Once the source has passed that end, is between two
 transactions and makes no snapshot, an empty batch follows the others through the connector. When it
@@ -6,6 +6,8 @@ is sent, so is everything before it.
 
 Such a batch may have rows that were read beside the stream. Those whose keys the stream has changed
 since their `Watch` began are left out at the last moment. So a row never replaces a newer one.
+
+The source's `room_after` reserves positions for those rows once it has passed the log's end.
 """
 
 from __future__ import annotations
@@ -37,9 +39,10 @@ class VerifyCheckpoint(NamedTuple):
     """A point in a feed.
 
     offsets: the end of each partition.
-    given, passes: see `BatchBoundary`.
-    copies: the full names of the tables that the connector leaves out as copies of masked ones.
-    warnings: those of the source, such as about tables that it cannot capture.
+    given, passes: the transactions that the source has returned, and when it last began to rescan
+    each table whose rows change without the log. copies: the full names of the tables that the
+    connector leaves out as copies of masked ones. warnings: those of the source, such as about
+    tables that it cannot capture.
     """
 
     offsets: list[int]

@@ -1,4 +1,10 @@
-"""Reads tables, feed and mirrors between two checkpoints, and compares their rows."""
+"""Reads tables, feed and mirrors between two checkpoints, and compares their rows.
+
+At a checkpoint, the change feed has all that the database had committed. Its `given` names those
+transactions, and its `passes` say when tables with unlogged changes were last rescanned. A mirror
+is a database to which the feed is applied. A suspect is a row that differs, unless a change between
+the checkpoints explains it.
+"""
 
 from __future__ import annotations
 
@@ -86,8 +92,8 @@ class Comparison:
         def open_all() -> None:
             enter = self.worker.opened.enter_context
             file = enter(contextlib.closing(spill.open_spill()))
-            cut = [partition for partition, offset in enumerate(self._next) if offset]
-            self.feed_rows = FeedRows(file, tables, cut)
+            truncated = [partition for partition, offset in enumerate(self._next) if offset]
+            self.feed_rows = FeedRows(file, tables, truncated)
             for number, (target, copied) in enumerate(targets):
                 clone = enter(contextlib.closing(target.clone()))
                 clone.open()

@@ -1,4 +1,8 @@
-"""The options of a verification."""
+"""The options of a verification.
+
+A verification compares a database's tables with their change feed, and with the databases to which
+that feed is applied (mirrors).
+"""
 
 from __future__ import annotations
 

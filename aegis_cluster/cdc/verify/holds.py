@@ -1,8 +1,10 @@
-"""Stops a feed for a moment at the commit that a snapshot of its database has.
+"""Stops a change feed for a moment at the commit that a snapshot of its database has.
 
 Whatever follows the feed can then be compared with that snapshot, while the database's writers go
 on. The order is: `begin`, take the snapshot, `advance`, read the followers, `end`. A hold whose
 owner is gone ends by itself.
+
+`checkpoints.reach` waits until the feed has all that the database has committed.
 """
 
 from __future__ import annotations

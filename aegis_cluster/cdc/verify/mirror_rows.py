@@ -1,9 +1,10 @@
 """Compares the rows of a mirror with those of the tables, and deletes its extra ones.
 
-A target has types of its own, so it converts each row of a table to what it would have stored. Rows
-of the table count +1 and rows of the mirror -1; what does not add up to zero differs. The mirror is
-read after it has passed the first checkpoint. Keys that the feed has changed between the two
-checkpoints are left out, since the mirror writes these rows anew.
+A mirror applies the change feed to a target database. A target has types of its own, so it converts
+each row of a table to what it would have stored. Rows of the table count +1 and rows of the mirror
+-1; what does not add up to zero differs. The mirror is read after it has passed the first
+checkpoint, a point at which the feed had caught up with its source. Keys that the feed has changed
+between the two checkpoints are left out, since the mirror writes these rows anew.
 """
 
 from __future__ import annotations
@@ -208,8 +209,11 @@ class MirrorRows:
             if None in key.values():
                 target.delete_equal(name, key)
                 continue
-            holes, bound = target.bound(name, key)
-            where = (f"{quoted(column)} = {hole}" for column, hole in zip(key, holes, strict=True))
+            placeholders, bound = target.bound(name, key)
+            where = (
+                f"{quoted(column)} = {placeholder}"
+                for column, placeholder in zip(key, placeholders, strict=True)
+            )
             target.write(f"DELETE FROM {target.named(name)} WHERE {' AND '.join(where)}", bound)
 
 

@@ -1,4 +1,8 @@
-"""Mends the copies that differ, and shows by another comparison that this has worked."""
+"""Repairs the copies that differ, and shows by another comparison that this has worked.
+
+A table's copies are its rows in the change feed, and in the databases to which that is applied
+(mirrors). The connector sends the differing rows (suspects) again, or takes a new snapshot.
+"""
 
 from __future__ import annotations
 

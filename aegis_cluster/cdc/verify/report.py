@@ -1,4 +1,8 @@
-"""The results and the progress of a verification."""
+"""The results and the progress of a verification.
+
+A verification compares tables with their copies: the change feed, and the databases to which that
+is applied (mirrors).
+"""
 
 from __future__ import annotations
 

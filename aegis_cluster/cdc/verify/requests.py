@@ -1,8 +1,8 @@
-"""Asks a feed's connector for checkpoints and repairs, in this process or in another one.
+"""Asks a change feed's connector for checkpoints and repairs, in this process or in another one.
 
-Requests and answers are messages of the control topic. Each is deleted at once, as a `stop` is,
-so only those who are listening read it. A request is repeated until it is answered: that finds a
-connector that has taken over, and the reply to a repeated request shows that it is still at work.
+Requests and answers are messages of the control topic. Each is deleted at once, so only those who
+are listening read it. A request is repeated until it is answered: that finds a connector that has
+taken over, and the reply to a repeated request shows that it is still at work.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ class Unanswered(Exception):
 
 
 class Reach(msgspec.Struct, tag="checkpoint"):
-    """Asks for a `VerifyCheckpoint`."""
+    """Asks for the offsets at which the feed has all that the database has committed."""
 
 
 class Resend(msgspec.Struct, tag="resend"):
-    """See `resend`."""
+    """Asks to read the rows with these keys again, and to send them to the feed."""
 
     table: tuple[str, str]
     keys: dict[str, str | None]
@@ -66,7 +66,7 @@ class Snapshot(msgspec.Struct, tag="snapshot"):
 
 
 class BeginHold(msgspec.Struct, tag="hold"):
-    """See `Holds`, as for the next two."""
+    """Pauses the feed. `AdvanceHold` moves it to a snapshot's commit, and `EndHold` resumes it."""
 
     name: str
 

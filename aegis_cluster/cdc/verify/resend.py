@@ -1,8 +1,11 @@
 """Sends some rows of a table again, in the process of the connector that runs.
 
 It gets only keys. It reads the rows itself and applies the connector's masks, so whoever asks
-cannot put anything into the feed that the table does not have. It looks for the keys in the whole
-table, since a masked key cannot be looked up.
+cannot put anything into the change feed that the table does not have. It looks for the keys in the
+whole table, since a masked key cannot be looked up.
+
+Rows are sent at a checkpoint, when the feed has caught up with the database. The `watch` leaves out
+those that have changed since. `copies` are shadow tables of migrations, which are not captured.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ async def resend(
 ) -> None:
     """Send the rows with these record keys, and a delete for each that the table does not have.
 
-    keys: each with its values and their tags as JSON, or None if it needs no tags.
+    keys: each with its values and their type tags as JSON, or None if it needs no tags.
     wait_s: the longest wait for a checkpoint.
 
     Raises `SourceError`, `SourceUnavailable`.

@@ -2,6 +2,9 @@
 
 The last result is a message of the control topic. So a connector that takes over knows it, and
 keeps to the interval.
+
+To verify is to compare the change feed with the database's tables. An engine that `is_exclusive`
+shares its cluster with no other process, and stores no result.
 """
 
 from __future__ import annotations

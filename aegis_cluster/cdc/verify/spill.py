@@ -1,4 +1,7 @@
-"""The temporary SQLite file in which the rows of a verification meet, instead of in memory."""
+"""The temporary SQLite file in which the rows of a verification meet, instead of in memory.
+
+A verification compares a database's tables with their change feed.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ class Suspect(NamedTuple):
     """A row that differs.
 
     key: its record's key; None: it has none.
-    typed: see `resend`.
+    typed: the key's values with their type tags, as JSON; None if it needs no tags.
     rows: the number of such rows, which may be above one in a table without a key.
     """
 

@@ -1,4 +1,8 @@
-"""Decides which differences count, and what is certain about a table."""
+"""Decides which differences count, and what is certain about a table.
+
+A suspect is a row that differs between a table and its change feed, or a copy made from that. It is
+`UNSETTLED` if it cannot be known whether the row is wrong.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.selection import CDCConfig
     from aegis_cluster.cdc.verify.spill import Compared, Suspect
 
-_CUT: Final = (
+_SHORTENED_BY_RETENTION: Final = (
     "Retention has removed the feed's oldest records, so it cannot be known whether it had these"
     " rows. `aegis cdc snapshot` puts all rows into it again."
 )
@@ -72,6 +76,6 @@ def judge(
     result.missing = counts[MISSING]
     result.extra = counts[EXTRA]
     result.unsettled = counts[UNSETTLED]
-    result.reason = doubt or ((unsure or _CUT) if result.unsettled else None)
+    result.reason = doubt or ((unsure or _SHORTENED_BY_RETENTION) if result.unsettled else None)
     if result.wrong or result.reason is None:
         result.verdict = report.DIFFERS if result.wrong else report.EQUAL

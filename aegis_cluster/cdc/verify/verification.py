@@ -1,4 +1,9 @@
-"""Does the steps of one verification: choose the tables, compare them, and perhaps repair."""
+"""Does the steps of one verification: choose the tables, compare them, and perhaps repair.
+
+Tables are compared with their change feed, and with the databases to which that is applied
+(mirrors). At a checkpoint the feed has caught up. Its `copies` are shadow tables of migrations,
+which are not captured. A table's `kinds` are the differences that its settings do not explain.
+"""
 
 from __future__ import annotations
 
