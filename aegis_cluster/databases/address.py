@@ -48,7 +48,7 @@ class Address(NamedTuple):
 
 
 class Addressed:
-    """The targets of mirrors and of projections, which every writer takes for their address."""
+    """The base of target database objects, which are accepted wherever an address is."""
 
     _address: Address
 

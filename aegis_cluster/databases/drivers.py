@@ -1,4 +1,7 @@
-"""Connections and transactions with any driver of PEP 249, for SQL that a program has written."""
+"""Connections and transactions with any driver of PEP 249, for SQL that a program has written.
+
+A `Watch` ends a PostgreSQL connection that has died silently.
+"""
 
 from __future__ import annotations
 
@@ -48,8 +51,10 @@ class Connector:
     def connected(self) -> Iterator[None]:
         """A program's function may have no timeout. Other drivers' connections may be bound to the
         thread that has opened them."""
-        patient = partial(watch.within, watch.QUIET_S, self._connect)
-        with closing(patient() if self.is_postgres else self._connect()) as self.connection:
+        connect_with_timeout = partial(watch.within, watch.QUIET_S, self._connect)
+        with closing(
+            connect_with_timeout() if self.is_postgres else self._connect()
+        ) as self.connection:
             self._drivers = {
                 base.__module__.partition(".")[0] for base in type(self.connection).__mro__
             }

@@ -97,8 +97,10 @@ def is_unavailable(error: BaseException) -> bool:
 
 def described(error: BaseException) -> str:
     """Return an error as one line without a full stop, with PostgreSQL's detail and hint."""
-    said = getattr(error, "diag", None)
-    parts = [getattr(said, f"message_{part}", None) for part in ("primary", "detail", "hint")]
+    diagnostics = getattr(error, "diag", None)
+    parts = [
+        getattr(diagnostics, f"message_{part}", None) for part in ("primary", "detail", "hint")
+    ]
     if not parts[0]:
         parts = [str(error).strip().partition("\n")[0] or repr(error)]
     return ". ".join(" ".join(part.split()).rstrip(".") for part in parts if part)

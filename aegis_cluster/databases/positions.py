@@ -2,8 +2,11 @@
 
 Every transaction of a writer compares the position in the target with the one that the writer has
 left there. If it is ahead, another writer was faster, and those results are skipped. If it is
-behind, the missing results are written again. Mirrors and projections read them from their logs,
-and sinks keep their last writes in memory. A writer that cannot do that stops.
+behind, the missing results are written again. CDC mirrors and event projections read them from
+their logs, and sinks keep their last writes in memory. A writer that cannot do that stops.
+
+The target is the database that is written to. A position is an offset or a count of writes, which
+the target stores in the same transaction as the rows.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Connections to PostgreSQL, whose driver is optional."""
+"""Connections to PostgreSQL, whose driver is optional.
+
+A `Watch` ends a connection that has died silently, by asking the server about slow statements.
+"""
 
 from __future__ import annotations
 

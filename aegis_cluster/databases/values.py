@@ -24,14 +24,14 @@ def converted(row: Any, convert: Callable[[Any], Any]) -> Any:
 
 
 def for_sqlite(value: Any) -> Any:
-    row = type_of(value)
-    if row is None or row.kind in (bytes, Unchanged):
+    value_type = type_of(value)
+    if value_type is None or value_type.kind in (bytes, Unchanged):
         return value
     adapter = sqlite3.adapters.get((type(value), sqlite3.PrepareProtocol))
     if adapter is not None and getattr(adapter, "__module__", "") != "sqlite3.dbapi2":
         return value
     # Dates and times are written as by Python's own adapters, which are deprecated.
-    return str(value) if isinstance(value, date) else row.to_text(value)
+    return str(value) if isinstance(value, date) else value_type.to_text(value)
 
 
 def for_psycopg2(value: Any) -> Any:

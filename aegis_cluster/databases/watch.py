@@ -35,7 +35,7 @@ class Watch:
         self.pid = 0
         self._connect = connect
         self._timeout_factor = 1
-        self._cut_pid = 0
+        self._disconnected_pid = 0
         self._lock = threading.Lock()
 
     @contextmanager
@@ -53,10 +53,12 @@ class Watch:
     def began(self, pid: int, connection: Any) -> None:
         """Note a new transaction. A full pool lets no question through, so a statement that was
         taken for dead may turn out to be running. The next one then gets more time."""
-        cut_pid = self._cut_pid
-        self._cut_pid = 0
+        disconnected_pid = self._disconnected_pid
+        self._disconnected_pid = 0
         self.pid = pid
-        if cut_pid not in (0, pid) and _is_working(connection, cut_pid, within_s=0):
+        if disconnected_pid not in (0, pid) and _is_working(
+            connection, disconnected_pid, within_s=0
+        ):
             self._timeout_factor *= 2
 
     def _run(self, connection: Any, ended: threading.Event) -> None:
@@ -70,7 +72,7 @@ class Watch:
                     continue
             with self._lock, suppress(Exception):
                 if self.since == since and not ended.is_set():
-                    self._cut_pid = self.pid
+                    self._disconnected_pid = self.pid
                     _shut_down(connection.fileno())
 
     def _ask(self) -> bool:
