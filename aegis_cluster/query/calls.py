@@ -1,4 +1,4 @@
-"""The calls of an engine, which check their arguments and then work in a thread."""
+"""Implements an engine's SQL and table calls, which check their arguments and work in a thread."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ async def table_of(
 
 
 def with_remarks(table: Any, remarks: list[str]) -> Any:
-    """A program finds them in the table's metadata, and its user in the log."""
+    """Log the warnings about a result ("remarks"), and add them to the table's metadata."""
     for remark in remarks:
         log.warning("%s", visible(remark))
     return table.replace_schema_metadata({"remarks": json.dumps(remarks)}) if remarks else table

@@ -1,7 +1,11 @@
-"""Adds the changes of a feed up to the current rows of one table, for `feed.table`.
+"""Replays a CDC topic (a feed) to get the current rows of one table, for `feed.table`.
 
 The rule it protects: the rows are those at a consistent point of each partition, so they show no
 part of a transaction or of a snapshot there.
+
+The field `incomplete` of a change marks such a point, and lists the tables with unfinished
+snapshots. The catalog has the table definitions. Long values are TOAST values, which an update may
+leave out. Remarks are warnings, such as about values that became null (`Losses`).
 """
 
 from __future__ import annotations
@@ -174,7 +178,7 @@ class _Partition:
     def reach(self, offset: int, noted: int | None) -> None:
         """Note that no change comes before an offset.
 
-        noted: see `FeedNotes.consistent`.
+        noted: the offset of a consistent point that the connector has stored outside the records.
         """
         if noted is not None and self._end <= noted <= offset and noted:
             self.is_being_read = False

@@ -1,4 +1,8 @@
-"""Makes JSON of a topic's payloads, and finds the types that they declare."""
+"""Makes JSON of a topic's payloads, and finds the types that they declare.
+
+Types (`Declared`) come from a header, the schema registry, or the Debezium envelopes of a CDC topic
+(a feed). `Losses` counts the payloads that cannot be decoded.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Gives a query the tables that are no topics: materialized views, and captured tables."""
+"""Gives a query the tables that are no topics: materialized views, and captured tables.
+
+A captured table's rows are replayed from its feed, a CDC topic. Remarks are warnings for the user.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The columns that the events of a store have besides those of all records."""
+"""The columns that the events of a store have besides those of all records.
+
+The store is an event store. A batch's annotation lists the streams and versions of its events. An
+event with a subject header has encrypted data.
+"""
 
 from __future__ import annotations
 

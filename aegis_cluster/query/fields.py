@@ -1,4 +1,9 @@
-"""The columns that the fields of payloads make."""
+"""Infers columns from the fields of JSON payloads, and builds their Arrow arrays.
+
+A field's `Shape` is its inferred type, which is `MIXED` (text) if no type holds all values.
+`Declared` types come from a schema or the user. A name's stem ignores case and the prefix
+`payload_`. `Losses` counts values that become null.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Lets Arrow parse many payloads into columns, in threads that leave the interpreter free.
 
 The rule it protects: it gives the values that `shapes.fitted` gives, or none at all.
+
+A `Shape` is a field's inferred type: a Python type, a declared `Scalar`, or a list, tuple or dict
+of shapes for an array, map or object. `MISFITS` are the errors of a value that does not fit.
 """
 
 from __future__ import annotations

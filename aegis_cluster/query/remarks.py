@@ -1,4 +1,8 @@
-"""The warnings that come with the result of a query, as sentences."""
+"""The warnings that come with the result of a query, as sentences.
+
+A `Shape` is a field's inferred type. It is `MIXED` if no type holds all values, and forced if the
+user has declared it.
+"""
 
 from __future__ import annotations
 

@@ -72,7 +72,7 @@ class Rows(NamedTuple):
     """Records.
 
     offsets, times: NumPy's arrays.
-    types: their different headers of types.
+    types: the distinct values of the header that declares the types of a payload's fields.
     """
 
     offsets: Any

@@ -26,7 +26,7 @@ EXACT: Final = range(1 - 2**53, 2**53)
 _WHOLE_DIGITS: Final = 19
 _FLOAT_DIGITS: Final = 15
 _NEVER: Final = 2**63 - 1
-_NEVER_DAYS: Final = 2**31 - 1
+_INFINITE_DAYS: Final = 2**31 - 1
 """DuckDB reads these as infinity."""
 _MICROS_MAX: Final = _NEVER - 10**11
 _INFINITE: Final = {"infinity": 1, "-infinity": -1}
@@ -52,7 +52,7 @@ MISFITS: Final = (ValueError, TypeError, AttributeError, ArithmeticError)
 class Scalar:
     """A declared type.
 
-    name: as in `Declared`.
+    name: the type's name, such as "decimal" or "timestamptz".
     precision: the declared one, or 0.
     whole, scale: the most digits before and after the point; times have a scale, too.
     is_far: a time is beyond the range of nanoseconds, or a number is not finite.
@@ -141,9 +141,11 @@ class Scalar:
                 return float(number) if self.is_far else self._decimal(number)
             case "date":
                 days = (
-                    _INFINITE[value] * _NEVER_DAYS if value in _INFINITE else times.days_of(value)
+                    _INFINITE[value] * _INFINITE_DAYS
+                    if value in _INFINITE
+                    else times.days_of(value)
                 )
-                return max(-_NEVER_DAYS, min(days, _NEVER_DAYS))
+                return max(-_INFINITE_DAYS, min(days, _INFINITE_DAYS))
             case "time":
                 return self._ticks(times.clock_of(value))
             case "timestamp" | "timestamptz" if value in _INFINITE:
@@ -226,7 +228,7 @@ def scalar_of(declared: str) -> Scalar | None:
 
 
 def forced(text: str) -> Any:
-    """The `Declared` for a user's name of a type, such as "DECIMAL(10,2)[]". Raises `Misuse`."""
+    """The parsed form of a user's name of a type, such as "DECIMAL(10,2)[]". Raises `Misuse`."""
     form = r"([A-Z]+)(?:\((\d\d?)(?:,(\d\d?))?\))?(\[\])?"
     if match := re.fullmatch(form, "".join(text.upper().split())):
         name = _IN_SQL.get(_SYNONYMS.get(match[1], match[1]))

@@ -5,6 +5,9 @@ A shape is None while only null was seen; `bool`, `int`, `LONG`, `float` or `str
 of all fields; or `MIXED`, which is text: strings as they are, and other values as JSON.
 
 The rule it protects: a value is never forced into a shape. Either it fits, or the shape widens.
+
+`Declared` types come from a schema or, if forced, from the user, and nest as shapes do.
+`PLACEHOLDER` stands for a TOAST value that a captured change lacks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Gives the batches of topics to threads that may block, from the event loop of an engine."""
+"""Gives the batches of topics to threads that may block, from the event loop of an engine.
+
+For a CDC topic (a feed), they also get its catalog of table definitions, and the connector's notes
+on the offsets of snapshots and transaction boundaries.
+"""
 
 from __future__ import annotations
 

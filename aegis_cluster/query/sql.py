@@ -2,6 +2,9 @@
 
 DuckDB passes to a data set which columns it needs and which conditions the rows have to meet. So
 only these fields are decoded, and only these offsets fetched.
+
+Column types are inferred from a sample, and the query is repeated until the records confirm them.
+Remarks are the warnings that come with a result. A feed is a CDC topic.
 """
 
 from __future__ import annotations

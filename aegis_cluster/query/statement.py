@@ -55,9 +55,12 @@ class Statement(NamedTuple):
     binds_elsewhere: bool
     """A name that a table lacks may be taken for something else."""
     may_reduce_to_bounds: bool
-    """Without a condition that a wrong type makes false, only bounds may be left."""
+    """Whether an OR or NOT mixes fields with partition, offset or time.
+
+    If a wrongly inferred type makes the fields' condition false, the rest would narrow the scan.
+    """
     of_feeds: dict[str, list[str]]
-    """By topic, the values of `source.table = '…'`, if each use of it has such a condition."""
+    """By CDC topic, the values of `source.table = '…'`, if each use of it has such a condition."""
 
 
 def parsed(connection: Any, text: str) -> Statement:

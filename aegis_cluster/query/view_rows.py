@@ -1,4 +1,8 @@
-"""Reads the rows of a materialized view from its topic; see `wire.view_topics`."""
+"""Reads the rows of a materialized view from its topic; see `wire.view_topics`.
+
+The record with the key `HEADER` lists the columns, and voids all earlier rows. Each other record is
+one row, as a JSON list of texts.
+"""
 
 from __future__ import annotations
 

@@ -20,8 +20,8 @@ class WantedColumns(NamedTuple):
     names: all that may be columns or their parts, as they are spelled.
     takes_all: also the columns that it does not name.
     may_stop: it has a limit of rows.
-    tables: those of a feed that it asks for; none: all.
-    ordered: see `Statement`.
+    tables: those of a CDC topic that it asks for; none: all.
+    ordered: the names whose values it sorts, or compares by size.
     """
 
     names: frozenset[str] = frozenset()
