@@ -1,4 +1,8 @@
-"""Plans the removal of a stream processor."""
+"""Plans the removal of a stream processor.
+
+Fences are the rows with fencing tokens that its tasks keep in a sink's database. To `claim`
+consumers is to refuse while they run, and to delete their monitoring data.
+"""
 
 from __future__ import annotations
 

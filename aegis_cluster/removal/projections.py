@@ -1,5 +1,9 @@
 """Plans the removal of a projection. Only its own `drop` knows its tables, so that is tried and
-undone."""
+undone.
+
+The target is the database with its tables, whose "decoding" note names the event store's topic. To
+`claim` consumers is to refuse while they run, and to delete their monitoring data.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +30,8 @@ if TYPE_CHECKING:
     from aegis_cluster.removal.consumers import ConsumerIndex, KnownConsumer
 
 
-class _Rehearsed(Exception):
-    """Undoes the transaction of a rehearsal."""
+class _DryRunDone(Exception):
+    """Rolls back the transaction of a dry run."""
 
 
 def own_target(address: Address) -> OwnTarget:
@@ -59,7 +63,7 @@ async def plan_projection(
         return database in consumer.summary.sinks or (is_similar and consumer.is_running)
 
     runners = consumers.where(is_there)
-    if not any(runner.is_running for runner in runners):  # a rehearsal would block them
+    if not any(runner.is_running for runner in runners):  # a dry run would block them
         read = await in_thread_to_end(partial(_plan_target, removal, projection, address, drops))
         if read is not None and drops_tables is None and await _has_lost_events(engine, *read):
             removal.obstacles.append(
@@ -86,11 +90,11 @@ def _plan_target(
             return None
         decoding = target.note("decoding", name, progress[0])
         try:
-            with suppress(_Rehearsed), target.transaction() as db:
+            with suppress(_DryRunDone), target.transaction() as db:
                 gone = target.relations()
                 _delete_in(target, db, projection, drops)
                 gone -= target.relations()
-                raise _Rehearsed
+                raise _DryRunDone
         except Exception as error:
             if not (is_drivers(error) or isinstance(error, NotImplementedError)):
                 raise

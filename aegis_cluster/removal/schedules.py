@@ -1,4 +1,8 @@
-"""Plans the removal of a schedule. The messages and tasks of its past ticks stay."""
+"""Plans the removal of a schedule. The messages and tasks of its past ticks stay.
+
+A tick is one firing of a schedule. To `claim` the scheduler is to refuse while it runs, and to
+delete its monitoring data.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Removes a writer from a target database: its positions, and the tables that it has created."""
+"""Removes a writer from a target database: its positions, and the tables that it has created.
+
+A writer is a mirror, which applies a CDC topic, or a stream processor with table sinks. A row with
+the key prefix `FOLLOWS_PATH` records that a writer uses the schema `public` by choice.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Drops the tables of the views that a file no longer has."""
+"""Drops the tables of the views that were removed from an application's SQL file."""
 
 from __future__ import annotations
 
