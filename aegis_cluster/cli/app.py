@@ -168,7 +168,7 @@ SECTIONS: Final = {
         "quota": ("security.quota_commands:quota", "Limit the bytes that users write and read."),
     },
 }
-"""The commands under their headings in the help, each with its place and its summary."""
+"""The commands under their headings in the help, each with its import path and its summary."""
 COMMANDS: Final = {
     **{name: entry for section in SECTIONS.values() for name, entry in section.items()},
     "subscription": ("consumers.subscription_commands:subscription", ""),  # an earlier name
@@ -213,7 +213,7 @@ def app() -> None:
     """
 
 
-class _Visible(logging.Formatter):
+class _EscapingFormatter(logging.Formatter):
     """Escapes control characters in warnings, which may contain names that others chose."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
@@ -226,7 +226,7 @@ class _Visible(logging.Formatter):
 def run(arguments: Sequence[str]) -> int:
     """Run one command; return its exit code."""
     if logging.lastResort is not None:  # prints warnings if logging is not configured
-        logging.lastResort.setFormatter(_Visible())
+        logging.lastResort.setFormatter(_EscapingFormatter())
     escape_unwritable()
     try:
         with interrupts.recovered():
@@ -246,8 +246,8 @@ def run(arguments: Sequence[str]) -> int:
     except OSError as error:
         return _failed(error, FAILED, _system_failure(error))
     except UnicodeEncodeError as error:
-        signs = error.object[error.start : error.end]
-        return _failed(error, WRONG_USAGE, f"{signs!r} cannot be written as {error.encoding}.")
+        characters = error.object[error.start : error.end]
+        return _failed(error, WRONG_USAGE, f"{characters!r} cannot be written as {error.encoding}.")
     except (Exception, InvariantBroken) as error:  # noqa: BLE001 - the top of the program
         return _failed(error, FAILED, f"internal error ({type(error).__name__}): {error}")
     finally:
@@ -262,13 +262,13 @@ def _refused(error: click.ClickException) -> int:
         if error.ctx is not None:
             hint = f"Try '{error.ctx.command_path} --help' for help."
             note(*error.ctx.get_usage().split("\n"), hint, "")
-        note(f"Error: {_wrong_words(error)}")
+        note(f"Error: {_usage_error_text(error)}")
     else:
         return _failed(error, error.exit_code, error.message)
     return WRONG_USAGE
 
 
-def _wrong_words(error: click.UsageError) -> str:
+def _usage_error_text(error: click.UsageError) -> str:
     from aegis_cluster.cli.suggestions import meant
 
     if isinstance(error, click.MissingParameter):

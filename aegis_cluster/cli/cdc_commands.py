@@ -1,4 +1,8 @@
-"""The commands of `aegis cdc`: connectors, each in a process of its own."""
+"""The commands of `aegis cdc`: connectors, each in a process of its own.
+
+A connector captures the changes of a database into a topic, its feed. A mirror applies a feed to
+another database.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.configuration import ConnectorConfig
 
 LOOK_S: Final = 0.2
+"""The interval at which a connector's status is polled."""
 SKIPPED_SHOWN: Final = 10
 
 
@@ -226,9 +231,15 @@ async def _until_read(
             raise SourceError(outcome)
         progress = state.get("snapshot")
         if outcome == "begun":
-            mine = progress is not None and progress["table"].split(".")[-1] == table.split(".")[-1]
+            is_this_table = (
+                progress is not None and progress["table"].split(".")[-1] == table.split(".")[-1]
+            )
             _show(bars, progress)
-            if not mine and not (progress and progress["waiting"]) and state.get("is_current"):
+            if (
+                not is_this_table
+                and not (progress and progress["waiting"])
+                and state.get("is_current")
+            ):
                 return
         await asyncio.sleep(LOOK_S)
 

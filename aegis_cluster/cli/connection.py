@@ -373,7 +373,7 @@ async def _ask(
 def step_down(
     endpoint: str, timeout: float, keys: LinkKeys | None = None, cluster_id: str = ""
 ) -> None:
-    """Ask the shard at this control endpoint to transfer its leaderships."""
+    """Ask the shard (a node's worker process) at this endpoint to transfer its leaderships."""
     from aegis_cluster.client.admin.status import step_down as ask
 
     # A supervisor only asks its own shards; the node's file was checked when it started.

@@ -1,4 +1,4 @@
-"""`aegis sql`: ask topics in SQL, and print or store the result."""
+"""`aegis sql`: query topics with SQL, and print or store the result."""
 
 from __future__ import annotations
 
@@ -96,19 +96,19 @@ async def sql(
     # A query may fail late, or begin again, so nobody sees its result before it is whole.
     target = None if output is None else Path(os.path.realpath(output))  # noqa: ASYNC240
     is_replaced = target is not None and (target.is_file() or not target.exists())
-    beside = target.parent if target is not None and is_replaced else None
-    if beside is not None and not beside.is_dir():
-        raise click.UsageError(f"There is no directory {beside} for --output.")
-    with TemporaryDirectory(prefix=".aegis-", dir=beside) as folder:
-        aside = Path(folder, "result")
+    target_folder = target.parent if target is not None and is_replaced else None
+    if target_folder is not None and not target_folder.is_dir():
+        raise click.UsageError(f"There is no directory {target_folder} for --output.")
+    with TemporaryDirectory(prefix=".aegis-", dir=target_folder) as folder:
+        temporary = Path(folder, "result")
 
         def store(result: Any) -> int:
-            with aside.open("wb") as file:
+            with temporary.open("wb") as file:
                 return WRITERS[kind](result, file)
 
         count, remarks = await ask(store)
         _remark(remarks)
-        _hand_over(aside, target, is_replaced=is_replaced)
+        _hand_over(temporary, target, is_replaced=is_replaced)
     if output is not None:
         note(f"{counted(count, 'row')} in {output}.")
 
@@ -118,16 +118,16 @@ def _remark(remarks: list[str]) -> None:
         note(visible(remark))
 
 
-def _hand_over(aside: Path, target: Path | None, *, is_replaced: bool) -> None:
+def _hand_over(temporary: Path, target: Path | None, *, is_replaced: bool) -> None:
     if target is not None and is_replaced:
         if target.exists():
-            shutil.copymode(target, aside)
-        aside.replace(target)
+            shutil.copymode(target, temporary)
+        temporary.replace(target)
     elif target is not None:  # a pipe or a device
-        with aside.open("rb") as file, target.open("wb") as other:
+        with temporary.open("rb") as file, target.open("wb") as other:
             shutil.copyfileobj(file, other)
     else:
-        with aside.open(encoding="utf-8", newline="") as text:
+        with temporary.open(encoding="utf-8", newline="") as text:
             write_data(text)
 
 

@@ -1,4 +1,8 @@
-"""`aegis stream run | describe | plan | skip | reset | delete | remove`: for stream processors."""
+"""`aegis stream run | describe | plan | skip | reset | delete | remove`: for stream processors.
+
+A step is an operator of a processor's topology, and to fill its state is to backfill it.
+`both_readings` adds a hint to the error for an offset that may have been meant as a time.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`aegis view plan | verify`: the commands that ask a source about views."""
+"""`aegis view plan | verify`: check materialized views against their source database.
+
+`Shapes` infers the schemas in a topology from the source's catalog, and finds each view's "way":
+maintained incrementally, or computed by the source. A feed is the CDC topic of the source.
+"""
 
 from __future__ import annotations
 

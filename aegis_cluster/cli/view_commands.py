@@ -1,4 +1,7 @@
-"""`aegis view run | plan | verify | status | wait | reset | remove`: the commands for views."""
+"""`aegis view run | plan | verify | status | wait | reset | remove`: the commands for views.
+
+The views are maintained from a feed: a topic with the captured changes of their source database.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`aegis acl log | refusals`, which read the audit topic."""
+"""`aegis acl log | refusals`, which read the audit topic.
+
+An entry's "door" is its listener. A `Need` is a permission, and a `Grant` is the `aegis acl add`
+command that gives it, as one ACL or as a preset for a role.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,9 @@ user_option = click.option("--user", callback=user_name, metavar="NAME", help="O
 async def _entries(
     engine: StreamingEngine, since_ms: int, user: str | None
 ) -> AsyncIterator[dict[str, Any]]:
-    """Yield the entries up to the present end. Those that count left-out events are everybody's."""
+    """Yield the entries up to the present end. The counts of dropped events are included for any
+    user.
+    """
     try:
         ends = (await engine.offsets(AUDIT_TOPIC))[0]
     except TopicNotFound:
@@ -125,7 +131,7 @@ async def refusals(engine: StreamingEngine, since_ms: int, user: str | None) -> 
     await engine.cluster.catch_up(None, engine.deadline(None))
     topics = engine.cluster.metadata.topics
     feeds = [name for name, info in topics.items() if info.settings.kind == FEED_KIND]
-    missing = _missing(rules, counts + _for_catalogs(rules, counts, feeds))
+    missing = _missing(rules, counts + _for_control_topics(rules, counts, feeds))
 
     def show() -> None:
         for command in dict.fromkeys(row["command"] for row in missing):
@@ -140,11 +146,12 @@ async def refusals(engine: StreamingEngine, since_ms: int, user: str | None) -> 
     return {"missing": missing, "left_out": left_out}, show
 
 
-def _for_catalogs(
+def _for_control_topics(
     rules: RuleSet, counts: Counter[tuple[Caller, Need]], feeds: list[str]
 ) -> Counter[tuple[Caller, Need]]:
-    """Return what the readers of the shared control topic lack once the preset --connector has
-    given their feeds topics of their own."""
+    """Return the permissions that readers of the shared CDC control topic will lack, once the
+    preset --connector has given each change feed a control topic of its own.
+    """
 
     def reading(topic: str) -> Need:
         return Need(Operation.READ, Kind.TOPIC, topic)

@@ -1,4 +1,8 @@
-"""Turns the options of `aegis acl` into resources and rules."""
+"""Turns the options of `aegis acl` into resources and rules.
+
+A `Rule` is one ACL, and a `Need` is an operation on a resource. A `Grant` asks for one ACL or for a
+preset, the set of ACLs for a role such as `--producer`.
+"""
 
 from __future__ import annotations
 
@@ -113,17 +117,19 @@ def rule_options(command: Command) -> Command:
         *, user: str, host: str, allow: list[Operation], deny: list[Operation], **arguments: Any
     ) -> Any:
         resources = arguments.pop("resources")
-        jobs = {
-            job: value for job in sets.PRESETS if (value := arguments.pop(job)) not in (None, False)
+        roles = {
+            role: value
+            for role in sets.PRESETS
+            if (value := arguments.pop(role)) not in (None, False)
         }
         further = {
             name: names for name in ("output", "dead_letter") if (names := arguments.pop(name))
         }
-        if jobs or further:
+        if roles or further:
             if allow or deny:
                 raise click.UsageError("Give either a preset, or --allow and --deny.")
             named = {str(kind): names for kind, names in resources.items()} | further
-            grants = _presets(user, host, jobs, named)
+            grants = _presets(user, host, roles, named)
         elif arguments.get("everything") and not (allow or deny or resources):
             grants = []
         elif allow or deny:
@@ -184,23 +190,23 @@ def needs_of(wanted: Sequence[Operation], resources: Resources) -> list[Need]:
 
 
 def _presets(
-    user: str, host: str, jobs: dict[str, Any], named: dict[str, tuple[str, ...]]
+    user: str, host: str, roles: dict[str, Any], named: dict[str, tuple[str, ...]]
 ) -> list[Grant]:
-    """Return a grant for each job and topic, so that topics can be removed one by one."""
+    """Return a grant for each role and topic, so that topics can be removed one by one."""
     grants = []
-    for job, given in jobs.items():
-        preset = sets.PRESETS[job]
+    for role, given in roles.items():
+        preset = sets.PRESETS[role]
         value = "" if given is True else given
-        if job in ("processor", "connector") and not is_topic_name(value):
+        if role in ("processor", "connector") and not is_topic_name(value):
             raise click.UsageError(f"{value!r} is not the name of one application or feed.")
         if "topic" in preset.resources and "topic" not in named and not value:
             raise click.UsageError("Name the topics of this preset, with --topic.")
         used = {(option, name) for option in preset.resources for name in named.get(option, ())}
         topics = {each for each in used if each[0] == "topic"}
         parts = [used - topics | {topic} for topic in sorted(topics)] or [used]
-        grants += [Grant(user, job, value, tuple(sorted(part)), host) for part in parts]
+        grants += [Grant(user, role, value, tuple(sorted(part)), host) for part in parts]
     for option in named:
-        if not any(option in sets.PRESETS[job].resources for job in jobs):
+        if not any(option in sets.PRESETS[role].resources for role in roles):
             raise click.UsageError(
                 f"{flag_of(option)} is no part of the given presets. Add such a permission with a"
                 " command of its own."

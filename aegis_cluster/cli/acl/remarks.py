@@ -1,4 +1,8 @@
-"""Remarks on a change of ACLs that may not do what the administrator expects."""
+"""Warnings about a change of ACLs that may not do what the administrator expects.
+
+A `Rule` is one ACL, and a `Need` is an operation on a resource. A `Grant` asks for one ACL or for a
+preset, the set of ACLs for a role.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +63,7 @@ def on_removal(planned: Removal, kept: Iterable[Rule]) -> Iterator[str]:
 
 
 def on_prefixes(known: RuleSet, added: Collection[Grant], topics: Collection[str]) -> Iterator[str]:
-    """Name what the prefixes that a processor's preset makes up cover beside its own resources."""
+    """Warn where the prefixes in a stream processor's preset also cover others' resources."""
     new = by_rule(added)
     principals = {rule.principal for rule in new}
     others = [r for r in known if r.principal not in principals and r.effect is Effect.ALLOW]

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 location_argument = click.argument("location", metavar="PLACE")
 dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what would be removed.")
 
-_FLEETING: Final = {
+_EPHEMERAL_FILE_SYSTEMS: Final = {
     "overlay": "in a container's own files, which are removed with the container",
     "tmpfs": "in memory, and is lost when the machine or container stops",
 }
@@ -67,7 +67,9 @@ async def create(engine: StreamingEngine, location: str, full: bool) -> Output:
     """
     with progress("copying") as show:
         backup_info = await engine.backup(location, full=full, on_progress=show)
-    if "://" not in location and (place := _FLEETING.get(file_system_of(Path(location)))):
+    if "://" not in location and (
+        place := _EPHEMERAL_FILE_SYSTEMS.get(file_system_of(Path(location)))
+    ):
         note(f"Warning: {location} is {place}. Copy it elsewhere, or back up to a volume.")
     return asdict(backup_info), (
         f"backup {backup_info.number} of {backup_info.time:%Y-%m-%d %H:%M:%S} UTC has"

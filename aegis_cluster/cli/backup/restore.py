@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from aegis_cluster.backup.restore.directory import Restored
     from aegis_cluster.backup.restore.logs import Progress
 
-_OF_NODES: Final = ("nodes", "shards", "base_port", "secure")
-_OF_DIRECTORY: Final = (*_OF_NODES, "without_keys", "into", "embedded")
+_NODE_OPTIONS: Final = ("nodes", "shards", "base_port", "secure")
+_DIRECTORY_OPTIONS: Final = (*_NODE_OPTIONS, "without_keys", "into", "embedded")
 
 
 @click.command()
@@ -112,17 +112,17 @@ def restore(location: str, topic: str | None, **options: Any) -> Output:
     if not options["waiting_node"]:
         _refuse(options, ("config",), "needs --waiting-node")
     else:
-        _refuse(options, _OF_DIRECTORY, "is for a new directory, not for --waiting-node")
+        _refuse(options, _DIRECTORY_OPTIONS, "is for a new directory, not for --waiting-node")
     if topic is not None:
         _refuse(
             options,
-            (*_OF_DIRECTORY, "waiting_node"),
+            (*_DIRECTORY_OPTIONS, "waiting_node"),
             "is for a new cluster, not for --topic",
         )
     else:
         _refuse(options, ("name",), "needs --topic")
         if options["embedded"]:
-            _refuse(options, _OF_NODES, "is for a cluster, not for --embedded")
+            _refuse(options, _NODE_OPTIONS, "is for a cluster, not for --embedded")
         if _is_given("bootstrap"):
             raise click.UsageError(
                 "--bootstrap needs --topic: a whole restore makes a new cluster. For nodes that"
@@ -192,7 +192,7 @@ def _new_cluster(
         )
     else:
         directory = Path(options["into"] or Path.cwd())
-        wanted = None if is_embedded else Wanted(**{key: options[key] for key in _OF_NODES})
+        wanted = None if is_embedded else Wanted(**{key: options[key] for key in _NODE_OPTIONS})
         without_keys = options["without_keys"]
         work = partial(restore_directory, backup, directory, wanted, without_keys=without_keys)
         next_step = _how_to_start(directory, options)

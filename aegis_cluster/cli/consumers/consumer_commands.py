@@ -1,4 +1,8 @@
-"""`aegis consumer list | forget`, and the table of consumers in `aegis cluster status`."""
+"""`aegis consumer list | forget`, and the table of consumers in `aegis cluster status`.
+
+A `view` here is the cluster's status as JSON. A mirror copies a database from its captured changes.
+A parked task has failed and is kept for a replay; a dead one is in the dead-letter topic.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
     from aegis_cluster.client.admin.status import Access
 
-_HOMES: Final = (GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC)
+_COORDINATOR_TOPICS: Final = (GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC)
 ROWS_IN_STATUS: Final = 20
 EXPLAINED_IN_STATUS: Final = 5
 
@@ -93,10 +97,16 @@ async def status_with_consumers(
     """`cluster_status`, with the consumers unless a coordinator is known to be down."""
     view = await cluster_status(bootstrap, timeout, **access)
     found = ConsumerList([], INCOMPLETE)
-    homes = (
-        row for topic in view["topics"] if topic["name"] in _HOMES for row in topic["partitions"]
+    coordinator_partitions = (
+        row
+        for topic in view["topics"]
+        if topic["name"] in _COORDINATOR_TOPICS
+        for row in topic["partitions"]
     )
-    if all(row["leader"] and not is_led_elsewhere(row) for row in (view["metadata"], *homes)):
+    if all(
+        row["leader"] and not is_led_elsewhere(row)
+        for row in (view["metadata"], *coordinator_partitions)
+    ):
         with suppress(AegisError):
             async with client_for(bootstrap, timeout, **access) as (cluster, _):
                 session = Session(StreamingConfig(), timeout)
@@ -112,7 +122,7 @@ def _consumers_in(view: dict[str, Any]) -> list[ConsumerSummary]:
 
 
 def consumer_problems(view: dict[str, Any]) -> Iterator[str]:
-    """The consumers' part of the verdict."""
+    """Yield the consumers' problems, for the first line of the status."""
     if with_problems := [consumer for consumer in _consumers_in(view) if consumer.needs_attention]:
         yield listed(map(_problem, with_problems), 4)
 

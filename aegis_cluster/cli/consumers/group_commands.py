@@ -1,4 +1,7 @@
-"""`aegis group list | describe | skip | reset | delete`."""
+"""`aegis group list | describe | skip | reset | delete`.
+
+`both_readings` adds a hint to the error for an offset that may have been meant as a time.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""`aegis queue dead | replay | dismiss`: the commands for dead letters and parked messages."""
+"""`aegis queue dead | replay | dismiss`: the commands for dead letters and parked messages.
+
+Both have failed for good. A dead letter was moved to a dead-letter topic, while a parked message
+stays in its queue without being delivered. `keeping_digits` preserves the precision of JSON
+numbers.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +54,7 @@ class Filter:
 
     @property
     def looks_inside(self) -> bool:
+        """Whether the filter needs more than a message's partition and offset."""
         return any(option is not None for option in (self.error, self.key, self.since))
 
 

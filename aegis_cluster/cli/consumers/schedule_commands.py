@@ -1,4 +1,7 @@
-"""`aegis schedule list | delete | remove`."""
+"""`aegis schedule list | delete | remove`.
+
+A schedule publishes a message at each tick: a time given by a cron expression or an interval.
+"""
 
 from __future__ import annotations
 

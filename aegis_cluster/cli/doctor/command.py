@@ -1,4 +1,7 @@
-"""The command: finds out what is to be checked, and prints the checks, the worst first."""
+"""`aegis doctor`: finds the nodes to check, and prints the results, the worst first.
+
+The area "doors" covers network listeners. A shard is a worker process of a node.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The checks of nodes that run, from what their shards report."""
+"""The checks of `aegis doctor` for running nodes, from what their worker processes (shards) report.
+
+The area "doors" covers access: keys and listeners.
+"""
 
 from __future__ import annotations
 
@@ -76,9 +79,9 @@ class _Node:
         if self.shards:
             endpoint = next(at for at in endpoints if at not in silent)
             await self._judge(endpoint)
-            await self._judge_keys(endpoint)
+            await self._check_client_keys(endpoint)
 
-    async def _judge_keys(self, endpoint: str) -> None:
+    async def _check_client_keys(self, endpoint: str) -> None:
         with suppress(AegisError):  # the node is older, or has not reported its diagnostics either
             keys = (await self._cluster.ask(endpoint, AskKeys(None), self._deadline)).keys
             do = "Delete the file among the node's clients, unless that is meant."

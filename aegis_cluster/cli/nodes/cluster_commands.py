@@ -1,4 +1,8 @@
-"""`aegis cluster up | init | down | status | kill | restart | finalize`."""
+"""`aegis cluster up | init | down | status | kill | restart | finalize`.
+
+`Wanted` holds the requested settings of the nodes, and `running_mark` identifies a node's running
+process, if it has one.
+"""
 
 from __future__ import annotations
 

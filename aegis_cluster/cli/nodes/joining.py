@@ -1,4 +1,7 @@
-"""The requests of `aegis node add`: for a node's id, the plan of its moves, and their progress."""
+"""The requests of `aegis node add`: for a node's id, the plan of its moves, and their progress.
+
+A move reassigns a partition's replicas. A node has its share once the cluster is balanced.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ if TYPE_CHECKING:
 class Cluster:
     """How this command reaches the cluster.
 
-    like: a node whose keys and rules it may use.
+    like: a template node, whose keys and security settings it may use.
     """
 
     addresses: str

@@ -1,4 +1,8 @@
-"""`aegis kafka up | down | status`: a broker for Kafka clients, in this directory."""
+"""`aegis kafka up | down | status`: a broker for Kafka clients, in this directory.
+
+Each broker is a node of a local cluster. `Wanted` holds the requested settings of the nodes, and
+`running_mark` identifies a node's running process, if it has one.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
 """`aegis log inspect | salvage`: inspect a node's files, and save records of a damaged replica.
 
-The files are never changed: they are read through a disk that cannot write, and `salvage` refuses a
+The files are never changed: they are read through a read-only file layer, and `salvage` refuses a
 directory that a node uses.
+
+A frame is one entry of a Raft log, and the journal is the write-ahead log.
 """
 
 from __future__ import annotations

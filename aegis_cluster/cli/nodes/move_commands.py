@@ -1,4 +1,7 @@
-"""`aegis node list | drain | undrain | decommission` and `aegis cluster rebalance | moves`."""
+"""`aegis node list | drain | undrain | decommission` and `aegis cluster rebalance | moves`.
+
+A move reassigns a partition's replicas, and `Moves` is the status of all nodes and moves.
+"""
 
 from __future__ import annotations
 
@@ -55,10 +58,10 @@ def _options(cancel: str = "") -> Callable[[Command], Command]:
 async def _carry_out(
     request: ChangeNode | Rebalance, *, until: Callable[[Moves], bool] | None, begun: str = ""
 ) -> tuple[Planned, Moves]:
-    """Send a request, and return its plan and the last look at the cluster.
+    """Send a request, and return its plan and the last status of the moves.
 
     until: wait for this.
-    begun: the sentence before the wait, in which `{}` is the plan's extent.
+    begun: the sentence before the wait, in which `{}` is the size of the plan.
     """
     from aegis_cluster.client.admin import moves
     from aegis_cluster.client.admin.status import client_for
@@ -112,7 +115,7 @@ def _output(planned: Planned, moves: Moves, text: str, *, dry_run: bool, **more:
 
 
 def _has_ended(name: str, act: Act, moves: Moves) -> bool:
-    """Whether an act is done. Raises `CommandFailed` if somebody has taken it back."""
+    """Whether the requested action is done. Raises `CommandFailed` if it was cancelled."""
     from aegis_cluster.client.admin.moves import node_in
 
     row = node_in(moves, name)

@@ -1,4 +1,4 @@
-"""Shows plans of moves and their progress, for people and as JSON."""
+"""Shows plans and progress of replica reassignments (moves), for people and as JSON."""
 
 from __future__ import annotations
 
@@ -116,10 +116,12 @@ def show_nodes(rows: Sequence[NodeRow]) -> None:
 
 
 def show_moves(moves: Moves) -> None:
-    doings = [f"{row.name} is {row.state}" for row in moves.nodes if row.state in _PASSING]
+    activities = [
+        f"{row.name} is {row.state}" for row in moves.nodes if row.state in _TRANSITIONAL_STATES
+    ]
     if moves.is_rebalancing:
-        doings += ["The cluster is being rebalanced"]
-    say(*(f"{doing}." for doing in doings), *_waits(moves))
+        activities += ["The cluster is being rebalanced"]
+    say(*(f"{doing}." for doing in activities), *_waits(moves))
     if not moves.moves and not moves.waiting:
         say("No partition moves.")
         return
@@ -127,7 +129,7 @@ def show_moves(moves: Moves) -> None:
     show_rows(moves.moves, names_in(moves), are_running=True)
 
 
-_PASSING: Final = ("joining", "draining", "leaving")
+_TRANSITIONAL_STATES: Final = ("joining", "draining", "leaving")
 
 
 def _summary(moves: Moves) -> str:

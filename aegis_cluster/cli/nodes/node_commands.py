@@ -1,4 +1,9 @@
-"""`aegis node format` and `aegis node run`: one node, for service managers and containers."""
+"""`aegis node format` and `aegis node run`: one node, for service managers and containers.
+
+A shard is a worker process of a node, an incarnation is the id of a formatted data directory, and a
+"founder" is an initial member of the cluster. `identified` completes a node's settings from the
+identity in its directory.
+"""
 
 from __future__ import annotations
 
@@ -134,7 +139,8 @@ def health(config_file: Path | None, timeout_ms: int) -> None:
 
     config = identified(own_node_config(config_file and config_file.absolute()))
     links = operator_links(config)
-    if runs_here(config.data) is False:  # the original of a copy may answer at its ports
+    # If the directory was copied, the original node may answer at its ports.
+    if runs_here(config.data) is False:
         raise CommandFailed(f"{config.name} does not run.")
     for shard in range(config.shards):
         endpoint = config.control_endpoint(ShardId(shard))

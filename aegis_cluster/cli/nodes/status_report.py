@@ -1,4 +1,8 @@
-"""Prints the status of the cluster for people: a verdict, and the tables that explain it."""
+"""Prints the status of the cluster for people: a verdict, and the tables that explain it.
+
+The argument `view` is the status as JSON; its own field "view" has the leases. A shard is a worker
+process of a node, and "way_back" is the release to which nodes can still be downgraded.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,7 @@ def print_status(
     say(*_deaths(view["nodes"]), colour="yellow")
     if not view["nodes"]:
         return
-    say(*_limit_of_sight(view["nodes"]))
+    say(*_network_partition_caveat(view["nodes"]))
     say(_controller(view))
     if "metadata" in view:
         say(_own_logs(view))
@@ -111,7 +115,7 @@ def _deaths(nodes: list[dict[str, Any]]) -> Iterator[str]:
             yield " ".join([f"{node['name']}:", *deaths.sentences(node_deaths), *advice])
 
 
-def _limit_of_sight(nodes: list[dict[str, Any]]) -> Iterator[str]:
+def _network_partition_caveat(nodes: list[dict[str, Any]]) -> Iterator[str]:
     """Say so if the nodes that nobody here reaches could serve without the others."""
     lost = [
         node["name"]
@@ -186,8 +190,8 @@ def _own_logs(view: dict[str, Any]) -> str:
         *(p for t in view["topics"] if t["name"] in INTERNAL_TOPICS for p in t["partitions"]),
     ]
     spare = min(len(holders(log)) - len(log["replicas"]) // 2 - 1 for log in logs)
-    bears = counted(spare, "node") if spare > 0 else "no node"
-    return f"{where}; the cluster's own state bears the loss of {bears}."
+    tolerated = counted(spare, "node") if spare > 0 else "no node"
+    return f"{where}; the cluster's own state bears the loss of {tolerated}."
 
 
 def _partitions(view: dict[str, Any]) -> dict[str, dict[str, Any]]:

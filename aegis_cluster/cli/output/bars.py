@@ -68,7 +68,7 @@ class Bars:
 
 
 class Meter:
-    """How far work is that prints between its steps, and is often over at once.
+    """A progress line for work that prints between its steps, and often ends quickly.
 
     After a second it is one line on a terminal; elsewhere, a line every ten seconds.
     """

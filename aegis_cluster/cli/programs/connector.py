@@ -1,4 +1,9 @@
-"""The program of `aegis cdc run`: a connector, with the mirrors and publishers of its file."""
+"""The program of `aegis cdc run`: a connector, with the mirrors and publishers of its file.
+
+The connector captures a database's changes into a topic, the feed. Its followers read the feed: a
+mirror applies it to another database, and a publisher routes outbox rows or writes Debezium's
+format. The `Host` is the process that runs these services.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +36,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.health import Health
 
 LOOK_S: Final = 0.2
+"""The interval at which the connector's state is polled."""
 
 
 class ConnectorProgram(Program):

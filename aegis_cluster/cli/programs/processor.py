@@ -1,4 +1,9 @@
-"""The program of `aegis stream run`."""
+"""The program of `aegis stream run`.
+
+The `Host` is the process that runs the processor, and `Running` is the processor's handle.
+`guarded_descendants` kills its subprocesses with it, and `unlogged` keeps a failure that the
+command prints out of the log.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +31,7 @@ class ProcessorProgram(Program):
     """Runs one processor.
 
     load: returns a function that makes it for an engine.
-    until_end, closes_windows: see `Running.finish`.
+    until_end, closes_windows: stop at the sources' present end, and close all windows then.
     """
 
     def __init__(

@@ -1,4 +1,8 @@
-"""The program of `aegis event project`."""
+"""The program of `aegis event project`, which builds tables from an event store by projections.
+
+The `Host` is the process that runs them. `unlogged` keeps a failure that the command prints out of
+the log.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gathers the views that a command is given, from a file and from their database."""
+"""Gathers the SQL views that a command is given, from a file and from their database."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ OTHER_DIALECT: Final = "If the query is in the SQL of its source, give --dialect
 
 
 class KeptView(NamedTuple):
-    """A view that gets a table.
+    """A view that is materialized in a table.
 
-    query: names the earlier ones, and has the definitions of all other views that it reads.
-    whole_query: has them all.
+    query: refers to materialized views by name, and inlines the other views that it reads.
+    whole_query: inlines all of them.
     """
 
     name: str
@@ -44,7 +44,7 @@ class GivenViews:
     """The arguments that say which views there are.
 
     existing: the names of views in the source.
-    dialect: see `StreamProcessor.sql`.
+    dialect: whose SQL the queries are in: "source" (the source database) or "duckdb".
     """
 
     file: Path | None
@@ -107,7 +107,9 @@ class GivenViews:
     def add(
         self, view: KeptView, processor: StreamProcessor, feed: str, refresh: Seconds | None
     ) -> Table:
-        """Give a processor one of the views. Raises as `StreamProcessor.sql` does."""
+        """Add a view to a processor, which reads its tables from the CDC topic `feed`. Raises as
+        `StreamProcessor.sql` does.
+        """
         from aegis_cluster.stream.views.statements import within
 
         is_of_source = self.dialect == "source"

@@ -1,4 +1,4 @@
-"""Gives the tables of views the indexes that their definitions have."""
+"""Gives the tables of materialized views the indexes that their definitions have."""
 
 from __future__ import annotations
 

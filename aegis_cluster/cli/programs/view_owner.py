@@ -1,4 +1,9 @@
-"""Keeps the views of one file from replacing those of another that only has the same name."""
+"""Keeps the materialized views of one SQL file from replacing those of a file of the same name.
+
+The file's name is the default id of the stream application, so a hash of its path is stored. The
+existing views are found among the application's stored operators (steps), by their signature
+(shape).
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
 
 _KEY: Final = "file"
-"""In the topic that says how far the views have come."""
+"""The key of that hash in `shown_topic`, the topic with the views' progress."""
 
 
 class FileOwner:

@@ -1,4 +1,9 @@
-"""The program of `aegis view run`: a connector of its own, and a processor with the views."""
+"""The program of `aegis view run`: a connector of its own, and a processor with the views.
+
+The CDC connector captures the source's tables into a topic (the feed), from which the stream
+processor maintains materialized views. The `Host` is the process that runs both, and the `Shown…`
+services also print their progress.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The program of `aegis worker`: a user's parts, or a function that makes or runs them."""
+"""The program of `aegis worker`: a user's parts, or a function that makes or runs them.
+
+A part is a unit of background work, such as a `Worker` or a `Schedule`, and the `Host` is the
+process that runs the parts. A `Blocking` object is a synchronous wrapper, whose portal runs its
+calls on an event loop in another thread.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,7 @@ _WANTED: Final = "a Worker, a list of what Background runs, or a function of the
 
 
 class WorkerProgram(Program):
-    """The parent needs none of the client, so its methods import that."""
+    """Runs a user's parts. The methods import the client, which the parent does not need."""
 
     restarts = True
 

@@ -17,7 +17,7 @@ SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "pipes
 """The separators to try, the most likely first, and their names."""
 SPACED_QUOTE: Final = re.compile(r' +"')
 
-_SAID: Final = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
+_SEPARATOR_LINE: Final = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 """The line that Excel may write before a table, to name the separator."""
 _SAMPLE_LINES: Final = 100
 """The number of lines in which to look for the first two rows."""
@@ -47,8 +47,8 @@ def dialect_of(
     Raises `BadInput`.
     """
     sample = _first_rows(lines)
-    if sample and (said := _SAID.fullmatch(text_of(sample[0]))):
-        separator = separator or said[1]
+    if sample and (declared := _SEPARATOR_LINE.fullmatch(text_of(sample[0]))):
+        separator = separator or declared[1]
         sample = sample[1:] + _first_rows(lines)
     texts = [raw.decode(errors="replace") for _, raw in sample]
     separator = separator or _separator(texts, [preferred, *SEPARATORS])

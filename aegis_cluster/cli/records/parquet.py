@@ -2,6 +2,8 @@
 
 Numbers, text, lists and nested records stay what they are. A value that JSON does not have becomes
 text that loses nothing, or null if it stands for a missing one.
+
+The file must be seekable, so it can be neither a pipe nor compressed as a whole ("packed").
 """
 
 from __future__ import annotations
@@ -72,7 +74,9 @@ def _values(column: Any) -> list[Any]:
 
 
 def _declared(row: dict[str, Any], remarks: list[str]) -> Any:
-    """As with a model, SQL gets the types, and readers without a type get text."""
+    """Convert a row to JSON, and attach its column types under "model", as for a dataclass payload.
+    SQL queries then get the types, and untyped readers get text.
+    """
     types = types_of(row)
     return with_types(_as_json(row, remarks), {"model": types} if types else None)
 

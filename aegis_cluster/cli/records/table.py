@@ -1,9 +1,9 @@
 """Reads CSV: rows of fields under a header, with any separator.
 
 The separator is the one that splits the header and the first row into the same, largest number of
-columns, unless a first line such as `sep=;` names it, as Excel writes it. Some marks of programs
-are accepted: a first column without a name (the index of pandas and R), separators at the ends of
-lines, rows of only separators, spaces around names, and spaces between separator and quote.
+columns, unless a first line such as `sep=;` names it, as Excel writes it. Some quirks of exporting
+programs are accepted: a first column without a name (the index of pandas and R), separators at the
+ends of lines, rows of only separators, spaces around names, and spaces between separator and quote.
 Everything else that does not fit the header is refused.
 """
 

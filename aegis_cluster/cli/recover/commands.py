@@ -1,4 +1,7 @@
-"""The two commands. They say what may be lost, and change nothing until the operator has agreed."""
+"""`aegis partition recover` and `aegis cluster recover`, for a permanent loss of quorum.
+
+Both say what may be lost, and change nothing until the operator has agreed.
+"""
 
 from __future__ import annotations
 
@@ -130,7 +133,9 @@ async def _recover(
 
 
 def _mark_given_up(plan: RecoveryPlan, cluster_id: str) -> None:
-    """Keep those of this directory from starting, even while no survivor runs to refuse them."""
+    """Keep the removed nodes of this directory from starting, even while no survivor runs to refuse
+    them.
+    """
     from aegis_cluster.cluster.controller import was_removed
     from aegis_cluster.node.directory.identity import cluster_id_in
     from aegis_cluster.node.directory.removal import note_removed

@@ -1,4 +1,9 @@
-"""Puts the plan of a recovery into words, and into JSON: what goes on, and what may be lost."""
+"""Describes the plan for recovering from a lost quorum, as text and as JSON.
+
+The plan has a step for each partition, whose `choice` names the surviving replica to continue from.
+`plan.start` is set if the cluster's metadata (`plan.table`) needs recovery too, and `plan.left`
+lists the partitions that stay unrecovered.
+"""
 
 from __future__ import annotations
 
@@ -127,25 +132,25 @@ def _about(plan: RecoveryPlan, step: RecoveryStep) -> str:
     node = _name(plan, step.choice.member)
     choice = step.choice
     if step.is_empty:
-        said = f"{step.name} begins again on {node}: ALL of its records are lost."
+        text = f"{step.name} begins again on {node}: ALL of its records are lost."
     elif choice.may_lose:
         missing = listed(_name(plan, member) for member in step.missing) or "other nodes"
         time = datetime.fromtimestamp(step.time_ms / 1000, UTC)
         when = f" (after {time:%Y-%m-%d %H:%M:%S} UTC)" if step.time_ms else ""
-        said = (
+        text = (
             f"{step.name} goes on from {node}. Records from offset {step.end_offset} on{when} are"
             f" lost if there were any on {missing}."
         )
     else:
-        said = (
+        text = (
             f"{step.name} goes on from {node}, at offset {step.end_offset}. Nothing is lost: every"
             " commit needed a replica that is left."
         )
     if choice.next_offset > step.end_offset:
-        said += (
+        text += (
             f" Its next record gets offset {choice.next_offset}, as readers may have come so far."
         )
-    return said
+    return text
 
 
 def _finalizes(plan: RecoveryPlan) -> bool:

@@ -1,4 +1,7 @@
-"""The steps of a recovery, as a client of the nodes that are left: look, decide, wait.
+"""Recovers from a lost quorum, as a client of the surviving nodes: inspect, decide, wait.
+
+Each worker process (shard) reports an inventory of its replicas. The plan chooses a replica for
+each partition, and has a `start` if the metadata table must be recovered too.
 
 The rule it protects: the decision is one request, and the nodes do the rest by themselves. So the
 command may die at any moment, and be run again.
@@ -52,6 +55,7 @@ SILENT_S: Final = 3.0
 """A node that accepts no connection for this long counts as lost."""
 ANSWER_S: Final = 15.0
 LOOKS: Final = Backoff(0.1, 1.0)
+"""The pauses between polls of the nodes."""
 
 Target = tuple[str, int | None]
 """A topic, and one of its partitions or None for all."""
@@ -87,11 +91,13 @@ class Recovering:
         self._deadline = deadline
         await self._cluster.connect(deadline)
         self._known = list(self._cluster.metadata.nodes.values())
-        survivors = await self._ask_survivors(self._everywhere())
+        survivors = await self._ask_survivors(self._all_endpoints())
         source, table = await self._newest_table(survivors)
         if table.nodes.keys() - {info.node for info in self._known}:
             self._known = list(table.nodes.values())
-            source, table = await self._newest_table(await self._ask_survivors(self._everywhere()))
+            source, table = await self._newest_table(
+                await self._ask_survivors(self._all_endpoints())
+            )
         self._alive = {at: info for at, info in self._alive.items() if info.node in table.nodes}
         wishes = self._wishes._replace(only=self._logs(table))
         plan = make_plan(table, await self._ask_survivors(self._alive), source, wishes)
@@ -109,7 +115,7 @@ class Recovering:
             raise Refused("A partition was recovered too often; copy its records to a new topic.")
         return plan
 
-    def _everywhere(self) -> list[str]:
+    def _all_endpoints(self) -> list[str]:
         routes = self._cluster.metadata.routes
         return list(dict.fromkeys([*map(routes.control, self._known), *self._bootstrap]))
 

@@ -1,4 +1,4 @@
-"""The course of every removal: list, refuse or ask, and delete."""
+"""The steps that all `remove` commands share: list what would go, refuse or ask, and delete."""
 
 from __future__ import annotations
 
@@ -43,7 +43,8 @@ def removing(plan: Callable[..., Awaitable[Removal]]) -> Callable[..., None]:
                     engine = connection.connect(bootstrap, timeout_ms / 1000)
                     await stack.enter_async_context(engine)
                 removal = await plan(engine, **given)
-                if removal.obstacles:  # a process that has just stopped may not have said so yet
+                # Wait for the next status report of a process that has just stopped.
+                if removal.obstacles:
                     await asyncio.sleep(LOOK_S + GAP_S)
                     removal = await plan(engine, **given)
                 if agreed is None:

@@ -3,6 +3,8 @@
 A single process runs in the command itself, unless it needs a parent: to enforce time limits, to
 survive a program that `--reload` cannot load, or to reap orphans. A child is the same command
 with the option `--child-of`.
+
+The parent's `Settler` extends or fails the queue jobs of a frozen or killed child.
 """
 
 from __future__ import annotations
@@ -82,7 +84,7 @@ class Launch:
 
 
 class LongRunning(click.Command):
-    """A command that keeps its words for its children."""
+    """A command that keeps its command-line arguments for its children."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta[_WORDS] = list(args)

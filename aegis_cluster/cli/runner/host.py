@@ -1,4 +1,8 @@
-"""Runs a command's program in this process, which is a child or the command's own."""
+"""Runs a long-running command's program in this process: a child, or the command's own.
+
+A program consists of parts, units of background work such as queue workers. The `Reporter` writes
+the process's heartbeat and status to the `Scoreboard`, memory shared with the parent.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +66,7 @@ def _name_cluster() -> None:
 
 
 class ProgramHost:
-    """See `program.Host`."""
+    """Runs a program's parts in this process, and reports their state to the parent."""
 
     def __init__(self, program: Program, reporter: Reporter) -> None:
         self.reporter = reporter
@@ -90,7 +94,7 @@ class ProgramHost:
     async def serve(
         self, engine: StreamingEngine, parts: Sequence[OnePart], helpers: Sequence[OnePart] = ()
     ) -> None:
-        """See `program.Host`."""
+        """Run parts until the command stops. `helpers` run beside them, and always restart."""
         reporter = self.reporter
         async with AsyncExitStack() as stack:
             # The command's last sentence is the failure of a part that does not restart.

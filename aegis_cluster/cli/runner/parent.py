@@ -4,6 +4,10 @@ The rules it protects:
 - An application that cannot start fails the command, once and with its own sentence. So the first
   process starts alone.
 - A restart ends a process only after its successor has loaded the new code.
+
+A child reports its status and jobs through shared memory (its `board`); it is leaving once it only
+finishes its last jobs. The `Settler` extends or fails the jobs of a frozen or killed child. During
+replacements, at most `OVERLAP` times the usual number of processes run.
 """
 
 from __future__ import annotations
@@ -35,7 +39,7 @@ if TYPE_CHECKING:
 
 RESTARTS: Final = Backoff(0.1, 10.0)
 CALM_S: Final = 10.0
-"""After a child has been ready for this time, the pauses begin again."""
+"""After a child has been ready for this time, the restart backoff is reset."""
 REAP_S: Final = 0.5
 
 Start = Callable[[Settings], Process]
@@ -82,7 +86,7 @@ class Parent:
     async def run(self) -> int:
         """Return the exit code, when all processes have ended."""
         with self._signals.heeded():
-            async with meanwhile(*self._chores()):
+            async with meanwhile(*self._background_work()):
                 try:
                     if await self._serve_until_signal():
                         return 0
@@ -100,7 +104,7 @@ class Parent:
         self._generation += 1
 
     def problems(self) -> list[str]:
-        """The reasons against health. Any thread may call this."""
+        """The reasons why the command is unhealthy. Any thread may call this."""
         if self._signals.stops:
             return ["The worker is stopping."]
         children = [child for child in list(self._children) if child.takes_work]
@@ -111,13 +115,13 @@ class Parent:
 
     # ---- beside the processes
 
-    def _chores(self) -> list[Coroutine[Any, Any, None]]:
-        chores = [self._signals.watch_terminal()]
+    def _background_work(self) -> list[Coroutine[Any, Any, None]]:
+        work = [self._signals.watch_terminal()]
         if self._sources is not None:
-            chores.append(self._sources.watch(self._reload))
+            work.append(self._sources.watch(self._reload))
         if system.is_init():
-            chores.append(self._reap_orphans())
-        return chores
+            work.append(self._reap_orphans())
+        return work
 
     def _reload(self, file: str) -> None:
         note(f"{file} has changed, so {self._program.name} restarts.")

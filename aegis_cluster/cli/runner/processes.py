@@ -1,11 +1,16 @@
 """The processes of a long-running command, as its parent sees and supervises them.
 
 The rules it protects:
-- No limit needs a child's help: the parent reads its scoreboard.
-- A job that has timed out is released only after its process and all its programs have ended.
-- A successor gets only the slots that the jobs of its predecessors leave free.
+- No limit needs a child's help: the parent reads its scoreboard, the shared memory with its
+  heartbeat and jobs.
+- A job that has timed out is released only after its process and all the programs (subprocesses)
+  that it started have ended.
+- A successor gets only the concurrency slots that the jobs of its predecessors leave free.
 
 Each child leads a session, so Ctrl-C does not reach the programs that its handlers start.
+
+The `Settler` extends the locks (visibility timeouts) of a child's jobs, or fails the jobs, when the
+child cannot.
 """
 
 from __future__ import annotations

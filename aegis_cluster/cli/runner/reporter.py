@@ -1,4 +1,8 @@
-"""Keeps the scoreboard of a process, and decides when the process asks to be replaced."""
+"""Reports a worker process's state to its parent, and decides when it asks to be replaced.
+
+The scoreboard is their shared memory, with a heartbeat, the running jobs, and the parent's orders.
+A part is a unit of background work, and a `Runner` runs the jobs of one queue.
+"""
 
 from __future__ import annotations
 
@@ -131,6 +135,7 @@ class Reporter:
             runner.stop()
 
     def taken(self, runner: Runner) -> int:
+        """Return the number of this queue's jobs that the process's predecessors still run."""
         if not (taken := self._board.orders.taken):
             return 0
         number, _ = self._queues[runner]
@@ -175,6 +180,7 @@ class Reporter:
         self._leave("holds back its queues for a job that has to run alone")
 
     def programs(self) -> list[psutil.Process]:
+        """Return the subprocesses that this process has started."""
         return [*descendants(), *self.status.tree._replace(session=os.getpid()).members()]
 
     # ---- internals

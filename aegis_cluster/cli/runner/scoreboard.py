@@ -50,7 +50,7 @@ T = TypeVar("T")
 class Settings(msgspec.Struct, frozen=True):
     """The settings that the parent gives to a child.
 
-    is_first: a part that cannot start fails the command.
+    is_first: a part (a unit of background work) that cannot start fails the command.
     """
 
     is_probed: bool = False
@@ -62,8 +62,10 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 class QueueTerms(NamedTuple):
-    """The settings that the parent needs to enforce a queue's time limit, and to settle its
-    jobs."""
+    """The settings that the parent needs to enforce a queue's time limit, and to fail its jobs.
+
+    token: distinguishes the queue from an earlier one of the same name.
+    """
 
     topic: str
     name: str
@@ -229,7 +231,7 @@ class Scoreboard:
     ) -> int:
         """Note a job, and return its slot.
 
-        options: see `JobTerms.replaced`.
+        options: the task's own maximum of deliveries, time limit and retry delay.
         """
         most, limit_ms, delay_ms = options
         task_terms = (

@@ -1,4 +1,9 @@
-"""The parent's requests for jobs whose process cannot make them: it is frozen, or was killed."""
+"""Lets the parent process extend or fail the queue jobs of a worker that is frozen or killed.
+
+A job's lock is its visibility timeout. `settle_as_nobody` sends such a request without being a
+consumer of the queue. `QueueTerms` are the queue's settings, with a `token` that distinguishes it
+from an earlier queue of the same name.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +46,9 @@ class Settler:
         self._opening = asyncio.Lock()
 
     async def start(self) -> None:
-        """Open a directory before any child does, so that no job can freeze or kill its node."""
+        """Open an embedded data directory before any child does, so that no job can freeze or kill
+        its node.
+        """
         if self._is_directory:
             await self._opened()
 

@@ -1,6 +1,11 @@
-"""Decides from a child's scoreboard when the parent extends its locks, and when it kills it.
+"""Decides when the parent extends the locks of a worker process's jobs, and when it kills it.
 
-It counts only the time for which it has watched. So a machine that was suspended kills nothing.
+The input is the scoreboard: shared memory with the child's heartbeat, status and jobs. A lock is a
+job's visibility timeout, renewed `TIMES_IN_A_LOCK` times within its duration. A job is stuck if it
+goes on after an interruption, and `BLOCKED_S` is the grace period of a blocked event loop.
+
+The watchdog counts only the time for which it has watched. So a machine that was suspended kills
+nothing.
 """
 
 from __future__ import annotations
@@ -27,7 +32,7 @@ class Watchdog:
     """Follows one child."""
 
     def __init__(self) -> None:
-        self._now = self._heard_at = self._worked_at = self._served_at = self._stayed_at = 0.0
+        self._now = self._heard_at = self._worked_at = self._served_at = self._not_leaving_at = 0.0
         self._excused_at = 0.0
         self._beats = 0
         self._begun: dict[RunningJob, float] = {}
@@ -36,7 +41,7 @@ class Watchdog:
     def look(
         self, passed_s: float, beats: int, status: ChildStatus, jobs: list[RunningJob]
     ) -> None:
-        """Take in the scoreboard, this time after the last look."""
+        """Record the scoreboard's contents, `passed_s` seconds after the last call."""
         now = self._now = self._now + min(passed_s, STEP_S_MAX)
         self._begun = {job: self._begun.get(job, now) for job in jobs}
         if beats != self._beats or not (
@@ -50,7 +55,7 @@ class Watchdog:
         if not all(job.is_stuck for job in jobs):
             self._worked_at = now
         if not status.is_leaving:
-            self._stayed_at = now
+            self._not_leaving_at = now
         if not status.is_exiting:
             self._served_at = now
 
@@ -69,7 +74,7 @@ class Watchdog:
             return "does not exit, probably because of a thread that is not a daemon"
         if now - max(self._heard_at, self._excused_at) > (BLOCKED_S if self._begun else FROZEN_S):
             return f"has not responded for {self.silent_s:.0f} s"
-        if now - max(self._stayed_at, self._worked_at) > LEAVE_S:
+        if now - max(self._not_leaving_at, self._worked_at) > LEAVE_S:
             return "does not exit after its last job"
         return ""
 

@@ -1,4 +1,7 @@
-"""`aegis user add | show | remove | list`."""
+"""`aegis user add | show | remove | list`.
+
+A preset is the set of ACLs for a role, and a grant is the cluster's record of having given it.
+"""
 
 from __future__ import annotations
 

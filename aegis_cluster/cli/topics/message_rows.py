@@ -2,6 +2,9 @@
 
 A row does not say whether its key was edited. So if its partition is not the one that we would
 choose for its key, the stored message is read: the same key stays there, and a new one does not.
+
+A row's views are the decoded forms of its key and payload, whose edits are encoded again. A
+`Routed` message has an explicit partition.
 """
 
 from __future__ import annotations
@@ -82,7 +85,7 @@ class MessageRows:
 
     async def messages(self, rows: list[Row]) -> AsyncIterator[Row]:
         """The rows with messages to publish. Raises `BadInput` after all rows before that."""
-        doubtful = [row.value for row in rows if await self._is_doubtful(row.value)]
+        doubtful = [row.value for row in rows if await self._may_have_edited_key(row.value)]
         originals = await self._read([self._position(new) for new in doubtful])
         for row in rows:
             try:
@@ -99,8 +102,8 @@ class MessageRows:
             self._remark(await resending.apply_edits(new, self._name, self._codec), row.line)
         message = message_from_json(new)
         to_row(message, 0)
-        is_anew = self._repartition or new.key is not key
-        partition = None if is_anew else await self._partition(row, originals)
+        needs_new_partition = self._repartition or new.key is not key
+        partition = None if needs_new_partition else await self._partition(row, originals)
         return Routed(message.key, message.payload, message.headers, message.timestamp, partition)
 
     async def _partition(self, row: Row, originals: dict[Position, Record]) -> int | None:
@@ -127,7 +130,7 @@ class MessageRows:
             self._stays[key, partition] = not (original and await self._has_new_key(new, original))
         return partition if self._stays[key, partition] else None
 
-    async def _is_doubtful(self, new: NewMessage) -> bool:
+    async def _may_have_edited_key(self, new: NewMessage) -> bool:
         key = bytes_of(new.key)
         if key is None or new.offset is None or self._repartition or self._is_delayed:
             return False

@@ -215,8 +215,8 @@ def publish(
                 raise click.UsageError(
                     "--key needs fields, and plain lines have none (see --format)"
                 )
-            sign = SEPARATORS.get(separator or "")
-            rows = read_rows(source, kind, separator=sign, first=first, columns=columns)
+            delimiter = SEPARATORS.get(separator or "")
+            rows = read_rows(source, kind, separator=delimiter, first=first, columns=columns)
             if are_messages:
                 chunks = partial(_of_messages, rows, source, repartition, bool(when))
             else:
