@@ -2,6 +2,8 @@
 
 The rule it protects: a gateway has only routes that say what they need. The gateway reads with its
 own key and keeps what it has read for all users, so a handler shows only what its `Visit` permits.
+
+A `Need` is a permission: an operation on a resource.
 """
 
 from __future__ import annotations
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
     from aegis_cluster.security.acl.authorizer import Authorizer
 
 DOOR: Final = "http"
+"""The name of this listener in the audit log."""
 RULES_S: Final = 10.0
 NODE_RULES_S: Final = 1.0
 NEWEST_S: Final = 0.25

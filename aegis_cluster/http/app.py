@@ -1,7 +1,8 @@
-"""The application of a door: all routes, and what errors look like.
+"""Builds the ASGI application of an HTTP listener: all routes, and the form of errors.
 
-A subject is a module or package that returns its routes, each with what it needs. Add it in
-`routes`.
+Each feature is a module or package that returns its routes, with their permissions; add a new one
+in `routes`. An `Entrance` holds a listener's access control, and the `Examiner` parses and compares
+schemas for the registry.
 """
 
 from __future__ import annotations
@@ -45,17 +46,17 @@ def routes(
     examiner: Examiner,
     table_sizes: Callable[[], dict[str, int]] = dict,
 ) -> list[DeclaredRoute]:
-    """The routes of all subjects.
+    """The routes of all features.
 
-    table_sizes: see `MetricRoutes`.
+    table_sizes: counts the entries of the gateway's in-memory tables, for the metrics.
     """
     schemas = SchemaRoutes(session, examiner)
-    subjects = (
+    features = (
         schemas,
         MetricRoutes(session, node, lambda: schemas.table_sizes() | table_sizes()),
         HealthRoutes(session, node),
     )
-    return [route for subject in subjects for route in subject.routes()]
+    return [route for feature in features for route in feature.routes()]
 
 
 def application(table: Sequence[DeclaredRoute], entrance: Entrance, *, host: str) -> ASGIApp:

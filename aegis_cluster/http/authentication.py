@@ -4,8 +4,9 @@ The idea: each request brings its login, and a password takes milliseconds to ch
 was right is remembered, and the gateway only asks now and then whether its credential still exists.
 
 The rules it protects: a login lasts as long as the credential that it has proved. An unknown user
-looks like a wrong password. New logins wait in one line for each address, and a wrong one holds up
-only its own line. One that cannot be checked is not called wrong, because clients would give up.
+looks like a wrong password. New logins wait in one queue (line) for each address, and a wrong one
+holds up only its own line. One that cannot be checked is not called wrong, because clients would
+give up.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Values that are expensive to find: all requests share one search and its result."""
+"""Caches values that are expensive to compute: all requests share one computation."""
 
 from __future__ import annotations
 
@@ -13,11 +13,10 @@ T = TypeVar("T")
 
 
 class Cached(Generic[T]):
-    """A value that is found again only when it is old.
+    """A value that is computed again, by `find`, only when it is old.
 
     fresh_s: the seconds for which it is used at least.
-    share: the largest part of the time that searching may take. So a search that takes longer runs
-        less often.
+    share: the largest fraction of the time that computing may take, so a slow one runs less often.
     """
 
     def __init__(
@@ -35,7 +34,7 @@ class Cached(Generic[T]):
         now = asyncio.get_running_loop().time()
         if self._search is None or (self._search.done() and now >= self._old_at):
             self._search = self._tasks.start_awaited(self._run(now))
-        # The search goes on if this request is cancelled, because others may wait for it.
+        # The computation goes on if this request is cancelled, because others may wait for it.
         return await asyncio.shield(self._search)
 
     async def close(self) -> None:

@@ -1,10 +1,12 @@
 """Whether this node lives, and whether it is ready for clients.
 
-`/health` is for whoever restarts processes: it fails only if a shard of this node does not answer.
-It asks no other node. `/ready` is for whoever sends clients here, or stops the next node: it fails
-while the node starts, hears too few of the others, is not reached or not in sync, or has no free
-space for messages. Both name the reasons. Equal disks fill together, and their nodes still serve
-readers, so `/ready?exclude=disk` leaves that reason out.
+`/health` is for whoever restarts processes: it fails only if a shard (worker process) of this node
+does not answer. It asks no other node. `/ready` is for whoever sends clients here, or stops the
+next node: it fails while the node starts, hears too few of the others, is not reached or not in
+sync, or has no free space for messages. Both name the reasons. Equal disks fill together, and their
+nodes still serve readers, so `/ready?exclude=disk` leaves that reason out.
+
+`KeepingUp` decides which shortfalls, such as replicas out of sync, make the node unready.
 """
 
 from __future__ import annotations
@@ -45,10 +47,10 @@ class HealthRoutes:
         self._session = session
         self._node = node
         self._keeping_up = KeepingUp()
-        self._unhealthy = Cached(self._against_health, fresh_s=FRESH_S)
+        self._unhealthy = Cached(self._why_unhealthy, fresh_s=FRESH_S)
         self._unready = {
             needs_space: Cached(
-                partial(self._against_use, needs_space=needs_space), fresh_s=FRESH_S
+                partial(self._why_unready, needs_space=needs_space), fresh_s=FRESH_S
             )
             for needs_space in (True, False)
         }
@@ -71,13 +73,13 @@ class HealthRoutes:
         answer = {word: not reasons, "node": self._node.id, "reasons": reasons}
         return json_answer(answer, 503 if reasons else 200)
 
-    async def _against_health(self) -> list[str]:
+    async def _why_unhealthy(self) -> list[str]:
         cluster = self._session.cluster
         deadline = cluster.deadline_in(ANSWER_S)
         shards = await self._node.status(cluster, deadline, brief=True)
         return not_answering(shards, self._node.stuck_ms())
 
-    async def _against_use(self, *, needs_space: bool) -> list[str]:
+    async def _why_unready(self, *, needs_space: bool) -> list[str]:
         cluster = self._session.cluster
         first_shard = self._node.shards[0]
         deadline = cluster.deadline_in(ANSWER_S)
@@ -95,11 +97,11 @@ class HealthRoutes:
             await cluster.ask(
                 first_shard, AskMetadata(0, []), deadline
             )  # waits until it has caught up
-            return await self._against_stopping_others(list(filter(None, shards)))
+            return await self._why_out_of_sync(list(filter(None, shards)))
         except AegisError as error:
             return [f"This node is still starting. {error}"]
 
-    async def _against_stopping_others(self, shards: Sequence[Status]) -> list[str]:
+    async def _why_out_of_sync(self, shards: Sequence[Status]) -> list[str]:
         cluster = self._session.cluster
         boot_ids = tuple(shard.identity["boot_id"] for shard in shards)
         if boot_ids != self._keeping_up.boot_ids:

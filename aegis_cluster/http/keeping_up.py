@@ -1,4 +1,6 @@
-"""Follows whether this node carries its share, for `/ready`.
+"""Tracks whether this node is reachable and its replicas are in sync, for `/ready`.
+
+A `Shortfall` is one such problem, and its `blame` says whether this node is the cause.
 
 The idea: after its start, a node has to be seen in sync in all of its logs. From then on,
 only its own lasting failures count. Otherwise a moment of lag, or one broken peer, would take all
@@ -18,16 +20,16 @@ AGAIN_S: Final = 5.0
 
 
 class KeepingUp:
-    """The shortfalls of one node since the last start of any of its shards."""
+    """The shortfalls of one node since the last start of any of its worker processes."""
 
     def __init__(self, boot_ids: tuple[str, ...] = ()) -> None:
         self.boot_ids = boot_ids
         self._was_ready = False
         self._since: dict[Shortfall, float] = {}
-        self._calm_until = 0.0
+        self._next_snapshot_at = 0.0
 
     def needs_snapshot(self, now: float) -> bool:
-        return now >= self._calm_until
+        return now >= self._next_snapshot_at
 
     def judge(self, found: Iterable[Shortfall], now: float) -> list[Shortfall]:
         """Return those of a new snapshot's shortfalls that count."""
@@ -39,6 +41,6 @@ class KeepingUp:
         }
         if not self._since:
             self._was_ready = True
-            self._calm_until = now + AGAIN_S
+            self._next_snapshot_at = now + AGAIN_S
         timeout_s = LASTING_S if self._was_ready else 0.0
         return [shortfall for shortfall, since in self._since.items() if now - since >= timeout_s]

@@ -1,4 +1,8 @@
-"""Asks the shards of a gateway's own node, which needs neither metadata nor any other node."""
+"""Asks the worker processes (shards) of an HTTP gateway's own node for their status.
+
+No metadata and no other node is needed. The `ShardBoard` is shared memory that shows whether a
+shard's event loop has stalled.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Refuses the parameters and headers of a request that its route would ignore.
 
 Browsers, proxies and tracers add names of their own, such as cache busters, and nobody can list
-those. So an unknown name is refused if it asks for something: if it is a word of this field, or
-nearly a name of the route.
+those. So an unknown name is refused if it asks for something: if it is a common term of messaging
+APIs, or nearly a name of the route.
 """
 
 from __future__ import annotations

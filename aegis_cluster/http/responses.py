@@ -1,4 +1,4 @@
-"""Requests and answers as the routes of all subjects need them."""
+"""Helpers for all HTTP routes: reading parameters and JSON bodies, and building responses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Runs the gateway's application in uvicorn, with limits for connections."""
+"""Runs the HTTP gateway's application in uvicorn, with limits for connections.
+
+The `Gate` checks logins and ACLs, for each listening address (`Entrance`). The `Examiner` parses
+schemas in worker processes, the `Watch` collects the dashboard's figures, and the `ShardBoard`
+shows which of the node's processes have stalled.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +78,7 @@ class HttpConnection(H11Protocol):
             self.idle_timer = self.loop.call_later(IDLE_S, self._close_if_idle)
 
     def shutdown(self) -> None:
-        """An answer that goes on would never end by itself."""
+        """Abort a streaming response, which would never end by itself."""
         super().shutdown()
         if not self.is_idle and self.cycle.response_started:
             self.transport.abort()

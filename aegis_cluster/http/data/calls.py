@@ -61,8 +61,9 @@ REPEATS: Final = ("Idempotency-Key", "Producer-Id", "Producer-Seq")
 
 
 class Turns:
-    """Lets one request at a time do a step of work, so that the loop goes round between any two
-    steps, however many requests there are. Probes are answered in those rounds."""
+    """Lets one request at a time do a step of work, so that the event loop runs between any two
+    steps, however many requests there are. Health probes are answered in between.
+    """
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
@@ -73,7 +74,7 @@ class Turns:
 
 
 class HttpCall(NamedTuple):
-    """A request that has passed the gate, with the engine of its user."""
+    """A request that has passed access control, with the client (engine) of its user."""
 
     request: Request
     engine: StreamingEngine
@@ -132,10 +133,11 @@ class HttpCall(NamedTuple):
         return key, name, whole(number or "0", "Producer-Seq")
 
     async def repeated_body(self) -> bytes:
-        """The body as a repeat has it too, even with its fields in another order.
+        """Return the body in a canonical form, so that a retry matches with reordered fields too.
 
-        Release 0.3 took the bytes as they came. Its topics, whose tokens have no role, keep that
-        rule, so that a request is still known when it is repeated after an upgrade.
+        Release 0.3 took the bytes as they came. Its topics, whose creation tokens lack the prefix
+        `ROLE:`, keep that rule, so that a request is still known when it is repeated after an
+        upgrade.
         """
         body = await self.request.body()
         is_new = True
@@ -180,7 +182,7 @@ def _values(body: bytes, shape: Any, or_any: bool) -> Any:
 def converted(items: list[Any], convert: Callable[[Any], T]) -> list[T]:
     """The items, converted.
 
-    convert: raises `ValueError` with a predicate.
+    convert: raises `ValueError` with a text that continues "Item N of the body:".
 
     Raises `Refusal`.
     """

@@ -1,5 +1,8 @@
-"""Decodes messages for a request: the gateway reads the registry, and its user's permissions
-choose."""
+"""Decodes messages for an HTTP request, with only those registry schemas that its user may read.
+
+`Payloads` is the decoder. The gateway reads the registry through its own session (that of its
+access `gate`), and `visit_of` gives the request's user and permissions.
+"""
 
 from __future__ import annotations
 

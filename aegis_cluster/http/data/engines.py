@@ -1,4 +1,4 @@
-"""The engines of a gateway, one for each user that has lately sent a request."""
+"""A cache of cluster clients (engines): one for each recent user of the HTTP gateway."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 CLUSTER_S: Final = 10.0
 IDLE_S: Final = 60.0
 ENGINES_MAX: Final = 64
-"""Each engine has links to the shards, and so needs files and threads."""
+"""Each engine has connections to the brokers, and so needs files and threads."""
 
 
 @dataclass(slots=True)

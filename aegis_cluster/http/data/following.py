@@ -2,6 +2,9 @@
 
 The rules it protects: a reader that resumes misses and repeats nothing, or gets the status 410. It
 has its first id before its first message. It gets nothing more once its login or right has gone.
+
+A checkpoint has an offset for each partition, with a fingerprint of the last batch read, which
+reveals a log that was restored or rolled back.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ PARTITIONS_MAX: Final = 256
 """The most partitions of one reader, since each event's id has all their offsets."""
 READERS_MAX: Final = REQUESTS_MAX // 2
 READERS_OF_A_USER_MAX: Final = 200
-"""A user's fetches wait on the same links, for which a shard has a limit."""
+"""A user's fetches wait on the same connections, for which a broker has a limit."""
 _ADVICE: Final = "Begin again without an id."
 _RETRY: Final = b"retry: 1000\n"
 
@@ -91,7 +94,7 @@ def check_width(count: int) -> None:
 
 
 def try_again(problem: Problem) -> Response:
-    """An `EventSource` gives up for ever at any status but 200, so a passing error is an event."""
+    """An `EventSource` gives up at any status but 200, so a transient error is an event."""
     return Response(_RETRY + _event_of(problem), media_type=MEDIA_TYPE)
 
 
@@ -124,7 +127,7 @@ class ReaderLimit:
 
 
 class Following(Response):
-    """The answer that goes on.
+    """A streaming response.
 
     opened: is closed at its end.
     """
@@ -174,8 +177,8 @@ class Following(Response):
     async def _chunks(self) -> AsyncGenerator[bytes]:
         now = asyncio.get_running_loop().time
         chunk = bytearray(_RETRY)
-        beat_at = 0.0
-        look_at = now() + LOOK_S
+        heartbeat_at = 0.0
+        recheck_at = now() + LOOK_S
         sent = ""
         async for event_id, item in self._items:
             if item is not None:
@@ -183,15 +186,15 @@ class Following(Response):
                 sent = event_id
                 if len(chunk) < CHUNK_BYTES:
                     continue
-            elif now() >= beat_at or (chunk and event_id != sent):
+            elif now() >= heartbeat_at or (chunk and event_id != sent):
                 chunk += b"id: %b\n\n" % event_id.encode()  # without data, it is no event
-            if now() >= look_at:
+            if now() >= recheck_at:
                 await still_admitted(self._call.request)
-                look_at = now() + LOOK_S
+                recheck_at = now() + LOOK_S
             if chunk:
                 yield bytes(chunk)
                 chunk = bytearray()
-                beat_at = now() + BEAT_S
+                heartbeat_at = now() + BEAT_S
             await self._call.turns.wait()
 
 

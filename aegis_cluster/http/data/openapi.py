@@ -1,4 +1,4 @@
-"""The OpenAPI description of the routes of data, made from their table and their shapes."""
+"""Builds the OpenAPI description of the data routes from the route table and its msgspec types."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Described(NamedTuple):
     """A route.
 
     line: its method and path.
-    gives, takes: the shapes of its answer and its body.
+    gives, takes: the types (shapes) of its response and its request body.
     is_followed: the answer is Server-Sent Events, whose data has that shape.
     file_types: other forms of the answer, of a route that only reads.
     """
@@ -71,7 +71,7 @@ class Described(NamedTuple):
     is_followed: bool = False
     file_types: tuple[str, ...] = ()
     form: type[Following] = Following
-    """The answer of a route that is followed."""
+    """The response class of a streaming route."""
     glossary: Mapping[str, tuple[dict[str, Any], str]] = PARAMETERS
     """The meanings of the route's parameters."""
     stores: bool = False

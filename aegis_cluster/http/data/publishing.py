@@ -5,6 +5,8 @@ epoch. Each request is then the first batch of its epoch in every partition, so 
 repeat, and no gateway has to remember anything.
 
 The rule it protects: a request is only called refused if none of its messages is stored.
+
+`call.turns.wait()` lets other requests run, and `visit_of` gives a request's user.
 """
 
 from __future__ import annotations
@@ -152,7 +154,9 @@ async def messages_of(call: HttpCall, items: list[Any]) -> list[NewMessage]:
 
 
 async def _prepare(call: HttpCall, messages: list[NewMessage]) -> None:
-    """Give messages that were read somewhere their edits and partitions. Raises `Refusal`."""
+    """Prepare messages that were read from a topic and are sent again: encode edits of their
+    decoded forms (views), and choose their partitions. Raises `Refusal`.
+    """
     codec = UsersPayloads(call)
     partitions = Partitions(await call.topic(), call.topic)
     for index, new in enumerate(messages):

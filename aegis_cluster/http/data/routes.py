@@ -1,4 +1,8 @@
-"""The routes of messages and events: what each needs, takes and answers."""
+"""The route table for messages and events: each route's permission, parameters and response.
+
+A followed route streams its response. An `Entrance` is a listener with its access control (`gate`),
+`visit_of` gives a request's user, and `Turns` lets long requests yield to others.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,9 @@ if TYPE_CHECKING:
     from aegis_cluster.http.data.engines import Engines
 
 RESERVE: Final = 16
+"""How far the dashboard may exceed the limits on readers and clients."""
 PASSING: Final = (429, 503)
+"""The statuses of transient errors."""
 _SEE, _READ, _WRITE = (
     Right(operation, Kind.TOPIC, "topic")
     for operation in (Operation.DESCRIBE, Operation.READ, Operation.WRITE)
@@ -157,7 +163,9 @@ class _DataRoute(DeclaredRoute):
 
 
 def _reserve(row: Described, request: Request) -> int:
-    """Visitors must leave capacity for the dashboard, and its live tails for requests that end."""
+    """Other clients must leave capacity for the dashboard, and its live tails for requests that
+    end.
+    """
     is_endless = row.is_followed and row.form is following.Following
     is_dashboard = row.name.startswith("ui_") or is_of_dashboard(request)
     return (RESERVE if is_endless else 2 * RESERVE) if is_dashboard else 0

@@ -1,6 +1,9 @@
 """Appends to the streams of an event store, and lists, loads and follows them.
 
 A stream's version is its `ETag`, so HTTP's conditions are the expected version of an append.
+
+`following` sends Server-Sent Events. `visit_of` gives a request's user and checks its permissions
+(`Need`), and `call.turns.wait()` lets other requests run.
 """
 
 from __future__ import annotations
@@ -91,12 +94,16 @@ async def _seed(call: HttpCall, stream: str) -> uuid.UUID:
     key, producer, number = call.producer()
     if not (key or producer):
         return uuid.uuid4()
-    said = repr((visit_of(call.request).caller.user, stream, key or (producer, number))).encode()
-    return uuid.UUID(bytes=hashlib.sha256(said + await call.repeated_body()).digest()[:16])
+    identity = repr(
+        (visit_of(call.request).caller.user, stream, key or (producer, number))
+    ).encode()
+    return uuid.UUID(bytes=hashlib.sha256(identity + await call.repeated_body()).digest()[:16])
 
 
 def _event(fields: Any, default_id: uuid.UUID) -> Event:
-    """An event that was read has most of its position. A single such field is rather a wish."""
+    """Convert JSON to an event. An exported event has most of the position fields, which are
+    ignored. With only a few, the client probably means to set them, so it gets an error.
+    """
     event = event_from_json(fields, default_id)
     position = [name for name in POSITION if name in fields]
     if 0 < len(position) < len(POSITION) // 2:
@@ -143,14 +150,14 @@ async def load(call: HttpCall) -> Response:
     size = 0
     rest = None
     async for event in store.read(stream, from_version=start, backwards=backwards, limit=limit + 1):
-        shaped = _stored(event)
-        if shaped.version > head.version:
+        as_json = _stored(event)
+        if as_json.version > head.version:
             break
         if len(events) == limit or size >= PAGE_BYTES:
-            rest = shaped.version
+            rest = as_json.version
             break
-        events.append(shaped)
-        size += len(exact_json.write(shaped))
+        events.append(as_json)
+        size += len(exact_json.write(as_json))
     await call.turns.wait()
     return answer(shapes.Loaded(head.version, events, rest), 200, _tag(head.version))
 
@@ -158,12 +165,12 @@ async def load(call: HttpCall) -> Response:
 def _stored(event: Event) -> shapes.StoredEvent:
     fields: dict[str, Any] = event_to_json(event) | {"timestamp": event.timestamp}
     stream = event.aggregate_id or ""
-    shaped = shapes.StoredEvent(stream=stream, id=event.event_id, type=event.event_type, **fields)
-    if shaped.data_as is not None:
-        shaped.data = msgspec.UNSET
+    as_json = shapes.StoredEvent(stream=stream, id=event.event_id, type=event.event_type, **fields)
+    if as_json.data_as is not None:
+        as_json.data = msgspec.UNSET
     if isinstance(event.data, bytes):
-        shaped.data_base64 = event.data
-    return shaped
+        as_json.data_base64 = event.data
+    return as_json
 
 
 # ---- many streams

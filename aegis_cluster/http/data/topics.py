@@ -1,4 +1,8 @@
-"""Lists and describes topics, and follows their messages."""
+"""HTTP handlers that list and describe topics, and stream their messages as Server-Sent Events.
+
+An event's id is a `Checkpoint`, with a `Point` for each partition: an offset, and a fingerprint of
+its batch that reveals a rolled-back log. `visit_of` gives a request's user and permissions.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Dashboards and alerts for Kafka know these names. Labels are only names of topics and groups, and
 numbers of nodes and partitions.
+
+A shard is a worker process of a node, "later" means delayed messages, and the cut of a backup is
+the instant that it holds.
 """
 
 from __future__ import annotations
@@ -36,7 +39,9 @@ class ClusterFigures:
     groups: Groups
     seconds: float
     later: tuple[list[WaitingCount], int, float] | None = None
-    """The result of `client.publish.delayed.count`, and the time of day; None: not known."""
+    """The delayed messages by topic, the number of dropped ones, and the time of day; None: not
+    known.
+    """
 
 
 def cluster_metrics(cluster: ClusterFigures) -> Iterator[Metric]:

@@ -1,8 +1,10 @@
-"""Collects the figures of the whole cluster.
+"""Collects the metrics of the whole cluster.
 
-What it costs is limited: one status request for each shard, and then what `monitoring.groups` asks.
-`Cached` sees to it that collecting takes only a small part of the time, however often somebody
-asks.
+What it costs is limited: one status request for each shard (a worker process of a node), and then
+what `monitoring.groups` asks. `Cached` sees to it that collecting takes only a small part of the
+time, however often somebody asks.
+
+`LATER_TOPIC` holds the delayed messages.
 """
 
 from __future__ import annotations

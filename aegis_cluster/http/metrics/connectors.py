@@ -1,7 +1,7 @@
 """The metrics of change data capture, from the statuses that connectors publish (`cdc.commands`).
 
-A connector is a client without an address, so its control topic is the only way to it. Each is read
-once, and then only its new records.
+A connector writes a database's changes to a topic, its feed. It is a client without an address, so
+its control topic is the only way to it. Each is read once, and then only its new records.
 
 The rule it protects: old figures are not shown as new. A connector that is silent has no role, lag
 or progress.

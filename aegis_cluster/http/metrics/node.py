@@ -1,4 +1,4 @@
-"""The metrics of one node, from the reports of its shards."""
+"""The metrics of one node, from the reports of its worker processes (shards)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def node_metrics(
 ) -> Iterator[Metric]:
     """All metrics of a node.
 
-    load: its machine and disk, as the cluster view has them.
+    load: the CPU, memory and disk figures of its machine.
     """
     stuck = Metric("aegis_shard_stuck_seconds", "Time since its loop turned; 0 unless it is stuck.")
     for number, ms in enumerate(stuck_ms):
@@ -83,7 +83,9 @@ def node_metrics(
 
 
 def gateway_metric(shards: Sequence[Status | None], http: Mapping[str, int]) -> Metric:
-    """The sizes of the tables of a node's gateways. Kafka's gateway reports to the first shard."""
+    """The sizes of the in-memory tables of a node's gateways. Kafka's gateway reports to the first
+    shard.
+    """
     metric = Metric("aegis_gateway_table_entries", "Entries of the tables that grow with use.")
     first = shards[0] if shards else None
     kafka = (first.identity.get("gateway_tables") if first else None) or {}

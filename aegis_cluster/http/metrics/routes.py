@@ -2,6 +2,9 @@
 
 `/metrics` has those of the whole cluster, so Prometheus needs it from one node only.
 `/metrics/node` has those of the node itself.
+
+A node's metrics come from its worker processes (shards), and from the cluster view, which has the
+load of each node. `visit_of` gives a request's user, who gets only the permitted samples.
 """
 
 from __future__ import annotations

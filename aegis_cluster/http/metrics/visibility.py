@@ -2,6 +2,8 @@
 
 The rule it protects: a sample needs a permission for each name in its labels. A label that is not
 known here may be a name, so only administrators get its samples.
+
+A `Need` is a permission, and a `Visit` is a request with its user.
 """
 
 from __future__ import annotations
@@ -58,7 +60,8 @@ class Figures:
                 return True
             if acls.mode is Mode.ENFORCE:
                 return visit.authorizer.permits(visit.caller, need)
-            # Figures that went missing would end alerts without a sign, so an audit names some.
+            # Enforcing the ACLs would hide these metrics and silently disable alerts, so audit mode
+            # reports one denial for each kind of resource.
             if need.kind not in audited and not decide(acls.rules, visit.caller, need).is_allowed:
                 audited.add(need.kind)
                 visit.allows(need)

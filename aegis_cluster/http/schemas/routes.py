@@ -1,4 +1,8 @@
-"""The routes of the schema registry, as Confluent's clients use them."""
+"""The routes of the schema registry, as Confluent's clients use them.
+
+The `Examiner` parses and compares schemas in worker processes, and gives a function an `Ask`
+callback for those results. `visit_of` gives a request's user, and writes to the audit log.
+"""
 
 from __future__ import annotations
 
@@ -301,7 +305,9 @@ class SchemaRoutes:
         return {"id": version.id, "version": version.number}
 
     async def _may_share(self, schema_id: int, subject: str) -> bool:
-        """A single node is finalized for it, but only if another context has the id."""
+        """Whether the cluster's format lets contexts use one id for different schemas. A single
+        node upgrades its format for that, but only if another context has the id.
+        """
         registry = await self._current()
         cluster = self._session.cluster
         if any(user.context != context_of(subject) for user in registry.users_of(schema_id)):

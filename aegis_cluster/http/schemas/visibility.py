@@ -1,7 +1,10 @@
-"""The part of the registry that one user may see.
+"""The part of the schema registry that one user may see.
 
 The rule it protects: nothing reveals a subject that the user may not see: no list, id, reference
 or reason. A schema is only shown with all its references, because a part would be another schema.
+
+A `Visit` is a request with its user, and a `Need` is a permission. `Posted` is the schema in a
+request, and `Ask` is the callback that parses and compares schemas.
 """
 
 from __future__ import annotations

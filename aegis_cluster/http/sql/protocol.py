@@ -49,7 +49,7 @@ class AskOffsets(Struct, tag=True):
 
 
 class AskCatalog(Struct, tag=True):
-    """The answer is the `Catalog` of a feed, or None."""
+    """The answer has the table schemas (`Catalog`) of a CDC topic (a feed), or None."""
 
     topic: str
 
@@ -69,7 +69,7 @@ class AskChunk(Struct, tag="AskPiece"):
 
 
 class ChunkReply(Struct):
-    """The batches of a partition up to the offset `end`, each with its annotation."""
+    """The batches of a partition up to the offset `end`, each with its log entry's metadata."""
 
     partition: int
     end: int

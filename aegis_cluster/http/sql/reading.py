@@ -1,6 +1,9 @@
-"""Answers the requests of a worker, by the engine of the query's user.
+"""Answers the read requests of a SQL worker process, with the client of the query's user.
 
 The rule it protects: a worker learns nothing that its user may not read, whatever it asks.
+
+A feed is a CDC topic, whose catalog has its table schemas. A batch's annotation is the metadata of
+its log entry. `visit_of` checks permissions (`Need`), and `turns.wait()` lets other requests run.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The process of one query. It asks the gateway for all that it reads, by its input and output."""
+"""The process that runs one SQL query in DuckDB.
+
+It asks the HTTP gateway for all data, over standard input and output. A feed is a CDC topic, whose
+catalog has its table schemas.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,10 @@
-"""The routes that create, alter and delete topics, and reset groups.
+"""The dashboard's routes that create, alter and delete topics, and reset groups.
 
 They act with their user's engine, so the nodes apply the ACLs and write the audit log.
 
 The rule it protects: a reset stores exactly the offsets that its preview has shown, or nothing.
+
+`Watch` is the shared cache of the cluster's status, and `call.written` parses a request's body.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The route that lists the consumers of all kinds."""
+"""The dashboard's route that lists the consumers of all kinds.
+
+They come from `Watch`, the cache that all users share, and are filtered by the permissions of the
+request's user (`visit_of`) and by its search text (`wanted`).
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ async def visible(watch: Watch, call: HttpCall) -> ConsumerList:
 
 
 async def visible_with(watch: Watch, call: HttpCall, name: str) -> ConsumerList:
-    """Return the visible consumers, with an answer about this one even if lists lack the time."""
+    """Return the visible consumers, asking for the named one if the cached list has skipped it."""
     found = await visible(watch, call)
     if any(
         observed.unknown == NOT_ASKED and observed.subject.name == name

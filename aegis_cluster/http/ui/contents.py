@@ -21,8 +21,9 @@ TURN_S: Final = 0.002
 
 
 class Codec(UsersPayloads):
-    """Decodes and encodes messages. While a search uses it, it lets other requests have their
-    turns."""
+    """Decodes and encodes messages, with the registry schemas that the user may read. While a
+    search uses it, it lets other requests have their turns.
+    """
 
     def __init__(self, call: HttpCall) -> None:
         super().__init__(call)
@@ -48,7 +49,7 @@ def shown(stored: ReceivedMessage, decoded: ReceivedMessage) -> Shown:
 
 
 def content_of(stored: ReceivedMessage, decoded: ReceivedMessage) -> dict[str, Any]:
-    """The fields of `Shown`."""
+    """Return the fields of `Shown`, the dashboard's JSON for a message."""
     fields = message_to_json(FoundMessage(stored, decoded))
     fields["json"] = None
     if "decoded" in fields or not isinstance(stored.payload, bytes):

@@ -1,4 +1,8 @@
-"""The route of `explain`. It asks as its user, because findings name topics and readers."""
+"""The dashboard's route for `aegis explain`, which diagnoses why something makes no progress.
+
+It asks the cluster as the request's user, because findings name topics and readers. Consumers'
+states are added from `Watch`, the cache that all users share.
+"""
 
 from __future__ import annotations
 
@@ -27,29 +31,30 @@ KINDS: Final = (
     *(kind for kind in model.KINDS if kind != "group"),
 )
 WATCH_S: Final = 1.0
-"""The time between the two looks at a reader."""
+"""The time between the two observations that measure a reader's progress."""
 SHARD_S: Final = 1.0
+"""The time that each broker process has to report its status."""
 
 
 async def explain(watch: Watch, call: HttpCall) -> dict[str, Any]:
     kind, name = (in_path(call.request, part) for part in ("what", "name"))
     engine = call.engine
-    look = partial(_status, call.engine.cluster)
+    get_status = partial(_status, call.engine.cluster)
     match kind:
         case "topic":
-            explaining = gather.topic(engine, look, name)
+            explaining = gather.topic(engine, get_status, name)
             return await lookup.completed(explaining, visible(watch, call))
         case "partition":
             await call.topic(name.partition("/")[0])  # or the error would list all topics
-            explanation = await gather.partition(look, name)
+            explanation = await gather.partition(get_status, name)
         case "group":
-            explaining = gather.group(engine, look, name, WATCH_S)
+            explaining = gather.group(engine, get_status, name, WATCH_S)
             return await lookup.completed(explaining, visible_with(watch, call, name))
         case "subscription":
-            explaining = gather.subscription(engine, look, name, WATCH_S)
+            explaining = gather.subscription(engine, get_status, name, WATCH_S)
             return await lookup.completed(explaining, visible(watch, call))
         case "txn":
-            explanation = await gather.transaction(engine, look, name)
+            explanation = await gather.transaction(engine, get_status, name)
         case _ if kind in KINDS:
             found = await visible_with(watch, call, name)
             return lookup.explain_in(found, name, None if kind == "consumer" else kind)

@@ -1,4 +1,8 @@
-"""The routes of consumer groups."""
+"""The dashboard's routes for consumer groups.
+
+Lags come from `Watch`, the cache that all users share, and are filtered by the permissions of the
+request's user (`visit_of`, `visibility`) and by its search text (`wanted`).
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 The rule it protects: only who has the secret of its link gets the permissions of that key. The
 secret is no cookie, because a browser would send that to every port of this machine.
+
+A `Gate` checks logins and ACLs for a listening address (`Entrance`). The `Watch` collects the
+dashboard's figures, and the `Examiner` parses schemas in worker processes.
 """
 
 from __future__ import annotations

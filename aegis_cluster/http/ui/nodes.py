@@ -1,4 +1,9 @@
-"""The routes about the whole cluster: nodes, moves and backups."""
+"""The dashboard's routes about the whole cluster: nodes, replica moves and backups.
+
+`Watch` is the shared cache of the cluster's status, and its `pulse` is the last liveness check of
+the nodes' worker processes (shards). Running backups are known by their leases, which the cluster
+view lists. `visit_of` gives a request's user and permissions.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """The JSON of the dashboard's routes for queues, tasks, schedules and delayed messages.
 
-The conventions are those of `shapes`.
+A figure that is not known is null, and a field `unknown` says why. A held message is with a
+consumer, and a parked one has failed and is kept for a replay. `Coordinates` are a partition and an
+offset, and `Shown` is a message's JSON.
 """
 
 from datetime import datetime

@@ -1,4 +1,9 @@
-"""The routes of persistent subscriptions, their dead letters, and delayed messages."""
+"""The dashboard's routes for queues (persistent subscriptions), dead letters and delayed messages.
+
+A parked message has failed and stays in its queue for a replay; an unwritten one is still to be
+moved to the dead-letter topic. `Watch` is the cache that all users share, so results are filtered
+by the permissions of the request's user (`visit_of`), and by its search text (`wanted`).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The route of the plots: the history, summed over what its user has chosen and may see."""
+"""The route of the dashboard's plots: throughput and lag over time.
+
+`Watch` keeps the samples for all users. They are summed over the topics and groups that the
+request's user (`visit_of`) has chosen and may see.
+"""
 
 from __future__ import annotations
 

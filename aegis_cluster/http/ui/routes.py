@@ -1,4 +1,8 @@
-"""The JSON routes of the dashboard: what each needs, takes and answers."""
+"""The route table of the dashboard: each route's permission, parameters and JSON types (shapes).
+
+Every handler gets the `Watch`, the shared cache of the cluster's status. `is_followed` marks a
+streaming response, and `stores` a request that may have its effect twice if it is repeated.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The route that lists the schedules of periodic jobs."""
+"""The dashboard's route that lists the schedules of periodic jobs.
+
+They are cached for all users in the `Watch`, and filtered by permissions and the search text.
+"""
 
 from __future__ import annotations
 

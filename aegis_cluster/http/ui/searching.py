@@ -1,4 +1,9 @@
-"""The routes that read messages: search, the newest of each key, the tail, and one by its place."""
+"""The dashboard's routes that read messages: search, newest by key, live tail, and by offset.
+
+`following` streams the responses. A tail resumes from a `Checkpoint`, with a `Point` for each
+partition: an offset, and a fingerprint of its batch that reveals a rolled-back log. The handlers do
+not use the shared status cache (`Watch`).
+"""
 
 from __future__ import annotations
 
@@ -71,11 +76,11 @@ class JsonLinesResponse(following.Following):
 
     async def _chunks(self) -> AsyncGenerator[bytes]:
         now = asyncio.get_running_loop().time
-        look_at = now() + following.LOOK_S
+        recheck_at = now() + following.LOOK_S
         async for _, line in self._items:
-            if now() >= look_at:
+            if now() >= recheck_at:
                 await still_admitted(self._call.request)
-                look_at = now() + following.LOOK_S
+                recheck_at = now() + following.LOOK_S
             yield _line(line)
 
 
@@ -213,7 +218,7 @@ def _time(text: str, what: str) -> datetime:
 async def at(
     call: HttpCall, codec: Codec, info: TopicInfo, where: shapes.Coordinates
 ) -> FoundMessage:
-    """The message at a place. Raises `Refusal`."""
+    """The message at a partition and offset. Raises `Refusal`."""
     if where.partition < len(info.partitions):
         search = Search(info.name, partition=where.partition, offset=where.offset)
         async with aclosing(_UserSearcher(call, codec, search).run()) as matches:
@@ -263,7 +268,8 @@ async def search(watch: Watch, call: HttpCall) -> following.Items:
 
 async def keys(watch: Watch, call: HttpCall) -> following.Items:
     """Conditions choose among the newest records, so they never bring back an older one. Only the
-    places are kept, and the records that are shown are read again."""
+    positions are kept, and the records that are shown are read again.
+    """
     info = await call.topic()
     codec = Codec(call)
     limit = count(call, default=FOUND)
@@ -346,7 +352,7 @@ async def tail(watch: Watch, call: HttpCall) -> following.Items:
     offsets = Checkpoint(points).offsets
 
     def event_id() -> str:
-        """Within a round, the partitions that have moved have no fingerprint."""
+        """Until a poll ends, the partitions that have moved have no fingerprint."""
         kept = {n: point for n, point in points.items() if point.offset == offsets[n]}
         return following.id_of(info, Checkpoint({**Checkpoint.of(offsets).points, **kept}))
 

@@ -1,7 +1,10 @@
-"""Sends a message, or a stored one again with changes.
+"""The dashboard's route that sends a message, or a stored one again with changes.
 
 The rule it protects: what is not changed stays as it is stored, and what is typed is encoded in the
 schema of the stored message or of the topic, so the readers of the topic can read it.
+
+A `Draft` is the request's body, whose `like` names the stored message. `visit_of` checks the user's
+permissions (`Need`). The shared status cache (`Watch`) is not used.
 """
 
 from __future__ import annotations
@@ -46,8 +49,8 @@ if TYPE_CHECKING:
 
 async def send(publishing: Publishing, watch: Watch, call: HttpCall) -> Receipt | Response:
     items = await call.written(Any)
-    is_printed = len(items) == 1 and is_message(items[0])
-    (message,) = await messages_of(call, items) if is_printed else [await _drafted(call)]
+    is_exported = len(items) == 1 and is_message(items[0])
+    (message,) = await messages_of(call, items) if is_exported else [await _drafted(call)]
     outcome = await publishing.store(call, [message])
     return answer(outcome, outcome.error_code) if isinstance(outcome, Problem) else outcome[0]
 
@@ -95,7 +98,7 @@ class _Edit:
         self._original = original
         self._schema = schema
         self._is_moved = before.topic not in (None, topic)
-        self._is_home = topic in (before.topic, before.headers.get(letter_headers.TOPIC))
+        self._is_original_topic = topic in (before.topic, before.headers.get(letter_headers.TOPIC))
 
     def headers(self) -> dict[str, str | Binary]:
         headers = self._before.headers if self._draft.headers is UNSET else self._draft.headers
@@ -121,7 +124,7 @@ class _Edit:
         stored = self._before.payload
         encode = self._schema.encoder("value")
         has_schema = original is not None and original.payload is not original.stored.payload
-        if has_schema and (self._is_home or encode is None):
+        if has_schema and (self._is_original_topic or encode is None):
             encode = self._schema.like(stored, f"{self._before.topic}-value")
         if draft.text is not UNSET:
             return draft.text.encode() if encode is None else _of_text(encode, draft.text)
@@ -130,7 +133,7 @@ class _Edit:
             encode = encode or (exact_json.write if isinstance(stored, bytes) else None)
         elif draft.payload is not UNSET:
             value = draft.payload if draft.payload_as else _unwrapped(draft.payload)
-        elif original is None or self._is_home or self._schema.encoder("value") is None:
+        elif original is None or self._is_original_topic or self._schema.encoder("value") is None:
             return stored
         else:
             value = original.payload

@@ -1,6 +1,8 @@
 """The JSON of the dashboard's routes. A figure that is not known is null.
 
 A field `unknown` says what is missing, and why. A lag beside it is a lower bound.
+
+A shard is a worker process of a node, and a feed is the topic of a CDC connector.
 """
 
 from datetime import datetime

@@ -1,4 +1,8 @@
-"""The routes of tasks."""
+"""The dashboard's routes that list, cancel, retry and dismiss the tasks of a queue.
+
+They act with the client of the request's user, and not through the shared status cache (`Watch`).
+`call.written` parses a request's body.
+"""
 
 from __future__ import annotations
 

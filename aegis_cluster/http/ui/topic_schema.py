@@ -1,4 +1,7 @@
-"""How the keys and payloads of a topic are encoded: by its subjects, and its newest messages."""
+"""Chooses how to encode a topic's keys and payloads, by its registry subjects and newest messages.
+
+A JSON Schema that was generated from a Python class (a model) implies JSON without a schema id.
+"""
 
 from __future__ import annotations
 

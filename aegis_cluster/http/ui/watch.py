@@ -1,8 +1,10 @@
-"""Collects what dashboards show, once for all of them. While none asks, only the history does.
+"""Collects and caches the cluster's status, once for all open dashboards.
 
-The idea: whether nodes answer is cheap to learn, so it is asked often. The state of all partitions
-is not, so it takes a small part of the time, and a larger one for a moment after a change. Nothing
-waits for a node that is known to be down.
+While none is open, it collects only the samples for the plots' history.
+
+The idea: whether nodes answer is cheap to learn, so it is asked often (the pulse). The state of all
+partitions is not, so it takes a small part of the time, and a larger one for a moment after a
+change. Nothing waits for a node that is known to be down.
 
 It reads with the gateway's key, so a handler has to leave out what its user may not see.
 """
@@ -39,10 +41,12 @@ FRESH_S: Final = 1.0
 SHARE: Final = 0.05
 HURRIED_SHARE: Final = 0.25
 HURRY_S: Final = 10.0
+"""For this long after a change, collecting may take `HURRIED_SHARE` of the time, not `SHARE`."""
 ANSWER_S: Final = 1.0
-"""A shard that takes longer to say that it lives counts as down."""
+"""A shard (a node's worker process) that takes longer to say that it lives counts as down."""
 SNAPSHOT_S: Final = 3.0
 GLANCE_S: Final = 0.3
+"""The wait for fresh figures, after which the earlier ones are used."""
 
 
 class Watch:
@@ -57,8 +61,8 @@ class Watch:
         """The reports of all shards about the log of the metadata."""
         self.groups = Cached(self._ask_groups, fresh_s=FRESH_S, share=SHARE)
         self.queues = Cached(self._ask_queues, fresh_s=FRESH_S, share=SHARE)
-        self._calm = Cached(self._take_snapshot, fresh_s=FRESH_S, share=SHARE)
-        self._hurried = Cached(self._take_snapshot, fresh_s=PULSE_S, share=HURRIED_SHARE)
+        self._slow_snapshots = Cached(self._take_snapshot, fresh_s=FRESH_S, share=SHARE)
+        self._fast_snapshots = Cached(self._take_snapshot, fresh_s=PULSE_S, share=HURRIED_SHARE)
         self._shared: dict[object, Cached[Any]] = {}
         self._collector = GroupCollector(session)
         self._consumer_collector = ConsumerCollector(session, self._collector)
@@ -125,7 +129,7 @@ class Watch:
         """All topics. Raises `Unavailable` if no node has ever answered."""
         await self.pulse.get()
         is_hurried = self.engine.cluster.now() < self._hurry_until
-        return await (self._hurried if is_hurried else self._calm).get()
+        return await (self._fast_snapshots if is_hurried else self._slow_snapshots).get()
 
     async def snapshot_soon(self) -> StatusSnapshot:
         """A status snapshot, or the one before if that takes long."""
@@ -217,8 +221,8 @@ class Watch:
         caches: list[Cached[Any]] = [
             self.groups,
             self.queues,
-            self._calm,
-            self._hurried,
+            self._slow_snapshots,
+            self._fast_snapshots,
             self.pulse,
         ]
         for recent in (*self._shared.values(), self.consumers, *caches):
