@@ -1,12 +1,12 @@
-"""One shard: it owns replicas, answers requests and sends messages.
+"""One shard, a worker process of a node: it owns replicas, answers requests and sends messages.
 
 The idea: every input is a method call, and every output goes through the shard's `Transport` or is
 fetched by its driver (`manager.begin_round`). A shard has no socket, thread or clock. So the same
 class runs in a process with ZeroMQ (`loop.py`) and, many at a time, in a simulation.
 
 In each turn the driver passes in the inputs, calls `turn(now)`, and then `manager.begin_round`
-unless a round is being synced. Requests go to `client_api` and `peer_api`, and the state of
-connections to `links`.
+unless a round (group commit) is being synced. Requests go to `client_api` and `peer_api`, and the
+state of connections to `links`.
 """
 
 from __future__ import annotations
@@ -142,7 +142,8 @@ def state_of(name: TopicPartition) -> PartitionState:
 
     A shard may open a partition before it knows the metadata, and so the kind of its topic.
     Therefore every user partition can hold event streams, the position of a change feed, and the
-    arrivals of delayed messages. They cost nothing while they are empty.
+    arrivals of delayed messages. These `noted` state machines read only the metadata of entries.
+    They cost nothing while they are empty.
     """
     if name.topic == SUBSCRIPTIONS_TOPIC:
         return PartitionState(STATE_MACHINES[name.topic](), noted={"arrivals": Arrivals()})
@@ -157,8 +158,8 @@ def state_of(name: TopicPartition) -> PartitionState:
 class Shard:
     """Wires the parts of one shard together and passes every input to the part that handles it.
 
-    note_release: see `Finalizing`.
-    store_book: see `AddressKeeper`.
+    note_release: stores the release that the cluster has irreversibly upgraded to.
+    store_book: stores the addresses of the nodes.
     """
 
     def __init__(
@@ -188,6 +189,7 @@ class Shard:
             on_refused=self._link_refused,
             on_large=lambda: self.liveness.become_busy(),
             memory_share=context.memory_share,
+            # Marks are counters that reveal a disk restored from an old copy.
             marks_of=lambda key: self.rollback_detector.show(key.node, key.shard),
             on_marks=lambda key, marks: self.rollback_detector.check(key.node, marks),
         )
@@ -285,14 +287,14 @@ class Shard:
         self.backups = Backups(env, self.manager, clients, controller)
         InventoryRequests(env, lambda: metadata.is_fresh and not self.backend.waiting())
         RecoveryRequests(env, controller, self.manager, copies)
-        Takeovers(env, metadata, copies)
-        Hanging(env)
+        Takeovers(env, metadata, copies)  # recoveries from a lost majority
+        Hanging(env)  # ends the transactions that such recoveries leave open
         self.retention = Retention(env)
         CacheBudget(env, self.producer_memory, self.event_tables.budget)
         Aging(env, (clients, self.peer_api))
         self.scrub = Scrub(env)
         self.compaction = Compaction(env, self.events.removed)
-        self.settling = Settling(env, self.compaction)
+        self.settling = Settling(env, self.compaction)  # records how far all replicas are compacted
         self.disks = Disks(env)  # the last to report, so that a full disk is the first problem
         self.liveness = Liveness(env, self.raft, self.disks)
         self.manager.changes.on_unheard = self.liveness.note_unheard_majority
@@ -309,7 +311,7 @@ class Shard:
     # ---- startup
 
     def _start(self) -> None:
-        """Open the replicas on disk, and join the cluster or found it."""
+        """Open the replicas on disk, and join the cluster or bootstrap it."""
         self.manager.recover()
         known = self.env.partitions.get(METADATA_LOG)
         if known is not None:
@@ -430,6 +432,7 @@ class Shard:
     def next_turn_ms(self) -> int:
         """The latest time for the next turn if no input arrives."""
         tick_ms = self._next_tick_ms()
+        # When a slow commit makes a leader send its entries to all followers.
         hurry_ms = self.manager.hurry.due_ms
         return tick_ms if hurry_ms is None or tick_ms < hurry_ms else hurry_ms
 

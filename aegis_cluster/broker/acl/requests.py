@@ -1,7 +1,7 @@
 """Handles requests about ACL rules: the controller changes them, and every shard can list them.
 
-A grant records the role for which a user was given a rule. Key users are those who can log in with
-a client key; one of them has to remain an administrator.
+A grant records the preset or ACL that a user was given with `aegis acl add`. Key users are those
+who can log in with a client key; one of them has to remain an administrator.
 """
 
 from __future__ import annotations

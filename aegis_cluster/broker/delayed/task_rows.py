@@ -158,7 +158,7 @@ def find(
 ) -> list[TaskRow]:
     """Return the rows of tasks that are not forgotten by a time.
 
-    size: the most bytes of data to return; 0 also omits progress and attempts.
+    size: the byte budget for large values; 0 also omits progress and attempts.
     """
     query = (
         "SELECT message, due, place FROM facts JOIN filed USING (message, target)"

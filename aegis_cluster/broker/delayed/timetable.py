@@ -139,7 +139,7 @@ class TargetTopic(NamedTuple):
 
 
 class ReadPosition(NamedTuple):
-    """The last frame that was read, its chain, and the offset after it."""
+    """The last frame that was read, the log's running hash there, and the offset after it."""
 
     frame: int
     chain: bytes

@@ -5,11 +5,12 @@ receiver checks each chunk, loads it into a separate state, and uses nothing bef
 one. Each answer belongs to a request, so a lost chunk is requested again. If the sender no longer
 has the capture, the receiver starts over.
 
-Snapshots are requested by followers to which their leader has offered one (Raft §7), or has sent
-a gap, by damaged replicas that are being rebuilt, and by shards that read `__cluster/0` and whose
-offset was deleted.
+Snapshots are requested by followers to which their leader has offered one (Raft §7), or has sent a
+gap (a placeholder for compacted entries), by damaged replicas that are being rebuilt, and by shards
+that read `__cluster/0` and whose offset was deleted.
 
-Chunk 0 is a `Package`. The others are the slices of the state, each a block with a checksum.
+Chunk 0 is a `Package`, the snapshot's header. The others are the slices of the state, each a block
+with a checksum.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ TRIES_MAX: Final = 10
 """The receiver starts over after this number of attempts for one chunk."""
 
 FULL_DISK_BYTES = 32 * MIB
-"""A full disk takes no runs, so a larger state would pile up in memory only to be refused."""
+"""A full disk takes no runs (SSTables), so a larger state would pile up in memory in vain."""
 
 _COUNT_BITS: Final = 24
 """The low bits of a capture's number, which count. The others identify the shard's start."""
@@ -141,6 +142,7 @@ class SnapshotServer:
         """Capture the current state, and send chunk 0."""
         package, slices = partition.capture()
         if not versions.may_write(versions.SETTLED, self._env.table.release):
+            # Older releases cannot read the settings of the log's clock.
             package = package._replace(marks=None)
         self._count += 1
         self._captures[self._count] = _Capture(
@@ -396,7 +398,7 @@ class SnapshotCopies:
         """Turn an incomplete replica into a new, empty one, for a recovery. Call it until it is.
 
         The first call cuts the log, and only the second makes the replica intact. Otherwise a crash
-        could leave the old frames with the empty state.
+        could leave the old frames (log entries) with the empty state.
         """
         log_id = partition.log_id
         env = self._env

@@ -1,4 +1,4 @@
-"""Keeps writes while their partition elects a leader.
+"""Buffers writes while their partition elects a leader.
 
 The idea: an election takes a few milliseconds. If a write is refused meanwhile, nobody can name the
 leader, so the client has to guess, and pauses between its attempts for longer than that. Instead,

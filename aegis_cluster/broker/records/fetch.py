@@ -1,4 +1,4 @@
-"""The fetch request, which returns whole stored frames below the high watermark or waits for them.
+"""The fetch request, which returns committed frames (log entries) or waits for them.
 
 Reading needs no quorum, because what is committed stays committed. The exception is an offset above
 our high watermark. A leader that was replaced without noticing would deny offsets that clients have
@@ -109,6 +109,7 @@ def _size(answer: _Answer) -> int:
 
 
 def _for_clients(log_id: LogId, read: ReadResult) -> ReadResult:
+    # Clients do not know gaps, the placeholders for frames that compaction has removed.
     return read._replace(data=without_gaps(log_id, read.data)) if read.may_have_gaps else read
 
 
@@ -391,10 +392,12 @@ class Fetches:
             find = self._env.leader if call.strict else self._env.replica
             partition = find(item.log_id)
             if not self._makes_sure(call, item, partition):
+                # The fingerprint identifies the history of the log that the client has read.
                 partition.check_fetch(item.offset, item.fingerprint)
             return self._find(partition, item, bytes_max, committed=call.committed)
         except AegisError as error:
             if item.log_id in self._env.partitions:
+                # A recovery from a lost majority must not reuse offsets that a reader has passed.
                 self._env.partitions[item.log_id].note_wanted(item.offset)
             return _Answer(refusal(error), b"")
 

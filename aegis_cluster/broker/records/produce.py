@@ -51,8 +51,10 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings
 
+    # Continues an append once its transaction is verified, or gets the error.
     Go = Callable[[AegisError | None], None]
     Admit = Callable[[Partition, BatchHeader, str | None, Go, bool], None]
+    # Appends delayed messages. A `Stamp` is the index, offset and time of an appended batch.
     TakeLater = Callable[[Partition, bytes, BatchHeader], Stamp]
 
 OWN_IDS_FROM: Final = 2**62
@@ -70,8 +72,9 @@ class ProduceCall(Results):
         """Begin the call. Raises `Throttled` if the client has too many bytes pending."""
         super().__init__(count, self._answer)
         self.acks = Acks.QUORUM
-        self.any_sequence = False
-        self.joins = False
+        self.any_sequence = False  # an unknown producer may begin at any sequence number
+        self.joins = False  # the write adds its partition to the transaction (KIP-890)
+        # Keeps the order of a gateway's pipelined writes; the request's `line` numbers them.
         self.place: OrderedWrite | None = None
         self.take_later: TakeLater | None = None
         self.size = sum(map(len, exchange.parts))
@@ -199,7 +202,7 @@ class Produce:
                 settings = self._settings(partition)
                 header = check_batch(batch, settings.max_message_bytes)
                 if partition.is_internal:
-                    batch, header = _kept_apart(exchange.client, batch, header)
+                    batch, header = _with_user_producer_id(exchange.client, batch, header)
             except PeerViolation:
                 raise
             except AegisError as error:
@@ -260,7 +263,9 @@ def check_takes_messages(topic: TopicInfo) -> None:
     _check_kind(topic.settings)
 
 
-def _kept_apart(client: Client, batch: bytes, header: BatchHeader) -> tuple[bytes, BatchHeader]:
+def _with_user_producer_id(
+    client: Client, batch: bytes, header: BatchHeader
+) -> tuple[bytes, BatchHeader]:
     """Return a delayed batch under a producer id that no other user can have.
 
     All topics share these partitions, so a guessed id would disturb the sequence of another topic's

@@ -1,4 +1,4 @@
-"""Compares a batch with the stored one that has its sequence numbers.
+"""Checks that a producer's retry (a repeat) equals the stored batch with its sequence numbers.
 
 The idea: repeats are rare, so the stored batch is read in a helper thread, and no table has to keep
 anything about its records. Their times do not count, since some clients set them for each attempt.
@@ -28,7 +28,8 @@ def confirm_repeat(
     then: Callable[[], None],
     otherwise: Callable[[AegisError], None],
 ) -> None:
-    """Call `then` if the committed frame at `index` has this batch, and else `otherwise`.
+    """Call `then` if the committed frame (log entry) at `index` has this batch, and else
+    `otherwise`.
 
     Where retention or compaction has removed the records, the sequence numbers alone decide.
     """

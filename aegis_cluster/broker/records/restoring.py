@@ -37,10 +37,12 @@ def restore_batches(
     exchange.on_answer(partial(clients.give_back, exchange.client, size))
     partition = env.leader(request.log)
     settings = env.settings_of(request.log)
+    # Event stores and change feeds (CDC topics) cannot be restored this way.
     is_plain = not (partition.is_internal or settings.holds_events or settings.kind == FEED_KIND)
     role = role_by_name(partition.name.topic)
     if not is_plain or role.keeps_records or not role.is_writable:
         raise InvalidTopic(f"Only a topic of messages can be restored, and not {partition.name}.")
+    # The release whose formats the cluster has irreversibly upgraded to ("finalized").
     release = max(env.table.release, env.context.finalized)
     if not versions.may_write(versions.RESTORED_TOPICS, release):
         raise versions.not_finalized("Restored topics", release)
@@ -62,6 +64,7 @@ def restore_batches(
             )
         partition.append(batch, header)
         end += header.last_offset_delta + 1
+    # `RESTORING` is the reserved producer id of all restored batches.
     _, index = partition.state.producers.epoch_of(RESTORING)
     partition.on_commit(index, lambda: exchange.reply([_restored_to(partition)]), exchange.refuse)
 

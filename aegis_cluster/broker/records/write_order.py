@@ -1,4 +1,4 @@
-"""Keeps the order of batches that a gateway has sent without waiting, and without sequences.
+"""Keeps the order of batches that the Kafka gateway pipelines for non-idempotent producers.
 
 A shard may refuse one batch and be ready for the next, which is on its way already.
 

@@ -1,12 +1,15 @@
-"""Ends the transactions that a recovery has left open for ever.
+"""Ends the transactions that a recovery from a lost majority has left hanging.
 
-A shortened partition may have lost a marker, and a shortened coordinator that the partition had
-joined. So while the metadata has such a recovery, a leader asks all coordinators about each
-transaction that stays open in its log. If none of them will end it, the leader writes the marker:
-a commit if one remembers that, and else an abort.
+Such a recovery may lose the end of a log. A partition may then lack a marker, and a coordinator may
+have forgotten that the partition had joined. So while the metadata has such a recovery, a leader
+asks all coordinators about each transaction that stays open in its log. If none of them will end
+it, the leader writes the marker: a commit if one remembers that, and else an abort.
 
 The rule it protects: a transaction is only ended here if it was open before every coordinator was
 asked, and is still the same one. A coordinator gives up a transaction only after its markers.
+
+A coordinator's answer about one transaction is its `Fate`. An `Identity` is a producer id and
+epoch, and the serial numbers the transactions of a producer that keeps its epoch.
 """
 
 from __future__ import annotations
@@ -128,7 +131,7 @@ def _end(partition: Partition, lasting: Open, fates: dict[Identity, Fate]) -> No
         epoch, serial = (
             (identity.epoch, serial + 1) if fate.keeps_epoch else (identity.epoch + 1, 0)
         )
-        with suppress(Refused):  # the next look tries again
+        with suppress(Refused):  # the next check tries again
             append_marker(partition, Marker(identity.producer, epoch, fate.committed, 0, serial))
             log.warning(
                 "A recovery had left a transaction of producer %s open in %s; it is %s.",

@@ -1,8 +1,7 @@
-"""Lists this shard's replicas for an operator's command, which then chooses the replicas to go on
-from.
+"""Lists this shard's replicas, so that an operator can recover from a lost majority.
 
-The rule it protects: frames that are not known to be committed count as if they were. A lost
-majority may have acknowledged them, and a recovery commits them.
+The rule it protects: frames (log entries) that are not known to be committed count as if they were.
+A lost majority may have acknowledged them, and a recovery commits them.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ POSITIONS_PER_LIST: Final = 10_000
 class InventoryRequests:
     """Answers the requests.
 
-    is_ready: see `ShardInventory`.
+    is_ready: whether the metadata is current, and all replicas that belong here are open.
     """
 
     env: Environment
@@ -89,7 +88,7 @@ def is_incomplete(partition: Partition) -> bool:
 
 
 def whole_table(env: Environment) -> MetadataTable:
-    """Return the newest table that this shard can make. Raises `Corruption`."""
+    """Return the newest metadata that this shard can make. Raises `Corruption`."""
     partition = env.partitions.get(METADATA_LOG)
     if partition is None or not is_intact(partition):
         return env.table
@@ -115,6 +114,7 @@ def _inventory_of(env: Environment, partition: Partition) -> ReplicaInventory:
         partition.applier.time_ms,
         list(replica.membership.voters),
         is_incomplete(partition),
+        # Whether the disk was restored from an old copy.
         env.context.has_gone_back and replica.me not in replica.membership.members,
         replica.conflict is not None,
     )

@@ -1,8 +1,9 @@
-"""Stores an operator's decision to recover logs, and gives topics their replicas back afterwards.
+"""Stores an operator's decision to recover logs that have lost their majority.
 
-If `__cluster` has lost its majority too, this shard replaces its replica of that log by a snapshot
-in which it is the only voter. The snapshot's index is far beyond the old log. So other replicas,
-readers and clients take it for a newer table, however far they had followed the lost nodes.
+Afterwards, topics regrow to their earlier replication factors. If the metadata log `__cluster` has
+lost its majority too, this shard replaces its replica of that log by a snapshot in which it is the
+only voter. The snapshot's index is far beyond the old log. So other replicas, readers and clients
+take it for a newer table, however far they had followed the lost nodes.
 
 The rule it protects: the snapshot is one file, so a crash leaves the whole decision or none of it.
 """
@@ -78,7 +79,7 @@ class RecoveryRequests:
                 partition = self._env.partitions.get(log_id)
                 if partition is not None and not partition.replica.lacks_leader:
                     raise Refused(f"{partition.name} has a leader again. {_AGAIN}")
-        if command is not None:  # the operator has agreed to this, too
+        if command is not None:  # finalizing ends downgrades; the operator has agreed to this, too
             finalize = partial(raised_to, release=versions.RECOVERIES.since)
             self._controller.submit(finalize, lambda *_: None)
         self._controller.submit(
@@ -135,6 +136,7 @@ class RecoveryRequests:
         is_fit = env.here.shard == 0 and known is not None and known.member == env.context.me
         if partition is not None:
             replica = partition.replica
+            # A recovery's term is a leap: far above any that elections reach.
             is_later = replica.term <= start.term and is_leap(replica.log.last_term, start.term)
             is_fit = is_fit and self._is_usable(partition) and is_later
         if not is_fit or old.index != start.index:
@@ -190,6 +192,8 @@ def _snapshot(partition: Partition, table: MetadataTable, start: NewStart) -> Co
     index = table.index
     offset = RecordOffset(table.index)
     members = Membership.of([me], {*start.followers} - {me})
+    # The package is the snapshot's header, with the log's running hash (chain) and the settings of
+    # its clock (marks).
     point = index, start.term, partition.log.last_chain, offset
     marks = partition.time.marks_to(index)
     package = Package(*point, index, partition.time.now(), offset, members, marks)

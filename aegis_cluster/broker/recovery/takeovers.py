@@ -1,7 +1,8 @@
-"""Carries out the recoveries that the metadata has, on the replicas of this shard.
+"""Carries out an operator's recoveries from a lost majority, on the replicas of this shard.
 
-The chosen replica takes its log over, and the others adopt its term. Both follow from the table
-alone, so they go on after any crash, and reach a node that comes back much later.
+The chosen replica takes its log over as the only voter, and the others adopt its term, which is a
+leap (far) above all earlier ones. Both follow from the metadata alone, so they go on after any
+crash, and reach a node that comes back much later.
 
 The rule it protects: an offset that a reader is known to have passed is never given to another
 record. The new leader skips such offsets with batches that have no records.
@@ -57,7 +58,7 @@ class Takeovers:
             if may_take_over and self._metadata.is_fresh and self._is_due(partition, recovery):
                 _take_over(partition, recovery)
             elif partition.replica.term < recovery.term:
-                partition.step()  # first the frames that it has proposed in its own term
+                partition.step()  # first the entries that it has proposed in its own term
                 partition.replica.fence(recovery.term)
                 partition.due()
             elif may_take_over and self._metadata.is_fresh and _begins_empty(partition, recovery):

@@ -1,4 +1,8 @@
-"""Decides which writes a replica still takes while disks are full."""
+"""Decides which writes a replica still takes while disks are full.
+
+The reserve is the space that a shard sets aside for a full disk. A `POSITION` frame (log entry) has
+no records, and changes only state, such as the position of a CDC connector.
+"""
 
 from __future__ import annotations
 

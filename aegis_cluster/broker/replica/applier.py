@@ -1,10 +1,14 @@
-"""Applies the committed frames of one replica to its state.
+"""Applies the committed frames (log entries) of one replica to its state.
 
 The idea: appended frames wait in memory until they are committed; after a restart they are read
 from the log. A state from another replica may be ahead of the log. Frames that it includes then
 only move the high watermark.
 
 The rule it protects: frames are applied in order, and each changes the state once.
+
+`LogTime` is the log's clock, whose settings (marks) are in no-op frames. The timeline has the
+offsets and times of recent terms. A gap replaces compacted frames, an annotation is a frame's
+metadata, and a `POSITION` frame has only such metadata.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Chooses the replicas at which a regular check looks.
+"""Spreads a periodic check over time, so that each run visits only a share of the replicas.
 
 The idea: it takes a millisecond just to touch a thousand replicas that are in no processor cache.
 So of hundreds, each check sees a share, and a shard's idle cost hardly grows with their number.

@@ -1,7 +1,7 @@
-"""The bytes of Raft's entries: a leader makes its frames here, and a follower checks them.
+"""Frames are the encoded Raft entries: a leader makes them here, and a follower checks them.
 
-The idea: the core knows only an entry's index, term, kind and size. What was proposed or received
-waits here under index and term, until the core says that the entry is to be appended.
+The idea: the Raft core knows only an entry's index, term, kind and size. What was proposed or
+received waits here under index and term, until the core says that the entry is to be appended.
 
 The rule it protects: each frame continues the chain of checksums of the frame before it.
 """
@@ -57,7 +57,7 @@ class _PendingBatch(Value):
 
 
 class Annotated(Value):
-    """The content of a frame without a batch."""
+    """The content of a frame without a batch. An annotation is metadata for state machines."""
 
     payload: bytes
     annotation: bytes

@@ -97,7 +97,8 @@ class Integrity:
             self._report()
 
     def start_over(self) -> None:
-        """Give up this log and have it rebuilt, because compaction was settled without it.
+        """Give up this log and have it rebuilt, because the other replicas have compacted without
+        it.
 
         The others may have removed tombstones and markers that its records need.
         """
@@ -115,14 +116,15 @@ class Integrity:
         return error if self.is_alone else not_leader(self._name, self._replica)
 
     def check_settled(self, now: Settled, before: Settled) -> None:
-        """Start over if the members have settled a compaction without this one."""
+        """Start over if the members have recorded ("settled") a compaction without this one."""
         if now.passes_over(self._replica.me.node, before) and not self.is_alone:
             self.start_over()
 
     def read_later(
         self, read: Callable[[], ReadResult], done: Callable[[ReadResult | None], None]
     ) -> None:
-        """Read frames in a helper thread. `done` gets None if they are damaged or were deleted."""
+        """Read frames (log entries) in a helper thread. `done` gets None if they are damaged or
+        were deleted."""
 
         def attempt() -> ReadResult | AegisError:
             try:

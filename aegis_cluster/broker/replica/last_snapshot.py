@@ -11,8 +11,8 @@ SNAPSHOT_FRAMES = 100_000
 SNAPSHOT_BYTES: Final = 64 * MIB
 OWN_SNAPSHOT_FRAMES: Final = 2_500
 OWN_SNAPSHOT_BYTES: Final = MIB // 2
-"""The limits for the cluster's own logs, whose many small frames are all applied again after a
-restart. As their state may be large, the new data must also reach half its size."""
+"""The limits for the cluster's own logs, whose many small frames (log entries) are all applied
+again after a restart. As their state may be large, the new data must also reach half its size."""
 TOPIC_SNAPSHOT_FRAMES: Final = 10_000
 """The limit for users' topics. Applying this number of frames again takes a third of a second, and
 no partition is served until all have done so. See also `replay_budget`."""
@@ -32,7 +32,7 @@ class LastSnapshot:
         self.offset = RecordOffset(0)
         """The next offset after `index`."""
         self.state_index = LogIndex(0)
-        """The last index that its state includes. No gap ends after it."""
+        """The last index that its state includes. Compaction has removed no later frame."""
         self.size_bytes = 0
         """The size of its state."""
         self.bytes_since = 0

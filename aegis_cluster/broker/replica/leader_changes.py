@@ -27,7 +27,7 @@ REASONS: Final = {
     "start": "no leader was heard since this replica has started",
     "recovery": "an operator has recovered it from this replica",
 }
-"""By its label in metrics, why a replica was elected. The gap is for the leader before it."""
+"""By its label in metrics, why a replica was elected. `{}` stands for the previous leader."""
 
 log = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
-"""The clock of one log, which dates its frames and measures their age.
+"""The clock of one log, which dates its frames (log entries) and measures their age.
 
 The idea: while a replica leads, its log's clock runs evenly, whatever happens to the time of day.
 Only a NOOP frame sets the clock, and every leader begins with one. The frame also says how much of
@@ -37,7 +37,7 @@ class Mark(NamedTuple):
     skipped_ms: int = 0
     """The part of the jump to this time that is not known to have passed."""
     clocks: Mapping[str, int] = {}
-    """The clocks of the machine at that time; see `MachineClock.even_clocks`."""
+    """Readings of the clocks that survive the process: time since boot, and NTP time."""
 
 
 class LogTime:

@@ -1,10 +1,10 @@
 """One replica of one partition, with its Raft core, its log and its state.
 
 This class surrounds the core (`raft.Replica`) and does no I/O of its own. It stages writes with the
-shard's store, queues messages for the shard to send, and is notified when a round of writes is on
-disk. It keeps the order that the core requires. `durable` values are written before messages that
-depend on them are sent, promises (`reply`) are sent after their round is synced, and effects are
-finished in order.
+shard's store, queues messages for the shard to send, and is notified when a round (group commit) of
+writes is on disk. It keeps the order that the core requires. `durable` values are written before
+messages that depend on them are sent, promises (`reply`) are sent after their round is synced, and
+effects are finished in order.
 
 Its parts are `frames` (the bytes of entries), `applier` (the state), `waiters`, `sending`,
 `offers` (snapshots for other members), `last_snapshot`, `admission` (full disks) and `integrity`
@@ -13,6 +13,10 @@ Its parts are `frames` (the bytes of entries), `applier` (the state), `waiters`,
 The rule it protects: a producer gets an acknowledgement only once its index is committed and
 applied here. If this replica stops leading before that, the producer learns that the outcome is
 unknown.
+
+A frame is an encoded entry, and its chain the log's running hash. A gap replaces compacted frames.
+A snapshot has a header (`Package`, stored as `Body`) and slices of state. A recovery from a lost
+majority raises the term by a leap, far more than elections do.
 """
 
 from __future__ import annotations
@@ -120,7 +124,7 @@ class Manager(Protocol):
         """Return whether committed frames have to wait. `apply_committed` then follows."""
 
     def apply_soon(self, partition: Partition) -> None:
-        """Call `apply_committed` in the next turn without a hold."""
+        """Call `apply_committed` in the next turn in which no backup pauses applying."""
 
     def want_snapshot(self, partition: Partition) -> None:
         """Request a snapshot. `Partition.snapshot` shows when it is durable."""
@@ -252,8 +256,9 @@ class Partition:
             self.wanted_offset = max(self.wanted_offset, offset)
 
     def check_fetch(self, offset: RecordOffset, fingerprint: int = 0) -> None:
-        """Raise `OffsetOutOfRange` for an offset outside the log, or of another history. The next
-        offset is allowed."""
+        """Raise `OffsetOutOfRange` for an offset outside the log, or of another history, as the
+        client's fingerprint of the last frame that it has read shows. The next offset is
+        allowed."""
         if fingerprint and not fits(self.applier.timeline.spans, offset, fingerprint):
             raise OffsetOutOfRange(
                 f"{self.name} was restored or recovered, and has lost what was read before offset"

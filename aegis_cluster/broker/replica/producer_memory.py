@@ -1,8 +1,8 @@
 """One memory budget for the producers of all partitions of a shard.
 
 The idea: a producer that is idle, or among the least recently used once the budget is spent, moves
-to its partition's archive, and returns with its next batch. It is known all the time, so replicas
-need not agree on where they keep it, and no answer depends on that.
+to its partition's archive in a temporary file, and returns with its next batch. It is known all the
+time, so replicas need not agree on where they keep it, and no answer depends on that.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ TABLES_PER_TICK: Final = 20
 
 
 class Table(Protocol):
-    """See `ProducerTable`."""
+    """The idempotent producers of one partition; see `ProducerTable`."""
 
     @property
     def in_memory(self) -> int: ...

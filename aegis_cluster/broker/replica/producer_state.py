@@ -60,7 +60,7 @@ class ProducerState:
     open_since: RecordOffset | None = None
     """The first offset of its open transaction in `epoch`; None if it has none here."""
     serial: int = 0
-    """The serial of its last marker in `epoch`; 0 unless it keeps its epoch."""
+    """The number of its last ended transaction in `epoch`; 0 if each one gets a new epoch."""
     index: LogIndex = NO_INDEX
     """The index of its newest entry, which may be uncommitted."""
     used_ms: int = 0
@@ -90,7 +90,7 @@ APPEND: Final = BatchDecision()
 
 
 def to_row(producer: ProducerId, state: ProducerState) -> list[Any]:
-    """Return a producer's row in a snapshot, or in the archive."""
+    """Return a producer's row in a snapshot, or in the on-disk archive of idle producers."""
     return [
         producer,
         state.epoch,

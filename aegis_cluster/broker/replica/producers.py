@@ -1,14 +1,15 @@
 """Tracks the idempotent producers of a partition, so that a retry never stores a duplicate.
 
 The idea (KIP-98, KIP-360): every batch has a producer id, an epoch and a first sequence number. All
-replicas build the same table from committed frames. The leader decides on this table and on the
-*overlay*, which holds its uncommitted batches. An answer that depends on the overlay, even a
-refusal, waits for the commit of that entry (`BatchDecision.wait_for`).
+replicas build the same table from committed frames (log entries). The leader decides on this table
+and on the *overlay*, which holds its uncommitted batches. An answer that depends on the overlay,
+even a refusal, waits for the commit of that entry (`BatchDecision.wait_for`).
 
 Transactions (KIP-98, KIP-890): the first transactional batch of an epoch opens a transaction here,
 and a marker with the next epoch ends it. Readers of committed records get everything up to the
 start of the oldest open transaction, with a list of the aborted ranges. A producer that keeps its
-epoch has several transactions in it, and its sequence numbers run on through their markers.
+epoch has several transactions in it, numbered by their *serial*, and its sequence numbers run on
+through their markers.
 
 The table is ordered by last use. Its older part may be in an archive on disk, which changes neither
 its contents nor its snapshots; see `producer_memory`.

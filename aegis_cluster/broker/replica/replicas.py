@@ -1,7 +1,8 @@
 """All replicas of one shard, and the rounds in which they write together.
 
 The idea: many replicas stage writes in one turn of the shard's loop. A round writes all of them
-with a single sync (group commit). Only replicas with new events are processed.
+with a single sync (group commit). Only replicas with new events are processed. Their promises
+(votes and acknowledgements) are sent after the sync.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class ReplicaManager:
 
     partitions: filled by this object.
     state_of: creates the empty state of a partition.
-    offered, want_state: see `Manager`.
+    offered, want_state: handle a leader's offer of a snapshot, and fetch the leader's state.
     before_loading: gets each replica while its state is still empty.
     """
 
@@ -87,8 +88,8 @@ class ReplicaManager:
     def __post_init__(self) -> None:
         self.snapshots = SnapshotMaker(self.store, self.read_later)
         self.want_snapshot = self.snapshots.want
-        self.hurry = SlowCommits()
-        self.pace = Pace()
+        self.hurry = SlowCommits()  # sends to all followers if a bare majority is slow
+        self.pace = Pace()  # throttles the copying of moving partitions
         self.changes = LeaderChanges()
         self._has_long_timeouts = False
         self._rotation = CheckRotation(self.partitions)
@@ -97,7 +98,8 @@ class ReplicaManager:
         """The replicas that need ticks. Thousands of idle ones need not even be checked."""
         self._is_held = False
         self._deferred: dict[LogId, Partition] = {}
-        """The replicas with committed frames that wait for the next turn without a hold."""
+        """The replicas with committed frames (log entries) that wait for the next turn without a
+        hold."""
         self.damaged: set[LogId] = set()
         """The replicas that had damage at a step. `Repairs` takes them from here."""
         self.corruptions = 0
@@ -226,7 +228,7 @@ class ReplicaManager:
         self._due[partition.log_id] = partition
 
     def hold(self, is_held: bool) -> None:
-        """Stop applying frames, for the cut of a backup, or go on in this turn."""
+        """Stop applying frames, for a backup's consistent snapshot, or go on in this turn."""
         self._is_held = is_held
 
     def defers(self, partition: Partition) -> bool:
@@ -245,7 +247,7 @@ class ReplicaManager:
     def tick(self, has_long_timeouts: bool = False) -> None:
         """Run one Raft tick for every replica that is not quiet.
 
-        has_long_timeouts: see `Replica.tick`.
+        has_long_timeouts: members are overloaded, so their messages may come late.
         """
         self._has_long_timeouts = has_long_timeouts
         self.changes.flush()

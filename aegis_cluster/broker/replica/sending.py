@@ -1,4 +1,4 @@
-"""Sends a replica's Raft messages, and reads the frames that go with its appends."""
+"""Sends a replica's Raft messages, and reads the frames (log entries) that go with its appends."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class Sending:
-    """The way of one replica's messages to the other members."""
+    """Sends one replica's messages to the other members."""
 
     def __init__(
         self, replica: Replica, log: PartitionLog, integrity: Integrity, pace: Pace, send: Sender
@@ -53,7 +53,7 @@ class Sending:
                 self._send_append(to, message)
 
     def is_paced(self, to: Member, first: int) -> bool:
-        """Whether the frames from `first` on are a part of a move; see `pace`."""
+        """Whether the frames from `first` on copy a moving partition, which `Pace` throttles."""
         replica = self._replica
         is_old = to in replica.membership.learners and first < replica.membership_index
         return is_old and self._pace.moves(self._log_id)

@@ -1,9 +1,9 @@
 """How far all replicas of a partition are compacted, as its leader has written it into the log.
 
 The idea: each replica compacts its own files, at its own time. But a tombstone, the marker of an
-aborted transaction and the term of an old frame are needed as long as *any* replica has the records
-or lacks the frames that they are about. So they only go once such a frame says that none does;
-`maintenance/settling.py` writes it.
+aborted transaction and the term of an old frame (log entry) are needed as long as *any* replica has
+the records or lacks the frames that they are about. So they only go once such a frame says that
+none does; `maintenance/settling.py` writes it.
 
 The rule it protects: a replica that was not asked does not go on with the log that it has.
 """
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.markers import Marker
 
 SETTLED: Final = "settled"
-"""The key in the payload of a POSITION frame, and the name in a snapshot."""
+"""The key in the payload of a POSITION frame (one without records), and the name in a snapshot."""
 STEPS: Final = 4
-"""Tombstones begin their time in sets, at most this many within it. Each set costs a pass."""
+"""Tombstones expire in at most this many sets per retention time, since each costs a pass."""
 
 
 class Settled(NamedTuple):
@@ -56,7 +56,7 @@ class Settled(NamedTuple):
         return bytes(msgpack.packb({SETTLED: self}))
 
     def timed(self, last_tombstone: int | None, time: LogTime, kept_ms: int) -> Settled:
-        """Return it with the time of new tombstones begun, and that of old ones ended."""
+        """Return a copy in which new tombstones begin their retention, and old ones expire."""
         waiting = self.waiting
         expired_to = self.expired_to
         while waiting and time.age(waiting[0][1]) >= kept_ms:

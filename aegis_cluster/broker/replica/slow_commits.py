@@ -1,5 +1,7 @@
 """Finds commits that take too long with a bare majority, so that all members are asked.
 
+A leader first sends new entries only to as many followers as it needs for a majority.
+
 The idea: a commit is slow if it takes longer than 19 in 20 of the recent ones (hedged requests, as
 in "The Tail at Scale"). With a fixed time, a busy machine would ask all members for every entry,
 which makes it busier.

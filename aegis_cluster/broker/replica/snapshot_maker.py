@@ -1,8 +1,8 @@
 """Makes the snapshots of one shard's replicas, one at a time.
 
 The idea: capturing the state is cheap, because it is a shallow copy, and later changes are made to
-copies. Each following turn encodes one slice. A helper thread then writes the file and syncs it. So
-the loop is never delayed by more than one slice.
+copies. Each following turn of the loop encodes one slice (a chunk of the state). A helper thread
+then writes the file and syncs it. So the loop is never delayed by more than one slice.
 
 The rule it protects: a snapshot is only reported once it is durable. So a log is only cut to a
 snapshot that survives a power failure.
@@ -85,8 +85,8 @@ class SnapshotMaker:
         """Capture the state, unless the replica can't be captured now. It then asks again."""
         if not _may_snapshot(partition):
             return
-        package = partition.package()
-        slices, runs = partition.state.local_slices()
+        package = partition.package()  # the snapshot's header
+        slices, runs = partition.state.local_slices()  # runs are SSTables that the slices refer to
         body = package.body(rebuilding=False).to_values()
         try:
             ticket = self._store.snapshots.begin(partition.log_id, partition.applied, body, runs)

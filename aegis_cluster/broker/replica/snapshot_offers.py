@@ -1,8 +1,8 @@
-"""A leader's offers of its snapshot, to members that need frames that are deleted here (Raft §7).
+"""A leader's offers of its snapshot, to members that need deleted frames (log entries) (Raft §7).
 
 The idea: an offer is only a message; the member fetches the snapshot itself (`snapshot_transfer`),
 and then gets the remaining frames as usual. An offer whose membership lacks its receiver informs
-that it was removed.
+the receiver that it was removed.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The contents of a partition's snapshot, on disk and in a transfer to another replica.
 
-The idea: a snapshot has the start of the log (index, term, chain, next offset), the membership, and
-the state in slices (see `state`). The state may belong to a later index than that start. The frames
-in between are then copied into the log like all others, but not applied again. So a new replica
-gets all records that are kept, and not only the state.
+The idea: a snapshot has the start of the log (index, term, next offset, and the chain, its running
+hash), the membership, and the state in slices (see `state`). The state may belong to a later index
+than that start. The frames (log entries) in between are then copied into the log like all others,
+but not applied again. So a new replica gets all records that are kept, and not only the state.
 
 The rule it protects: a snapshot contains everything that a replica must remember besides its
 frames. That includes the producers' last sequence numbers, the membership, the last append time,
@@ -46,8 +46,8 @@ class Body(NamedTuple):
     rebuilding: bool
     """Whether this replica has lost acknowledged data and does not have all of it again yet."""
     marks: list[Any] | None = None
-    """The marks of the log's clock; see `log_time`."""
-    timeline: list[Any] | None = None
+    """The settings of the log's clock; see `log_time`."""
+    timeline: list[Any] | None = None  # the first offsets and the times of recent terms
 
     def to_values(self) -> list[Any]:
         """Return the values that are stored."""
@@ -86,7 +86,7 @@ class Package(NamedTuple):
     """The sender's high watermark. A reader that has the state continues from there."""
     membership: Membership
     marks: list[Any] | None = None
-    """The clock's marks. Releases without gaps send none, because their logs contain them."""
+    """The clock's settings. Releases that never remove frames send none: their logs have them."""
     timeline: list[Any] | None = None
 
     @property
@@ -112,7 +112,7 @@ class Copied:
     last_index: LogIndex
     """The last index of the sender's log when the state was captured."""
     runs: tuple[RunRef, ...] = ()
-    """The runs that the loader has written, to which the blocks refer."""
+    """The runs (SSTables) that the loader has written, to which the blocks refer."""
 
 
 def encode_package(package: Package) -> bytes:

@@ -1,4 +1,4 @@
-"""The state that a partition builds from its committed frames.
+"""The state that a partition builds from its committed frames (log entries).
 
 Every replica applies the same frames in index order. Only the leader can also use uncommitted ones
 (see `producers`). The whole state can be written to a snapshot and read again in *slices*. These
@@ -39,7 +39,7 @@ class PartitionState:
     """The whole state of one partition: its producers and the state machines of services.
 
     state_machine: applies the records of the cluster's own topics.
-    noted: apply the annotations of frames, by their names in a snapshot.
+    noted: apply the annotations (metadata) of frames, by their names in a snapshot.
     """
 
     def __init__(
@@ -49,6 +49,7 @@ class PartitionState:
     ) -> None:
         self.producers = ProducerTable()
         self.state_machine = state_machine
+        # Tracks how far all replicas are compacted.
         self.settled = SettledStateMachine(self.producers)
         self.noted: Mapping[str, StateMachine] = {**noted, SETTLED: self.settled} if noted else {}
         self.state_machines = (
@@ -116,7 +117,8 @@ class PartitionState:
         )
 
     def local_slices(self) -> tuple[Iterator[bytes], tuple[RunRef, ...]]:
-        """Return the slices for this replica's own snapshot, and the runs that they refer to."""
+        """Return the slices for this replica's own snapshot, and the runs (SSTables) that they
+        refer to."""
         parts: dict[str, Iterator[list[Any]]] = {}
         runs: tuple[RunRef, ...] = ()
         for name, state_machine in self.state_machines.items():

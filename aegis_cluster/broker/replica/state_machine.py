@@ -1,4 +1,9 @@
-"""The interface of the state machines that services keep in a partition's state."""
+"""The interface of the state machines that services keep in a partition's state.
+
+They apply frames (log entries): either the records, or the annotation, which is a frame's metadata.
+A POSITION frame has only metadata. Their snapshots consist of slices (chunks), which may refer to
+runs (SSTables).
+"""
 
 from __future__ import annotations
 
@@ -77,8 +82,9 @@ class StateMachine(Protocol):
     def restored(self, restore: Restore) -> bytes | None:
         """Stop waiting for the clients of the cluster whose backup is restored.
 
-        A table changes in place. Other state returns the payload of a POSITION frame that changes
-        it, because a replica that joins later computes it from the frames.
+        The state of an internal topic changes in place. Other state returns the payload of a
+        POSITION frame that changes it, because a replica that joins later computes it from the
+        frames.
         """
 
     def slices(self) -> Iterator[list[Any]]:

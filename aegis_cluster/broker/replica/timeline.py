@@ -1,8 +1,10 @@
-"""The history that a log keeps of frames that compaction and retention remove, for checkpoints.
+"""A summary of a log's history, for validating readers' checkpoints (stored offsets).
+
+This timeline remains when compaction and retention have removed the frames (log entries).
 
 The idea: every other history of a log begins with a new term, since no leader outlives its process.
 So the times of each term distinguish histories without their frames. A LOG_START frame notes where
-the removed records end, so that a reader who lacks only markers has missed nothing.
+the removed records end, so that a reader who lacks only transaction markers has missed nothing.
 
 The rule it protects: a timeline has only entries that are certain. A replica may know fewer entries
 than another, after an upgrade.

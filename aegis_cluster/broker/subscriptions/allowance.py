@@ -1,8 +1,8 @@
-"""A limit of concurrency and one of rate, which apply to each key by itself.
+"""A concurrency limit and a rate limit of a queue, counted separately for each key.
 
-The rule it protects: no span of the rate's period has more starts than its count. Only the worker
-knows when a handler starts. So a message takes its share with its delivery, and keeps it until one
-period after the coordinator has heard of the start.
+The rule it protects: no span of the rate's period has more starts of handlers than its count. Only
+the worker knows when a handler starts. So a message takes its share with its delivery, and keeps it
+until one period after the coordinator has heard of the start.
 """
 
 from __future__ import annotations

@@ -1,9 +1,14 @@
 """The commands in the log of `__subscriptions`, which hold the results of decisions.
 
-One frame holds all commands of one decision, one record each, so that they are applied together.
+One frame (log entry) holds all commands of one decision, one record each, so that they are applied
+together.
 
 A *log* is the id of one partition of the topic. If the topic is deleted and created again,
 its logs are different, so offsets can't be confused.
+
+A delivered message is *open* until it is *settled*: acknowledged, dead-lettered, or *parked* for an
+operator. A *label* packs a key's hash and a task's options into one integer. A task table has the
+states of a topic's tasks, and `__later+` is the internal topic of delayed messages.
 """
 
 from __future__ import annotations
@@ -245,8 +250,8 @@ class TakeBack(Command, frozen=True, tag="take_back"):
 
 
 class Remember(Command, frozen=True, tag="remember"):
-    """Note which dead letters have nothing to replay; see `periods`. After a `Drop`, this is kept
-    for the next subscription of the name.
+    """Note which dead letters have nothing to replay, and the periods between resets. After a
+    `Drop`, this is kept for the next subscription of the name.
 
     replayed: see `TakeBack.letters`.
     """
@@ -257,7 +262,7 @@ class Remember(Command, frozen=True, tag="remember"):
 
 
 class SpilledMessage(NamedTuple):
-    """A message that waits on disk; see `spilling`, and `progress.Delivery`."""
+    """A message whose long retry delay is spent on disk. Those of one log form a spill set."""
 
     offset: int
     count: int  # type: ignore[assignment] # hides tuple.count
@@ -409,7 +414,7 @@ class TaskChanges(Command, frozen=True, tag="record"):
 
 
 class Succession(Command, frozen=True, tag="succession"):
-    """Note what the successor of a queue needs; see `tasks.succession`.
+    """Note what a renamed queue (the successor) inherits; see `tasks.succession`.
 
     handler: that of the queue's workers.
     finished: what the queue has settled, if it has been deleted or succeeded.

@@ -57,7 +57,7 @@ class QueueConsumer:
     last: messages.Polled | None = None
     """The answer to the latest poll, for a repeat of it."""
     stops: int = 0
-    """The count of stops of the `TaskDispatcher` at the consumer's last answer."""
+    """The dispatcher's count of cancelled running tasks at the consumer's last answer."""
 
     def refuse_poll(self, error: AegisError) -> None:
         """Refuse the poll that waits, if there is one."""
@@ -67,7 +67,7 @@ class QueueConsumer:
 
     @property
     def is_gateway(self) -> bool:
-        """Whether it stands for a Kafka client; see `offers`."""
+        """Whether it stands for a Kafka client. Only such polls offer prefetched offsets."""
         return isinstance(self.poll.offers, tuple)
 
     def is_attentive(self, now_ms: int) -> bool:
@@ -89,6 +89,7 @@ class QueueConsumer:
         self.is_blocked = self.is_keeper_dead = False
 
     def settled(self, number: int, origin: object, now_ms: int) -> None:
+        # This request number marks the thread that extends locks.
         if number == NUMBER_MAX and origin != self.origin:
             self.keeper, self.kept_ms, self.is_keeper_dead = origin, now_ms, False
         else:

@@ -5,6 +5,11 @@ It appends what `Dispatcher` decides, and answers once that is committed.
 The rules it protects: no answer is sent that depends on an uncommitted command, so a message is
 only delivered once its delivery count is durable. If the log refuses an append, the decisions are
 discarded, and the state is loaded from the table again.
+
+A subscription is *live* while it is loaded for its consumers. Its token changes with each creation
+or reset, its periods are the times between those, and its rules are its options. Parked messages
+have failed and wait for an operator. A `manager` keeps the states of a topic's tasks, with their
+claims on unique names.
 """
 
 from __future__ import annotations
@@ -67,7 +72,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
 
     consumers_are_dead: no consumer that has received messages so far is still alive.
     is_deleted: whether a log is certainly deleted, and not just unknown here yet.
-    release: the one at which the cluster is finalized.
+    release: the one that the cluster has irreversibly upgraded to (finalized).
     """
 
     def __init__(

@@ -2,9 +2,9 @@
 
 This is only kept in memory, and does no I/O. It decides on the coordinator's uncommitted state of
 the subscription (`state`), which the resulting commands then change. A new coordinator starts from
-the table. A consumer may still hold any message that is open there, so these stay locked for one
-`ack_timeout`. Acknowledgements for them are still accepted, because the delivery count identifies
-each delivery.
+the table. A consumer may still hold any message that is open (delivered but unsettled) there, so
+these stay locked for one `ack_timeout`. Acknowledgements for them are still accepted, because the
+delivery count identifies each delivery.
 
     reported ──► ready ──► held by a consumer ──► settled
                    ▲             │ lock expired, or nack
@@ -15,11 +15,14 @@ A message that a consumer reads ahead is *unseen* until its program gets it. If 
 does, the delivery does not count as an attempt. Nor does one whose reply was lost with its
 coordinator: the consumer asks again, and gets the same delivery (`hold_again`).
 
-A message whose last attempt ended without a word is *suspect*: it may have killed its consumer, or
-only have run beside one that did. From its third try, or on its last, workers run it alone.
+A message whose last attempt ended without an answer is *suspect*: it may have killed its consumer,
+or only have run beside one that did. From its third try, or on its last, workers run it alone.
 
 One consumer at a time writes dead letters, in a transaction. Once that is committed, the messages
 are settled (`letter_written`).
+
+Consumers *report* which offsets exist, *parked* messages wait for an operator, and a run is a range
+of offsets.
 """
 
 from __future__ import annotations
@@ -71,7 +74,7 @@ class Dispatcher:
     """Decides which messages each consumer gets.
 
     now_ms: the time on the coordinator's own clock.
-    log_ms: the time on the log's clock, which dates frames.
+    log_ms: the time on the log's clock, which dates its entries.
     queue: None: the one that the rules ask for.
     """
 
@@ -94,7 +97,7 @@ class Dispatcher:
         self._writing = 0
         """The number of messages whose dead letters a consumer is writing."""
         self._unanswered: set[tuple[LogId, int]] = set()
-        """Messages whose last attempt has ended without a word of their consumer."""
+        """Messages whose last attempt has ended without an answer from their consumer."""
         for log, progress in sorted(state.progress.items()):
             for offset in sorted(progress.open):
                 self._take_up(log, offset, now_ms, log_ms, locked_until_ms)

@@ -1,7 +1,8 @@
-"""Computes the offsets that queues with `keep_unfinished` still need.
+"""Computes the offsets that retention must keep (holds) for queues with `keep_unfinished`.
 
 Nothing is stored for a hold: it follows from the queue's progress. So it ends with the queue or
-the option, and is the same after a failover or a restore. `broker.maintenance.holds` asks.
+the option, and is the same after a failover or a restore. `broker.maintenance.holds` asks about
+each `AgedLog`, a partition with expired records.
 """
 
 from __future__ import annotations
@@ -38,5 +39,6 @@ def _needed_by(
         progress = queue.progress.get(aged.log)
         yield aged.log, 0 if progress is None else progress.lowest_needed
     for aged in by_topic[queue.rules.dead_letter]:
+        # The dead letters that were already replayed or dismissed.
         replayed = queue.taken_back.get(aged.log)
         yield aged.log, aged.start if replayed is None else replayed.next_missing(aged.start)

@@ -1,8 +1,9 @@
-"""Gives each key of a queue with limits for keys a number of its own.
+"""Assigns collision-free IDs to message keys, in queues with per-key limits.
 
-A label has 32 bits for its key, of which the hash takes 31. A key's *ID* is its hash, unless
-another key has that ID. It then gets one with the highest bit set. Keys are identified by digests
-of 128 bits, and the log has the IDs, so that open deliveries and recent starts keep their meaning.
+A message's label (its key and task options, packed into an integer) has 32 bits for its key, of
+which the hash takes 31. A key's *ID* is its hash, unless another key has that ID. It then gets one
+with the highest bit set. Keys are identified by digests of 128 bits, and the log has the IDs, so
+that open deliveries and rate limits keep their meaning.
 
 The rule it protects: two keys that are in use never share a limit.
 """

@@ -1,4 +1,10 @@
-"""A subscription in use: serves the polls, reports and acknowledgements of its consumers."""
+"""A subscription in use: serves the polls, reports and acknowledgements of its consumers.
+
+In a *report*, a consumer that reads ahead announces which offsets have messages. A *mark* is its
+ack, nack or lock extension for a run (range) of offsets. A *label* packs a key's hash and a task's
+options into one integer. *Parked* messages have failed, and wait for an operator. Tasks with a
+unique name hold a *claim* on it.
+"""
 
 from __future__ import annotations
 
@@ -187,8 +193,8 @@ class LiveSubscription:
             self.append([command])
         self.key_ids_max = 2 * len(ids)
 
-    def _succeed(self, manager: TaskManager) -> None:
-        """Settle what the queue's predecessor has finished. Raises `Refused`."""
+    def _inherit_finished(self, manager: TaskManager) -> None:
+        """Settle what the queue had finished under its old name. Raises `Refused`."""
         table = manager.table
         done = succession.runs_in(table.inherited)
         cleared = Succession(manager.key, table.handler, self.state.key.name)
@@ -266,7 +272,7 @@ class LiveSubscription:
             self._renew_names(exchange, request, lookup)
             return
         if self.manager is not None and self.manager.table.finished:
-            self._succeed(self.manager)
+            self._inherit_finished(self.manager)
         if request.lost and (gone := self.dispatcher.give_up_delayed(log, request.end)):
             done: list[OffsetRun] = []
             add_runs(done, log, gone)
@@ -374,7 +380,8 @@ class LiveSubscription:
             if label is not None and self.state.of(log).open[offset].key is None:
                 self.dispatcher.relabel(log, offset, label)
                 labels.append((log, offset, label))
-        # Before `finalize`, only this coordinator knows them, and the next one asks again.
+        # Until the cluster's upgrade is finalized, only this coordinator knows them, and the next
+        # one asks again.
         if labels and versions.may_write(versions.QUEUE_CONTROLS, self.coordinator.release()):
             self.append([Relabel(self.state.key, tuple(labels))])
 
@@ -711,7 +718,7 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
     ) -> None:
         """Write a decision about tasks to the log, and inform the dispatcher. Raises `Refused`.
 
-        commands: those of the queue that belong into the same frame.
+        commands: those of the queue that belong into the same frame (log entry).
         """
         table = manager.table
         if effects.purge is not None and not versions.may_write(versions.PURGES, self.release()):

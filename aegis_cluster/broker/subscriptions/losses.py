@@ -22,7 +22,7 @@ class Losses(NamedTuple):
 
     unread: int = 0
     open: int = 0
-    parked: int = 0
+    parked: int = 0  # failed messages that wait for an operator
 
 
 def losses_below(progress: LogProgress, start: int, is_in_hand: Callable[[int], bool]) -> Losses:
@@ -33,6 +33,7 @@ def losses_below(progress: LogProgress, start: int, is_in_hand: Callable[[int], 
     if not start:
         return Losses()
     opened = [offset for offset in progress.open if offset < start]
+    # All offsets below `position` are settled, and so are those in `ahead`.
     delivered = sum(
         offset >= progress.position and offset not in progress.ahead for offset in opened
     )

@@ -1,7 +1,8 @@
-"""Serves the polls of gateways, which read only the partitions that their node leads.
+"""Serves the polls of Kafka gateways for share groups, on the partitions that their node leads.
 
-Such a poll names its logs, offers what it has read ahead there, and is answered at once. So a
-gateway never has messages for which no client waits.
+Such a poll names its logs, offers (announces) the runs of consecutive offsets that it has
+prefetched there, and is answered at once. So a gateway never has messages for which no client
+waits.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ def answer_poll(
             live.hand_out(poll, runs)
             handed = dispatcher.hold_all(consumer.name, runs, live.now_ms)
         stocked = queue.logs_with_new()
+        # For each log: the next offset to offer, and whether more messages are wanted.
         scans = tuple(
             (dispatcher.scan.next_offset(row.log), row.log not in stocked) for row in offered
         )

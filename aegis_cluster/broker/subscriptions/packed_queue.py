@@ -1,4 +1,7 @@
-"""A queue of waiting messages that takes about two bytes for each, and none for a run of them."""
+"""A queue of waiting messages that takes about two bytes for each, and none for a run of them.
+
+Offsets are delta and run-length encoded in 16-bit words.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +12,13 @@ from typing import Final
 from aegis_cluster.ids import LogId
 
 Waiting = tuple[LogId, int, int | None]
-"""The log, offset and label of a message."""
+"""The log, offset and label of a message. A label packs its key's hash and its task options."""
 
 _RUN: Final = 0x8000
-"""A word below it is the distance to the next message. One above it counts neighbours."""
+"""A word below it is the distance to the next message. One above it counts consecutive ones."""
 _LONGEST_RUN: Final = 0xFFFF
 _JUMP: Final = 0
-"""The words after this one have a log, an offset and a label, from which the line goes on."""
+"""The words after this one have a log, an offset and a label, from which the queue goes on."""
 _PLACE: Final = struct.Struct("=qqq")
 _PLACE_WORDS: Final = _PLACE.size // 2
 _NO_LABEL: Final = -1
@@ -40,7 +43,7 @@ class PackedQueue:
         return self._at < len(self._words)
 
     def add(self, log: LogId, offset: int, label: int | None) -> int:
-        """Add a message, and return the number of words by which the line has grown."""
+        """Add a message, and return the number of words by which the queue has grown."""
         words = self._words
         step = offset - self._last_offset
         self._last_offset = offset

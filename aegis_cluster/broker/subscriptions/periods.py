@@ -2,6 +2,9 @@
 
 Dead letters survive both. A *period* begins when a subscription is created or reset. It may deliver
 the message of an older letter again, which then has nothing to replay.
+
+Each period has the subscription's token (its incarnation id), and the runs (offset ranges) that it
+has covered. The `Remember` command stores them, with the letters that were replayed (`taken_back`).
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ if TYPE_CHECKING:
 def at_creation(command: Create, left: Remember | None, now_ms: int) -> Remember | None:
     """Decide what a new subscription remembers.
 
-    left: by the last subscription of this name.
+    left: what the last subscription of this name has left behind.
     """
     if left is None and not command.rules.dead_letter:
         return None

@@ -1,7 +1,9 @@
 """The progress of one subscription in one partition of its topic (*log*).
 
 The progress has the position below which everything is settled, the ranges that are settled above
-it, the open messages with their delivery counts, and the parked messages.
+it (`ahead`), the open messages with their delivery counts, and the parked messages, which have
+failed and wait for an operator. Messages with long retry delays are spilled to disk, and return
+when they are due.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ FIRST: Final = Delivery(1)
 class SpillSet(NamedTuple):
     """The *spill set*, which counts the spilled messages of one log; see `spilling`.
 
-    name: the subscription's token when the first one was spilled.
+    name: the subscription's token (incarnation id) when the first one was spilled.
     lowest: none has a lower offset.
     """
 

@@ -18,11 +18,13 @@ if TYPE_CHECKING:
 def waiting_runs(
     state: Subscription, dispatcher: Dispatcher, ends: Mapping[LogId, int]
 ) -> list[OffsetRun]:
-    """Return the offsets below these ends that are unsettled, except for the messages that a
-    consumer has and those that wait for their dead letters."""
+    """Return the runs (ranges) of offsets below these ends that are unsettled, except for the
+    messages that a consumer has and those that wait for their dead letters."""
     runs = []
     for log, end in sorted(ends.items()):
         progress = state.of(log)
+        # Offsets below `position` or in `ahead` are settled. `open` ones were delivered, and
+        # `spilled` ones wait on disk for a retry.
         kept = progress.ahead.copy()
         waiting = Ranges()
         for offset in sorted(progress.open):
@@ -39,7 +41,7 @@ def waiting_runs(
 def prefetched_tasks(
     state: Subscription, dispatcher: Dispatcher, ends: Mapping[LogId, int]
 ) -> list[tuple[LogId, int]]:
-    """Return the tasks below these ends that workers have fetched, and have not begun."""
+    """Return the tasks below these ends that workers have fetched, but not begun (`unseen`)."""
     return [
         (log, offset)
         for log, end in sorted(ends.items())

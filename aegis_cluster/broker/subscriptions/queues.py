@@ -1,7 +1,7 @@
 """Queues that define the order in which messages are delivered.
 
-`RunQueue` is for subscriptions where keys do not matter. It stores whole runs of offsets, so a
-message costs almost nothing.
+`RunQueue` is for subscriptions where keys do not matter. It stores whole runs (ranges) of offsets,
+each a `Handed`, so a message costs almost nothing.
 
 `KeyQueues` is for those where keys matter. Each message belongs to a *key queue*: in ordered mode
 the one of its key, otherwise its own. A queue delivers its lowest offset, and then nothing until
@@ -286,7 +286,7 @@ class Owners:
 
 
 def draw(name: str, number: int) -> bytes:
-    """Return a hash that always selects the same name for a number."""
+    """Return the score of a name for a number, in rendezvous hashing."""
     return hashlib.blake2b(f"{number}/{name}".encode(), digest_size=8).digest()
 
 

@@ -1,7 +1,12 @@
-"""Which consumer reads ahead in each partition of a subscription, and their reports that wait.
+"""Assigns the partitions of a subscription to the consumers that prefetch them.
 
-The choice is by hash among the active consumers, so a change of one only moves its own partitions.
-A poll and its reply name them only when they have changed; otherwise a digest stands for them.
+The coordinator never reads the topic. Instead, each partition's reader sends *reports*, which
+announce the offsets that have messages. A Kafka gateway sends the same as an *offer* with its poll.
+Reports wait here while the coordinator has no capacity for more messages.
+
+The choice is by rendezvous hashing (`draw` is the score) among the active consumers, so a change of
+one only moves its own partitions. A poll and its reply name them only when they have changed;
+otherwise a digest stands for them.
 """
 
 from __future__ import annotations
@@ -35,11 +40,11 @@ class WaitingReport(NamedTuple):
     partition: int
     until_ms: int
     lookup: Lookup | None = None
-    """The rows of the tasks that it names."""
+    """The stored states of the tasks that the report names."""
 
 
 def _digest(partitions: tuple[int, ...]) -> int:
-    """A number above 0 that fits a message."""
+    """A number above 0 that fits an integer field of the protocol."""
     return int.from_bytes(hashlib.blake2b(repr(partitions).encode(), digest_size=7).digest()) + 1
 
 

@@ -1,8 +1,12 @@
-"""The operations by which an operator removes or revives the messages of a queue.
+"""An operator's purges, resets, retries ("revivals") and dismissals of a queue's messages.
 
-Each writes the queue's commands, and what the state machine of its tasks decides, in one frame.
+Each writes the queue's commands, and what the state machine of its tasks decides, in one frame (log
+entry).
 
 The rule it protects: no message is removed or revived without that machine.
+
+A failed message is either a dead letter in another topic, or *parked* in the queue. `live` is the
+queue's loaded state, whose token changes with a reset.
 """
 
 from __future__ import annotations
@@ -67,6 +71,7 @@ class Repairs:
         starts = {start.log: start.offset for start in request.starts}
         count = sum(max(0, end - max(first, starts.get(log, 0))) for log, first, end in runs)
         commands: list[SubscriptionCommand] = [Settle(live.state.key, done=tuple(runs))]
+        # Messages with long retry delays, which wait on disk.
         if spilled := sum(progress.spill_set.messages for progress in live.state.progress.values()):
             if not versions.may_write(versions.PURGES, coordinator.release()):
                 what = "Purges of queues with many postponed messages"
@@ -99,7 +104,7 @@ class Repairs:
 
     def _notify_watchers(self, live: LiveSubscription) -> None:
         if live.manager is not None:
-            with suppress(Refused):  # the next sweeps find the same
+            with suppress(Refused):  # the next periodic checks find the same
                 sweep(self._store, live.coordinator, live.manager, is_thorough=True)
 
     # ---- failed messages
@@ -257,6 +262,7 @@ def _resolve_without_letter(
     if live.dispatcher.locks.get(log, offset) or live.state.transaction_of(log, offset):
         raise NotReady("The dead letter of the task is being written.")
     commands: list[SubscriptionCommand] = [Settle(key, done=(OffsetRun(log, offset, offset + 1),))]
+    # The key's hash and the task's options, packed into one integer.
     label = live.label_of(request.key_hash, request.digest, request.options)
     if live.dispatcher.needs_letter(log, offset):
         label = live.state.of(log).open[offset].key

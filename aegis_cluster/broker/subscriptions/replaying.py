@@ -1,8 +1,9 @@
 """Decides which dead letters go back into their subscription.
 
-The idea: the message of a letter is usually still in its topic, so it is just opened again, and no
-other reader of the topic notices. The same command notes the letter as replayed. A letter whose
-message is gone is published again by the client, and noted when that transaction is committed.
+The idea: the message of a letter is usually still in its topic, so it is just opened again (made
+deliverable), and no other reader of the topic notices. The same command, `TakeBack`, notes the
+letter as replayed. A letter whose message is gone is published again by the client, and noted when
+that transaction is committed.
 
 The rule it protects: a letter is replayed once, however often and by whomever it is asked for.
 """
@@ -97,7 +98,7 @@ def _check_transactions(state: Subscription, log: LogId, letters: list[WrittenLe
 
 
 def _reopened(live: LiveSubscription, letters: list[WrittenLetter]) -> tuple[Reopened, ...]:
-    """The messages to open again. After a `reset`, some may be unsettled or parked anyway."""
+    """The messages to open again. After a `reset`, some may be unsettled, or parked as failed."""
     state = live.state
     reopened = {}
     for letter in letters:
@@ -108,6 +109,7 @@ def _reopened(live: LiveSubscription, letters: list[WrittenLetter]) -> tuple[Reo
             raise NotReady(f"No partition of {state.key.topic} has log {log} (yet).")
         progress = state.of(log)
         if progress.is_settled(offset) and offset not in progress.parked:
+            # The key's hash and the task's options, packed into one integer.
             label = live.label_of(letter.key, letter.digest, letter.options)
             reopened[log, offset] = Reopened(log, offset, letter.deliveries, label)
     return tuple(reopened.values())

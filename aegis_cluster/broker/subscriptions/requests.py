@@ -1,4 +1,10 @@
-"""Handles requests about persistent subscriptions, from consumers and from operators."""
+"""Handles requests about persistent subscriptions, from consumers and from operators.
+
+Consumers prefetch the topic, and *report* the runs (ranges) of offsets that have messages; Kafka
+gateways *offer* them in a poll. A *mark* is an ack, nack or lock extension. *Parked* messages have
+failed and wait for an operator, and *holds* keep retention from unfinished messages. New features
+need a cluster whose upgrade is finalized.
+"""
 
 from __future__ import annotations
 
@@ -125,6 +131,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         has_controls = versions.may_write(versions.QUEUE_CONTROLS, self._env.table.release)
         if request.rules is not None and request.rules.needs_controls and not has_controls:
             raise NotReady("This node has not heard yet that the cluster is finalized.")
+        # "look" needs an existing subscription, and "have" creates a missing one.
         match request.mode, rules:
             case "look", _:
                 coordinator.look(exchange, key)
@@ -196,6 +203,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
     ) -> subscription_admin.SubscriptionState:
         state = coordinator.committed(key_of(request))
         live = coordinator.known(key_of(request))
+        # The token is the queue's incarnation id, with this prefix if a gateway has created it.
         if request.of_group is True and not state.token.startswith(messages.OF_GATEWAY):
             raise SubscriptionNotFound(f"Share group {request.name!r} has created no such queue.")
         known = live.dispatcher
@@ -243,7 +251,7 @@ def _progress(
 ) -> Iterator[subscription_admin.PartitionProgress]:
     for log, partition in live.logs.items():
         progress = committed.progress.get(log) or LogProgress()
-        # To clients, a spilled message is one that is open again.
+        # To clients, a message whose retry waits on disk is one that is unsettled again.
         spilled = progress.spill_set.messages
         position = progress.settled_below
         ahead = progress.ahead.count + progress.position - position
@@ -324,7 +332,7 @@ def _messages_in(report: messages.ReportMessages | messages.Offer) -> int:
 
 
 def _keys_from(data: bytes, options: bytes, count: int) -> list[int | None]:
-    """Return the hashes of keys, or the labels if there are options."""
+    """Return the hashes of keys, each packed with its task's options (a label) if there are any."""
     if len(data) != KEY_BYTES * count or len(options) not in (0, len(data)):
         raise PeerViolation("a report's keys are as many as its messages", have=len(data))
     hashes = struct.unpack(f"<{count}I", data)

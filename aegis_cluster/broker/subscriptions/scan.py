@@ -1,7 +1,8 @@
 """Tracks how far the messages of a subscription's topic are known to its coordinator.
 
-The coordinator does not read the topic. Consumers read ahead, and report which offsets have
-messages.
+The coordinator does not read the topic. Consumers read ahead, and report which runs (ranges) of
+offsets have messages. A delivered message is open until it is settled, or spilled while a long
+retry delay is spent on disk.
 """
 
 from __future__ import annotations

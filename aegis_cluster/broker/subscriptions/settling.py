@@ -1,4 +1,8 @@
-"""Applies the acknowledgements of consumers, and other outcomes of messages, to a dispatcher."""
+"""Applies the acknowledgements of consumers, and other outcomes of messages, to a dispatcher.
+
+Each entry of a request is a `Mark`: the outcome for a run (range) of offsets. To park a message
+sets it aside for an operator, and `Later` schedules another delivery.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ def settle(
 ) -> SettleResult:
     """Apply the entries to all messages with a valid lock.
 
-    now_ms, log_ms: see `Dispatcher`.
+    now_ms, log_ms: the time on the coordinator's clock, and on that of its log.
     """
     outcome = SettleResult()
     for mark in marks:
@@ -62,7 +66,7 @@ def settle(
                     outcome.lost += len(held)
             case "extend":
                 dispatcher.extend(consumer, log, held, now_ms)
-                if mark.reason == HEARD:
+                if mark.reason == HEARD:  # the worker confirms a cancellation
                     dispatcher.has_heard(log, held)
             case "park":
                 for offset in held:
@@ -99,7 +103,7 @@ def _held(dispatcher: Dispatcher, mark: Mark, outcome: SettleResult) -> list[int
     end = mark.end
     held = [offset for offset in range(first, end) if dispatcher.holds(log, offset, mark.count)]
     if dispatcher.dead_letters:
-        held = [offset for offset in held if _may_say(dispatcher, mark.kind, log, offset)]
+        held = [offset for offset in held if _is_allowed(dispatcher, mark.kind, log, offset)]
     if mark.kind == PARK:
         capacity = max(0, SUBSCRIPTION_PARKED_MAX - dispatcher.state.parked - len(outcome.parked))
         add_runs(outcome.crowded, log, held[capacity:])
@@ -110,7 +114,7 @@ def _held(dispatcher: Dispatcher, mark: Mark, outcome: SettleResult) -> list[int
     return held
 
 
-def _may_say(dispatcher: Dispatcher, kind: str, log: LogId, offset: int) -> bool:
+def _is_allowed(dispatcher: Dispatcher, kind: str, log: LogId, offset: int) -> bool:
     """Whether this kind of entry is allowed for the message.
 
     A message that needs a dead letter can only be released, or parked while no transaction settles

@@ -2,15 +2,15 @@
 
 The idea: such a message is *spilled*. It counts as settled, and only its offset and its counts
 wait, as a delayed message (`broker.delayed`) whose topic is this log. When that arrives, the
-message is open again, so no other reader of its topic notices anything.
+message is open (deliverable) again, so no other reader of its topic notices anything.
 
     open ──Spill, Post──▶ outbox ──batch──▶ `__later+` ──batch──▶ Return ──▶ open
 
 A task must not count as settled, nor a message that retention has to spare. So their queues *track*
 the spilled offsets, as ranges.
 
-The rule it protects: each step is one frame or one shipped batch, so a message returns exactly
-once.
+The rule it protects: each step is one frame (log entry) or one shipped batch, so a message returns
+exactly once.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ RETURNS_PER_MS: Final = (5, 50)
 without consumers and with some."""
 
 Group = tuple[int, "Key", LogId, str]
-"""A delay, and the subscription, log and spill set of its messages."""
+"""A delay, and the subscription, log and spill set of its messages. The set's name changes with a
+reset or a purge, so that older messages do not return."""
 
 
 class LongDelays:
@@ -99,12 +100,13 @@ class LongDelays:
 
     def posted(self, index: int, then: Callable[[], None]) -> None:
         """Remove a batch from the outbox, and call `then` after the commit. Raises `Refused`."""
-        stamp = self._coordinator.write([Posted(index)])
-        self._coordinator.partition.on_commit(stamp.index, then, lambda _: None)
+        appended = self._coordinator.write([Posted(index)])
+        self._coordinator.partition.on_commit(appended.index, then, lambda _: None)
 
     def take_returns(self, returns: Sequence[Return], annotation: bytes) -> LogIndex:
-        """Append spilled messages that are due, in one frame with this annotation. Those that would
-        take too much memory wait again, and so hold up no other subscription. Raises `Refused`."""
+        """Append spilled messages that are due, in one frame with this annotation (metadata). Those
+        that would take too much memory wait again, and so hold up no other subscription. Raises
+        `Refused`."""
         lives = {command.key: self._coordinator.find(command.key) for command in returns}
         applied = self._coordinator.partition.applied
         waits = {
@@ -117,18 +119,18 @@ class LongDelays:
         taken = [command for command in returns if command.key not in waits]
         waiting = [(waits[command.key], command) for command in returns if command.key in waits]
         posts = [put_off(waiting)] if waiting else []
-        stamp = self._coordinator.write([*taken, *posts], annotation=annotation)
+        appended = self._coordinator.write([*taken, *posts], annotation=annotation)
         if posts:
-            self._post_index = stamp.index
+            self._post_index = appended.index
         for command in taken:
             live = lives[command.key]
             if live is not None and command.log in live.state.progress:
                 opened = live.state.of(command.log).returning(command)
-                live.index = stamp.index
-                live.state.apply(command, stamp.time_ms)
+                live.index = appended.index
+                live.state.apply(command, appended.time_ms)
                 for message in opened:
                     live.dispatcher.replayed(command.log, message.offset)
-        return stamp.index
+        return appended.index
 
 
 def _needs_tracking(live: LiveSubscription) -> bool:

@@ -1,5 +1,9 @@
 """The replicated state of one subscription, and the commands that change it.
 
+A delivered message is *open* until it is *settled*: acknowledged, dead-lettered, or *parked* for an
+operator. The token is an incarnation id that changes with each reset, the periods are the times
+between resets, and the rules are the options.
+
 If dead letters are written in a transaction, their messages stay open until the transaction's
 marker is in the log of `__subscriptions`.
 """
@@ -109,7 +113,7 @@ class Subscription:
         self.periods: tuple[Period, ...] = ()
         self.key_ids = KeyIds()
         self.starts: tuple[deque[Starts], deque[Starts]] = (deque(), deque())
-        """The recent ones for the rate limit of the queue, and for that of its keys."""
+        """The recent starts of handlers, for the queue's rate limit and for that of its keys."""
 
     def copy(self) -> Subscription:
         duplicate = Subscription(self.key, self.token, self.rules)
@@ -187,7 +191,7 @@ class Subscription:
     def apply(self, command: Change, time_ms: int) -> None:
         """Apply one command.
 
-        time_ms: the append time of its frame.
+        time_ms: the append time of its frame (log entry).
         """
         match command:
             case Configure():
@@ -213,7 +217,7 @@ class Subscription:
             case Replay():
                 for log, offset in command.messages:
                     self._replay(log, offset, command.at_ms)
-            case Relabel():
+            case Relabel():  # a label packs a key's hash and a task's options
                 for log, offset, label in command.labels:
                     self.of(log).relabel(offset, label)
             case Fail():

@@ -58,19 +58,19 @@ if TYPE_CHECKING:
     TransactionEnded = Callable[[Key, ProducerId, int, bool], None]
 
 SUBSCRIPTION: Final = "subscription"
-OPEN: Final = "open"
-PARKED: Final = "parked"
-AHEAD: Final = "ahead"
+OPEN: Final = "open"  # delivered and not settled
+PARKED: Final = "parked"  # failed, and waiting for an operator
+AHEAD: Final = "ahead"  # settled above the position
 TRANSACTIONS: Final = "burials"  # as snapshots have it since release 0.1
 FAILURES: Final = "failures"
-TAKEN_BACK: Final = "taken back"
+TAKEN_BACK: Final = "taken back"  # dead letters that were replayed or dismissed
 SPILL_SET: Final = "shelf"  # as snapshots have this and the next name since release 0.3
-SPILLED: Final = "shelved"
-RETURNED: Final = "returned"
+SPILLED: Final = "shelved"  # waiting on disk for a retry
+RETURNED: Final = "returned"  # back from the disk
 OUTBOX: Final = "outbox"
-REMEMBERED: Final = "remembered"
+REMEMBERED: Final = "remembered"  # the periods between resets
 REPLY: Final = "reply"
-STARTS: Final = "starts"
+STARTS: Final = "starts"  # recent starts of handlers, for rate limits
 TASK_TABLE: Final = "ledger"  # as snapshots have it since release 0.5
 KEY_IDS: Final = "key ids"
 SLICE_ROWS = 1_000
@@ -78,7 +78,8 @@ SLICE_FAILURES: Final = 20
 
 
 class OutboxBatch(NamedTuple):
-    """The batch of a `Post`, with the term and index of its frame."""
+    """Delayed messages that a `Post` has queued, with the term and index of its frame (log
+    entry)."""
 
     term: int
     index: int  # type: ignore[assignment] # hides tuple.index
@@ -96,6 +97,7 @@ class SubscriptionTable:
         self.outbox: list[OutboxBatch] = []
         self.left: dict[Key, Remember] = {}
         """The notes that deleted subscriptions have left for their successors, the oldest first."""
+        # The states of each topic's tasks, with their claims on unique names.
         self.task_tables: dict[Key, TaskTable] = {}
 
     def apply(self, command: SubscriptionCommand, time_ms: int) -> None:

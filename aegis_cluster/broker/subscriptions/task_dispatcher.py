@@ -1,5 +1,9 @@
 """The dispatcher of a queue that has tasks or limits. Other queues pay nothing for either.
 
+A message's label packs its key's hash and its task options into one integer. The task table has
+cancellations, and the claims that let only one task with a unique name run at a time. An
+`Allowance` counts against a concurrency limit and a rate limit.
+
 The rules it protects: a message that waits for a limit stays here, so it uses neither an attempt
 nor a worker. A cancelled task is never delivered, and uses no limit.
 """
@@ -55,7 +59,7 @@ class Released(NamedTuple):
 
 
 class TaskDispatcher(Dispatcher):
-    """Delivers in turns, within the limits.
+    """Delivers by priority and round-robin over keys, within the limits.
 
     task_table: None if the queue only has limits.
     clock: returns the coordinator's time.
@@ -94,7 +98,7 @@ class TaskDispatcher(Dispatcher):
         """The cancelled tasks whose consumers do not know that yet."""
         self.stops = 0
         """Rises with each of them."""
-        self._doubted: dict[Position, int] = {}
+        self._may_start_until: dict[Position, int] = {}
         """The tasks whose locks were lost, with the time until which they may still begin."""
         self._ends: dict[LogId, int] = {}
         self._catch_up_ms = 0 if task_table is None else now_ms + CATCH_UP_MS
@@ -107,7 +111,7 @@ class TaskDispatcher(Dispatcher):
     def _take_up(self, log: LogId, offset: int, now_ms: int, log_ms: int, until_ms: int) -> None:
         super()._take_up(log, offset, now_ms, log_ms, until_ms)
         progress = self.state.of(log)
-        self._doubt((log, offset), now_ms)
+        self._note_lost_lock((log, offset), now_ms)
         if self.locks.get(log, offset) is not None:
             self._count((log, offset, progress.open[offset].key))
             if self._is_cancelled(log, offset):
@@ -152,6 +156,7 @@ class TaskDispatcher(Dispatcher):
 
     @property
     def _has_many_results(self) -> bool:
+        # Too many results wait in memory to be flushed.
         return self.task_table is not None and self.task_table.size >= TASK_UNFILED_BYTES_MAX
 
     @property
@@ -300,7 +305,7 @@ class TaskDispatcher(Dispatcher):
     def _lost(
         self, log: LogId, offset: int, lock: Lock, now_ms: int, log_ms: int
     ) -> Iterable[Later | Park | OffsetRun]:
-        self._doubt((log, offset), now_ms)
+        self._note_lost_lock((log, offset), now_ms)
         if self._is_cancelled(log, offset) and not lock.dead_letter:
             self.settled(log, offset)
             return [OffsetRun(log, offset, offset + 1)]
@@ -308,8 +313,10 @@ class TaskDispatcher(Dispatcher):
 
     def expire(self, now_ms: int, log_ms: int) -> list[Later | Park | OffsetRun]:
         self.whole.expire(now_ms)
-        for position in list(takewhile(lambda at: self._doubted[at] <= now_ms, self._doubted)):
-            del self._doubted[position]
+        for position in list(
+            takewhile(lambda at: self._may_start_until[at] <= now_ms, self._may_start_until)
+        ):
+            del self._may_start_until[position]
         for key in self.by_key.expire(now_ms):
             self._turns.wake(key)
         return super().expire(now_ms, log_ms)
@@ -320,7 +327,7 @@ class TaskDispatcher(Dispatcher):
             super().due_ms,
             self.whole.next_ms,
             self.by_key.next_ms,
-            next(iter(self._doubted.values()), math.inf),
+            next(iter(self._may_start_until.values()), math.inf),
             math.inf if self._turns.lowest == LOW else self._catch_up_ms,
         )
 
@@ -343,7 +350,7 @@ class TaskDispatcher(Dispatcher):
                 self.stops += 1
                 continue
             self._behind.pop((log, offset), None)
-            self._drop(log, offset)  # its lane skips it
+            self._drop(log, offset)  # the ready queue skips it
             if offset in self.state.of(log).open:
                 delivered.add((log, offset))
         if delivered and (delayed := [due for due in self._delayed if due[1:] in delivered]):
@@ -362,14 +369,14 @@ class TaskDispatcher(Dispatcher):
         self._dropped = []
         return dropped
 
-    def _doubt(self, position: Position, now_ms: int) -> None:
+    def _note_lost_lock(self, position: Position, now_ms: int) -> None:
         if self.task_table is not None:
-            self._doubted.pop(position, None)
-            self._doubted[position] = now_ms + DOUBT_MS
+            self._may_start_until.pop(position, None)
+            self._may_start_until[position] = now_ms + DOUBT_MS
 
     def doubt_ms(self, position: Position, now_ms: int) -> int:
         """Return for how long a consumer that has lost a task may still begin it."""
-        return max(0, self._doubted.get(position, 0) - now_ms)
+        return max(0, self._may_start_until.get(position, 0) - now_ms)
 
     def stops_for(self, consumer: str) -> list[Position]:
         """Return the cancelled tasks that this consumer may have."""

@@ -48,7 +48,7 @@ class _Lane(PackedQueue):
 
 
 class TurnQueue:
-    """A `ReadyQueue` whose keys are labels.
+    """A `ReadyQueue` whose keys are labels: integers with a key's hash and a task's options.
 
     has_capacity: whether the limits allow another message with this key.
     admits: called for each message whose turn it is. If it returns False, the message is dropped.
@@ -66,9 +66,9 @@ class TurnQueue:
         """By priority and bucket. No ring is empty."""
         self._out: dict[int, int] = {}
         """In an ordered queue, the messages of each key that are delivered and not settled."""
-        self._owners = Owners()
+        self._owners = Owners()  # pins each bucket of keys to one consumer
         self._waiting = 0
-        self._words = 0
+        self._words = 0  # the size of all lanes, in 16-bit words
         self.lowest = LOW
         """Messages with a lower priority have to wait."""
 

@@ -43,9 +43,9 @@ class Admission:
         self._env = env
         self._leaders = Leaders(env)
         self._waiting: dict[Claim, list[Go]] = {}
-        """Batches that wait for the same answer, in order. Clients' credits limit their number."""
+        """Batches that wait for the same answer, in order. Flow control limits their number."""
         self._confirmed: dict[Claim, None] = {}
-        """While rules are enforced, the latest claims that coordinators have confirmed."""
+        """While ACLs are enforced, the latest claims that coordinators have confirmed."""
 
     def admit(
         self, partition: Partition, batch: BatchHeader, name: str | None, go: Go, joins: bool
@@ -59,18 +59,20 @@ class Admission:
         key = (partition.log_id, producer, epoch, name)
         if key in self._waiting:
             self._waiting[key].append(go)
-        elif partition.serving and (partition.state.producers.opens(batch) or self._doubts(key)):
+        elif partition.serving and (
+            partition.state.producers.opens(batch) or self._is_unconfirmed(key)
+        ):
             self._waiting[key] = [go]
             self._ask(partition, name, batch, joins, partial(self._settle, key))
         else:
             go(None)
 
-    def _doubts(self, claim: Claim) -> bool:
+    def _is_unconfirmed(self, claim: Claim) -> bool:
         """Whether an open transaction may have another id than was authorized."""
         return self._env.table.acls.mode is Mode.ENFORCE and claim not in self._confirmed
 
     def _settle(self, key: Claim, error: AegisError | None) -> None:
-        if error is None and self._doubts(key):
+        if error is None and self._is_unconfirmed(key):
             if len(self._confirmed) >= CONFIRMED_MAX:
                 self._confirmed.clear()
             self._confirmed[key] = None
@@ -116,6 +118,7 @@ def _too_late(
     A marker that raises the epoch excludes the batch by itself. One that keeps it does not.
     """
     try:
+        # The number of the transaction within its epoch.
         serial = read(Verified, reply.fields).serial
     except AegisError as error:
         return error

@@ -1,6 +1,7 @@
 """The commands in the log of `__transactions`, which hold the results of decisions.
 
-One frame holds all commands of one decision, one record each, so that they are applied together.
+One frame (log entry) holds all commands of one decision, one record each, so that they are applied
+together.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class Participant(NamedTuple):
 
 
 class _OfProducer(Command, frozen=True):
-    """A command about one producer identity."""
+    """A command about one producer identity (id and epoch)."""
 
     name: str
     producer: ProducerId

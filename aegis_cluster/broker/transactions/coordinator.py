@@ -6,6 +6,10 @@ continues this.
 
 The rules it protects: no answer is sent that depends on an uncommitted command, and no marker is
 sent before its decision is committed.
+
+An identity is a producer id and epoch. A producer either gets a new epoch with each transaction, or
+keeps it and numbers its transactions by a *serial*. A recovery from a lost majority may have lost
+the end of a log.
 """
 
 from __future__ import annotations
@@ -47,7 +51,7 @@ if TYPE_CHECKING:
 
 EXPIRE_EVERY_MS: Final = 100
 FORGET_AT_ONCE: Final = 500
-"""The expired transactional ids that one frame deletes."""
+"""The expired transactional ids that one frame (log entry) deletes."""
 RETRY_MS: Final = 100
 """The delay before a marker is sent again."""
 WAIT_TIMEOUT_MS: Final = 2_000
@@ -110,7 +114,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
             txn.identity for txn in opened if producers_are_dead and txn.serial is None
         }
         self._endings: dict[str, _Ending] = {}
-        self._askers: defaultdict[str, list[_WaitingRequest]] = defaultdict(list)
+        self._end_requests: defaultdict[str, list[_WaitingRequest]] = defaultdict(list)
         """Requests to end a transaction, which are answered once all markers are written."""
         self._waiting: defaultdict[str, list[_WaitingRequest]] = defaultdict(list)
         for name in sorted(txn.name for txn in unfinished):
@@ -203,7 +207,9 @@ class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
             self.answer(name, exchange, fields, is_proposer=True)
             return
         reply = partial(self._answer_decided, name, identity, after.serial, exchange, fields)
-        self._askers[name].append(_WaitingRequest(exchange, self._now_ms + WAIT_TIMEOUT_MS, reply))
+        self._end_requests[name].append(
+            _WaitingRequest(exchange, self._now_ms + WAIT_TIMEOUT_MS, reply)
+        )
 
     def abort(self, exchange: Exchange, request: AbortTransaction) -> None:
         """Reply [] once the open transaction is aborted and all its markers are written."""
@@ -300,12 +306,12 @@ class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
             self._finish_if_done(name, ending)
             if ending.left - ending.under_way and ending.retry_ms <= now_ms:
                 self._send(name, ending)
-        if self._waiting or self._askers:
+        if self._waiting or self._end_requests:
             self._end_waits(now_ms)
 
     def close(self) -> None:
         """Refer all waiting clients to the next coordinator, because leadership is lost."""
-        for waiting in (*self._waiting.values(), *self._askers.values()):
+        for waiting in (*self._waiting.values(), *self._end_requests.values()):
             for request in waiting:
                 request.exchange.refuse(self.partition.not_leader())
         # Late confirmations must have no effect, because a new coordinator may be active by then.
@@ -358,7 +364,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
     def _end_waits(self, now_ms: int) -> None:
         for name, request in _take_late(self._waiting, now_ms):
             request.exchange.refuse(NotReady(f"The last transaction of {name!r} has not ended."))
-        for _, request in _take_late(self._askers, now_ms):
+        for _, request in _take_late(self._end_requests, now_ms):
             request.again()
 
     # ---- markers of decided transactions
@@ -403,7 +409,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
         except Refused:
             return  # a later tick or the next coordinator tries again
         del self._endings[name]
-        for request in self._askers.pop(name, []):
+        for request in self._end_requests.pop(name, []):
             request.again()
         for request in self._waiting.pop(name, []):
             try:

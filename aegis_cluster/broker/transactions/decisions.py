@@ -1,8 +1,12 @@
-"""The coordinator's decisions, as pure functions that return commands.
+"""The transaction coordinator's decisions, as pure functions that return commands.
 
 They are called with the state as it will be once all pending commands are committed. The producer
 is checked before the request: one that was replaced always gets `ProducerFenced`, whatever the
 state of its transaction.
+
+An identity is a producer id and epoch, and its *follower* is the identity for the next transaction.
+A producer that keeps its epoch numbers its transactions by a *serial*. A token identifies a
+request, so that a retry is recognised.
 """
 
 from __future__ import annotations
@@ -271,6 +275,7 @@ def check_owner(name: str, txn: Transaction | None, identity: Identity) -> Trans
             f"The transactional id {name!r} is unknown, or was unused for a long time. Create a new"
             " producer.",
             transactional_id=name,
+            # The producer id is not that of this transactional id.
             stranger=True,
         )
     if txn.identity == identity and not txn.is_decided:

@@ -103,6 +103,7 @@ def write_markers(env: Environment, exchange: Exchange, request: WriteMarkers) -
     call = Results(len(request.markers), lambda results: exchange.reply([results]))
     for slot, row in enumerate(request.markers):
         term = row.coordinator_term % 2**31
+        # The serial numbers the transactions of a producer that keeps its epoch.
         marker = Marker(row.producer, row.epoch, row.committed, term, row.serial)
         try:
             _write(env.leader(row.log), marker, call, slot)
@@ -126,7 +127,7 @@ def append_marker(partition: Partition, marker: Marker) -> LogIndex:
 
 
 def _annotation_of(partition: Partition, marker: Marker) -> bytes:
-    """Return an annotation that leads readers of this log to the events that the marker commits."""
+    """Return the marker's metadata in an event store: the index of the events that it commits."""
     if partition.is_internal or not marker.committed:
         return b""
     prepared = partition.state.of(EventStateMachine).prepared_by(ProducerId(marker.producer_id))

@@ -34,12 +34,13 @@ def must_abort(
     if txn.phase is not Phase.OPEN:
         return False
     recovered = filter(None, (recoveries.get(part.log) for part in txn.participants))
+    # `lost_ms` is the time of a recovery that may have lost records.
     has_lost = any(txn.since_ms <= recovery.lost_ms <= now_ms + AHEAD_MS for recovery in recovered)
     return has_lost or is_outdated(txn, recoveries.get(own_log))
 
 
 def fates(transactions: Iterable[Transaction], request: AskFates) -> list[Fate]:
-    """Return what is known here about the transactions that a log has open."""
+    """Return the known outcome (`Fate`) of each transaction that a log has open."""
     asked = set(request.identities)
     known = {}
     for txn in transactions:
@@ -48,6 +49,7 @@ def fates(transactions: Iterable[Transaction], request: AskFates) -> list[Fate]:
                 known[outcome.identity] = Fate(outcome.identity, committed=outcome.committed)
         if txn.identity in asked:
             fate = known.setdefault(txn.identity, Fate(txn.identity))
+            # Only a producer that keeps its epoch numbers its transactions by a serial.
             fate.keeps_epoch = txn.serial is not None
             has_joined = any(part.log == request.log for part in txn.participants)
             fate.is_pending = txn.phase is not Phase.IDLE and (has_joined or not fate.keeps_epoch)

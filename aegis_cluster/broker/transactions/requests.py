@@ -1,6 +1,6 @@
 """Handles requests about transactions, which `wire.messages.transactions` declares.
 
-Every answer about a transaction's state depends on a committed frame or a confirmed leadership
+Every answer about a transaction's state depends on a committed log entry or a confirmed leadership
 (read index).
 """
 
@@ -61,6 +61,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
             peer_handlers={
                 messages.WriteMarkers: partial(markers.write_markers, env),
                 messages.VerifyTransaction: self._verify,
+                # The outcomes of transactions that a recovery from a lost majority has left open.
                 messages.AskFates: self.answers(_fates),
                 messages.AskOwner: self.answers(_owner),
             },
@@ -154,7 +155,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
             ),
             tuple(messages.PastTransaction(*past) for past in txn.outcomes),
             self._env.context.me.node,
-            txn.serial,
+            txn.serial,  # the number of the transaction within its epoch
         )
 
 

@@ -62,7 +62,8 @@ class EndedTransaction(NamedTuple):
 class Transaction(msgspec.Struct, frozen=True, array_like=True):
     """The state of one transactional id.
 
-    identity: the producer's identity; once decided, that of the transaction that is being ended.
+    identity: the producer's id and epoch; once decided, that of the transaction that is being
+        ended.
     follower: the producer's identity after that.
     since_ms: the append time of the command that opened the transaction, or 0 if none is open.
     touched_ms: the append time of the last command.
@@ -126,7 +127,7 @@ def moved(
 ) -> Transaction | None:
     """Return a transactional id after one command.
 
-    time_ms: the append time of its frame.
+    time_ms: the append time of its frame (log entry).
     """
     if isinstance(command, Forget):
         return None

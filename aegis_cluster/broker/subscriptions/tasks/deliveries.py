@@ -1,6 +1,11 @@
 """Translates a queue's deliveries for the state machine of its tasks.
 
-The rule it protects: a task is acknowledged or given up in the same frame that has its outcome.
+The rule it protects: a task is acknowledged or given up in the same frame (log entry) that has its
+outcome.
+
+A mark is a consumer's ack, nack or lock extension. An open message is delivered but unsettled, a
+parked one has failed for good, and a spilled one waits on disk for a retry. A `TaskMoment` is a
+task's current status.
 """
 
 from __future__ import annotations
@@ -118,7 +123,7 @@ def conclude(
         progress = state.of(log)
         position = (log, offset)
         delivery = progress.open.get(offset)
-        # Clients of release 0.5 replay a dead letter without its label.
+        # Clients of release 0.5 replay a dead letter without the task options in `key`.
         if delivery is None or not (is_task(delivery.key) or progress.is_replayed(offset)):
             continue
         mark = marks.get((log, offset, delivery.count))

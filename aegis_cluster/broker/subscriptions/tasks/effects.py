@@ -21,7 +21,7 @@ class Effects:
     schedules: the delayed messages of new tasks.
     """
 
-    claims: ClaimChanges
+    claims: ClaimChanges  # of the locks that tasks have on their unique names
     records: list[TaskRecord] = field(default_factory=list)
     cancelled: list[OffsetRun] = field(default_factory=list)
     purge: Purge | None = None

@@ -1,4 +1,6 @@
-"""The rows of some tasks, from a task table and from disk.
+"""Merges the stored records (rows) of some tasks from the in-memory task table and from disk.
+
+A task has one current row in each slot (kind of record), such as its outcome or its progress.
 
 The rule it protects: no row is missed, even if it is flushed while the disk is being asked.
 """
@@ -43,7 +45,8 @@ class Lookup:
         return tuple([row for row in newest.values() if self._is_kept(row)])
 
     def _is_kept(self, row: TaskRow) -> bool:
-        # A departure is dated by the clock of `__later+`, which has checked its age.
+        # A departure records the delivery of a task's delayed message. It is dated by the clock of
+        # the topic of delayed messages, which has checked its age.
         return row.slot == Slot.DEPARTURE or self._age_of(row.time_ms) < row.keep_ms
 
     def records_of(self, key: str) -> TaskRecords | None:

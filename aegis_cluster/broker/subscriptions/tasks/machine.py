@@ -1,5 +1,10 @@
 """The state machine of a task's life. It has no clock, and does no I/O.
 
+A task's key is its position (log and offset), or the name that its caller chose. A named task first
+has a `Submission`, and travels as a delayed message (a schedule). Its departure records where that
+was delivered, and its `Placement` links the name to the position. A claim is a task's place in line
+for a unique name, its deduplication key.
+
     enqueue ──▶ waiting ◀──▶ running ──▶ succeeded
                    ▲  ╲         │ ▲
             revive │   ╲     retrying ──▶ failed ──dismiss──▶ cancelled
@@ -258,6 +263,7 @@ class TaskMachine:
             self.reconcile(claim.key for claim in unchecked)
         for claim in self._claims.newest(task.unique):
             queued = NOT_DELIVERED if claim.position is None else self._in_queue(claim.position)
+            # A sole task is a duplicate even of one that has begun.
             if task.is_sole or (queued.state is State.WAITING and not queued.is_held):
                 return claim.key
         return None

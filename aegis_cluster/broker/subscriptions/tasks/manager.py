@@ -1,4 +1,9 @@
-"""A task table in use, for one term of its coordinator: its timers and its waiting clients."""
+"""A task table in use, for one term of its coordinator: its timers and its waiting clients.
+
+The table has the recent records (rows) of a topic's tasks, one in each slot (kind of record), and
+their claims on unique names. A sweep is a periodic check for tasks whose messages are gone. A
+placement links a task's name to the offset of its message.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +105,7 @@ class TaskManager:
         )
 
     def views(self, queue: QueueView | None, keys: Iterable[str], lookup: Lookup) -> list[TaskView]:
-        """Describe tasks and values."""
+        """Describe tasks, and the values that programs store under IDs of their own."""
         machine = self.machine(queue, lookup)
         return [
             TaskView(key, State.UNKNOWN, lookup.rows_of(key))
@@ -112,7 +117,7 @@ class TaskManager:
     def appended(
         self, commands: Sequence[SubscriptionCommand], index: LogIndex, now_ms: int
     ) -> None:
-        """Apply the table's commands of a new frame, and notify the watchers."""
+        """Apply the table's commands of a new frame (log entry), and notify the watchers."""
         self.index = index
         for command in commands:
             if isinstance(command, TaskCommand):

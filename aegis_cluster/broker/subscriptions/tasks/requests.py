@@ -1,4 +1,10 @@
-"""Handles the requests about tasks, which `wire.messages.tasks` declares."""
+"""Handles the requests about tasks, which `wire.messages.tasks` declares.
+
+A topic's task table has the records (rows) of its tasks, and their claims on unique names. Binding
+moves the table to the queue that runs the tasks; a renamed queue *succeeds* the old one. New tasks
+travel to their topic as delayed messages (schedules), and are *placed* once their offset is known.
+Tasks need a cluster whose upgrade is finalized.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +95,7 @@ class TaskRequests:
             },
         )
 
-    # ---- task_tables
+    # ---- task tables
 
     def _any_manager(
         self, request: messages.TaskRequest[Any]
@@ -239,6 +245,7 @@ class TaskRequests:
                 left -= sum([len(row.data or b"") for row in view.rows])
             queue = None if request.keys else coordinator.queue_of(manager)
             progress = {} if queue is None else queue.state.progress
+            # How far the queue has come in each log.
             reach = [
                 messages.Reach(
                     log,

@@ -1,4 +1,6 @@
-"""Moves the rows of task_tables to `__later+`, which keeps them on disk, and finds them again.
+"""Flushes the records (rows) of tasks from their in-memory tables to disk, and looks them up.
+
+On disk, rows are delayed messages in the internal topic `__later+`, which expire when they are due.
 
 The rule it protects: a row is in its table, on disk or in both until it is forgotten. Flushing one
 twice does no harm, because the highest version counts.
@@ -131,7 +133,7 @@ class RowStore:
         """Call `then` with all rows of these tasks, once the coordinator has confirmed that it
         leads. `otherwise` also gets what `then` raises.
 
-        size: see `FindRows`.
+        size: the byte budget for large values; 0 also omits progress and attempts.
         """
         lookup = manager.lookup(keys)
         log = self.log_for(manager.key.topic)

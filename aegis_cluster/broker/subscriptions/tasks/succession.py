@@ -1,8 +1,9 @@
 """Lets a queue that was renamed go on where it was under its old name.
 
 A new queue *succeeds* the one that has run a topic's tasks if that has no consumers or was deleted,
-and if their workers have the same handler. The task table then moves to it, with the offsets that
-the old queue has finished. The successor settles these before it delivers anything.
+and if their workers have the same handler. The task table (the states of the topic's tasks) then
+moves to it, with the offsets that the old queue has finished. The successor settles these before it
+delivers anything.
 
 The rule it protects: a queue with another handler gets all messages.
 """

@@ -1,8 +1,9 @@
 """Notices what has happened to the messages of tasks without a command in the task table.
 
-Retention removes messages, delayed messages are cancelled in `__later+`, and a purge or a reset
-skips messages that no worker has read. A sweep looks up some of the tasks that have a unique name
-or a watcher, so that the machine frees their names, and their watchers hear of their end.
+Retention removes messages, delayed messages are cancelled in their topic `__later+`, and a purge or
+a reset skips messages that no worker has read. A sweep looks up some of the tasks that have a claim
+(lock) on a unique name or a watcher (a waiting client), so that the state machine frees their
+names, and their watchers hear of their end.
 """
 
 from __future__ import annotations
@@ -104,7 +105,7 @@ def notify_of_ended(
 ) -> None:
     """Notify the watchers of those of these tasks that have ended already.
 
-    seen: see `WatchTasks`.
+    seen: by key, the last version that the watcher knows of a stored value.
     """
 
     def notify(keys: Sequence[str], lookup: Lookup) -> None:
@@ -132,4 +133,5 @@ def notify_of_ended(
 def _has_news(view: TaskView, seen: int) -> bool:
     if is_value(view.key):
         return (value := view.row(Slot.OUTCOME)) is not None and value.version > seen
+    # `PLACED`: the offset of a named task's message has become known.
     return view.state in FINAL_STATES or view.state == State.PLACED

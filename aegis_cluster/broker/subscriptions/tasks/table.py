@@ -1,5 +1,9 @@
 """The table of a topic's tasks in one partition of `__subscriptions`.
 
+A row is a stored record of a task, which replaces the last one in its slot (kind of record). A
+claim is a task's lock on its unique name. `Ownership` says which queue has the table, and a
+successor is a renamed queue that continues an old one.
+
 The rule it protects: its size does not depend on the number of waiting or finished tasks. Rows
 stay only until they are flushed, and claims and cancellations have limits.
 """
@@ -31,7 +35,8 @@ if TYPE_CHECKING:
 VERSIONS_PER_MS: Final = 1_000
 """Versions follow the log's clock, so that they rise even if a table was lost."""
 FRAME_ROW_BYTES: Final = 6 * MIB
-"""More than the results of one request, so that these share a frame with their acknowledgement."""
+"""More than the results of one request, so that these share a frame (log entry) with their
+acknowledgement."""
 FRAME_CLAIMS: Final = 10_000
 ROW_BYTES: Final = 100
 """About the size of a stored row beside its key and data."""

@@ -1,4 +1,4 @@
-"""Moves a table to the partition of the queue that runs its tasks.
+"""Moves a topic's table of task states to the coordinator of the queue that runs the tasks.
 
 A task can be cancelled before any queue exists, and a queue's name decides its partition. So a
 table without a queue yields to the first one that asks, and leaves that name behind:
@@ -96,6 +96,7 @@ def receive(
     """Take a part, unless its move is over. Raises `Refused`."""
     page = CODEC.decode(part)
     ownership = manager.table.ownership
+    # A `Succession` has the offsets that a queue had finished before it was renamed.
     if not isinstance(page, TaskChanges | Succession):
         raise PeerViolation("A task table is transferred in other commands.")
     is_same = request.generation == ownership.generation

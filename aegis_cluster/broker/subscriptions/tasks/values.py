@@ -1,4 +1,8 @@
-"""Decides about the values and counts that programs store under their own IDs."""
+"""Decides on changes of the values and counters that programs store beside task results.
+
+A counter counts distinct members, so a retry adds nothing. Its generation changes when it starts
+again. A sealed value cannot be overwritten.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.task_records import TaskRecord
 
 MEMBERS_LONGER_MS: Final = 7 * 86_400_000
-"""A count is renewed by each member, and its members cannot all be."""
+"""Members are kept this much longer, because each new one renews only the counter's expiry."""
 
 
 def keys_of(changes: Sequence[ValueChange]) -> list[str]:

@@ -1,4 +1,4 @@
-"""The clients that wait for tasks of one table.
+"""The clients (watchers) that long-poll for the results of a topic's tasks.
 
 A watcher names each task once, and keeps one request waiting here. The rule it protects: it never
 misses an end. If a request or a reply is lost, it is asked to begin again.
@@ -86,7 +86,9 @@ class Watchers:
         return watcher
 
     def notify(self, view: TaskView) -> None:
-        """Note that a task has ended, or has a place. `flush` has to follow."""
+        """Note that a task has ended, or that its offset (placement) is known. `flush` has to
+        follow."""
+        # Rows are the task's stored records, and a slot is the kind of a record.
         rows = [row for row in view.rows if row.slot in (Slot.OUTCOME, Slot.PLACEMENT)]
         for watcher in self.by_key.pop(view.key, ()):
             fitting = tuple([row.within(READY_BYTES - watcher.size) for row in rows])
