@@ -1,4 +1,4 @@
-"""Takes the audit events of a gateway to the audit topic, by way of a shard."""
+"""Takes the audit events of a gateway to the audit topic, through any broker."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Auditor:
         self._queue = AuditQueue()
 
     def record(self, event: Event) -> None:
-        """Note an event, without waiting. A cluster that has never used rules drops it."""
+        """Note an event, without waiting. A cluster that has never used ACLs drops it."""
         self._queue.record(event, self._now_ms())
         self._tasks.once(self, self._send)
 

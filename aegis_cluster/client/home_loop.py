@@ -32,7 +32,7 @@ class HomeLoop:
         self, close: Callable[[], Coroutine[None, None, None]], is_sending: Callable[[], bool]
     ) -> None:
         system.notice_fork()
-        self._stands: AsyncGenerator[None] | None = None
+        self._shutdown_generator: AsyncGenerator[None] | None = None
         self.loop = asyncio.get_running_loop()
         self._process = os.getpid()
         self._close = close
@@ -44,7 +44,11 @@ class HomeLoop:
         """Keep a dropped engine until its messages are stored. The event loop would close it in a
         task, which the end of `asyncio.run` cancels."""
         with suppress(RuntimeError):  # the event loop is closed
-            if self._stands is not None and not self.is_inherited and self._is_sending():
+            if (
+                self._shutdown_generator is not None
+                and not self.is_inherited
+                and self._is_sending()
+            ):
                 self._is_revived = True
                 self.loop.call_soon_threadsafe(self._revive)
 
@@ -53,7 +57,7 @@ class HomeLoop:
         self._close_when_stored()
 
     def _close_when_stored(self) -> None:
-        if self._stands is None:
+        if self._shutdown_generator is None:
             return
         if self._is_sending():
             self.loop.call_later(POLL_S, self._close_when_stored)
@@ -71,9 +75,9 @@ class HomeLoop:
 
     def enter(self) -> None:
         """Have the engine closed at the end of the event loop."""
-        self._stands = self._until_the_end()
+        self._shutdown_generator = self._until_the_end()
         with suppress(StopIteration):  # it has reached its `yield`
-            self._stands.asend(None).send(None)
+            self._shutdown_generator.asend(None).send(None)
 
     async def leave(self) -> None:
         """Note that the program closes the engine itself. Raises `Misuse` on another event loop,
@@ -82,18 +86,18 @@ class HomeLoop:
             raise Misuse(
                 "This engine belongs to another event loop, which is still open. Close it there."
             )
-        stands = self._stands
-        self._stands = None
-        if stands is not None:
-            await stands.aclose()
+        generator = self._shutdown_generator
+        self._shutdown_generator = None
+        if generator is not None:
+            await generator.aclose()
 
     async def _until_the_end(self) -> AsyncGenerator[None]:
         was_revived = self._is_revived
         try:
             yield
         finally:
-            if self._stands is not None and was_revived == self._is_revived:
-                self._stands = None
+            if self._shutdown_generator is not None and was_revived == self._is_revived:
+                self._shutdown_generator = None
                 if python_internals.is_closing_generators(self.loop):
                     # The loop now warns of new generators, and a warning may be an error. It
                     # restores its hooks when it stops.

@@ -3,10 +3,10 @@
     async with engine.lease("report", ttl="30s") as lease:
         while lease.is_valid: ...        # write lease.token with every result
 
-Any node accepts the request, and the cluster view of the nodes decides. The holder measures the
-lease with its own clock, from the moment before its request. So the lease ends for the holder
-before another process can get it, even if the holder's machine sleeps. Inside `async with` the
-lease is renewed in time, and released at the end.
+Any node accepts the request, and a table that the nodes replicate in memory decides. The holder
+measures the lease with its own clock, from the moment before its request. So the lease ends for the
+holder before another process can get it, even if the holder's machine sleeps. Inside `async with`
+the lease is renewed in time, and released at the end.
 
 The rule it protects: a lease saves work, but does not protect data. A process may be paused after
 it has read `is_valid`, and continue when the lease has ended. So it writes the token with its

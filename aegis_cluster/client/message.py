@@ -446,7 +446,7 @@ StartAt: TypeAlias = Offset | Literal["earliest", "latest"] | datetime
 def offset_in(offsets: FoundOffsets, start: Offset, end: int) -> int:
     """The offset of `start` in a partition.
 
-    found: its present offsets.
+    offsets: its present offsets.
     end: the offset of `LATEST`.
     """
     return start.resolve(log_start=offsets.log_start, high_watermark=end, at_time=offsets.at_time)

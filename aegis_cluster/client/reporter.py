@@ -1,9 +1,12 @@
 """Reports to the cluster what the consumers of one engine are doing; see `monitoring`.
 
-The idea: a consumer only says how to look at it. One task of the engine looks every second, and
-sends what has changed. So nothing is added to the handling of a record.
+The idea: a consumer only registers a `Look`, a function that returns its status. One task of the
+engine calls it every second, and sends what has changed. So nothing is added to the handling of a
+record.
 
 The rule it protects: no failure to report ever reaches a consumer, or makes it wait.
+
+A `Subject` names a consumer by kind, topic and name, and a `Fault` describes its last error.
 """
 
 from __future__ import annotations
@@ -80,7 +83,7 @@ class Reporter:
         self._sending: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
         self._news = asyncio.Event()
-        self._is_unheard = False
+        self._is_cluster_unreachable = False
 
     @contextmanager
     def running(
@@ -136,7 +139,7 @@ class Reporter:
         if error is not None:
             self.error(subject, error, is_fatal=True)
         state = "stopped" if error is None else "failed"
-        self._of(subject).end = replace(_looked(look), state=state, problem="")
+        self._of(subject).end = replace(_report_from(look), state=state, problem="")
         self._news.set()
 
     def _of(self, subject: Subject) -> _ReportedConsumer:
@@ -164,7 +167,7 @@ class Reporter:
         cluster = self._cluster()
         if cluster is None or cluster.now() < consumer.refused_until:
             return
-        report = _looked(consumer.looks[0]) if consumer.looks else consumer.end
+        report = _report_from(consumer.looks[0]) if consumer.looks else consumer.end
         end = consumer.end
         fault = consumer.fault
         outputs = consumer.outputs
@@ -191,8 +194,8 @@ class Reporter:
         try:
             await ask_coordinator(cluster, request, cluster.deadline_in(SEND_S))
         except AegisError as error:
-            self._is_unheard = is_transient(error)
-            if not self._is_unheard:
+            self._is_cluster_unreachable = is_transient(error)
+            if not self._is_cluster_unreachable:
                 is_usual = isinstance(error, Forbidden | UnsupportedVersion)
                 is_news = not is_usual and consumer.refused_until < 0
                 text = "The %s %s is missing in the monitoring. %s"
@@ -202,7 +205,7 @@ class Reporter:
                 )
                 consumer.refused_until = cluster.now() + REFUSED_S
             return False
-        self._is_unheard = False
+        self._is_cluster_unreachable = False
         return True
 
     async def close(self) -> None:
@@ -210,7 +213,7 @@ class Reporter:
         self._closing.set()
         self._news.set()
         try:
-            if not self._is_unheard:
+            if not self._is_cluster_unreachable:
                 await self._tasks.wait(LEAVE_S)
         finally:
             await self._tasks.close()
@@ -230,7 +233,7 @@ def fault_of(error: BaseException | str, *, is_fatal: bool = False) -> Fault:
     return Fault(_sentence(type(error).__name__, 64), _sentence(text), is_fatal)
 
 
-def _looked(look: Look) -> Report:
+def _report_from(look: Look) -> Report:
     try:
         return look()
     except Exception:

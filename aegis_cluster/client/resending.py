@@ -1,6 +1,9 @@
 """Prepares a message that was read, and perhaps edited, for publishing: its bytes and partition.
 
 The rule it protects: an edit is published or refused, and what is not edited stays as it was.
+
+In a message's JSON form, `decoded` and `decoded_key` show stored bytes in readable form, and
+`checksums` reveal whether they were edited.
 """
 
 from __future__ import annotations
@@ -39,8 +42,10 @@ def has_views(new: NewMessage) -> bool:
 
 
 async def apply_edits(new: NewMessage, topic: str, codec: Codec) -> list[str]:
-    """Encode the edits of `decoded` and `decoded_key` as the bytes beside them are encoded. Returns
-    doubts, which the user has to see. Raises `ValueError` with the end of a sentence."""
+    """Encode the edits of `decoded` and `decoded_key` as the bytes beside them are encoded.
+
+    Returns warnings, which the user has to see. Raises `ValueError` with the end of a sentence.
+    """
     topic = new.topic or topic
     doubts = list[str]()
     try:

@@ -1,7 +1,8 @@
 """The one life cycle of background work, which `Background` and the long-running commands follow.
 
-A `BackgroundPart` is what an application lists, such as a worker or a schedule. Its `Service` is
-started, awaited and stopped, and after a failure it may be started again.
+A `Background` runs and supervises such work during a `with` block. A `BackgroundPart` is what an
+application lists, such as a worker or a schedule. Its `Service` is started, awaited and stopped,
+and after a failure it may be started again.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ class Service(BackgroundPart):
         return Health.of()
 
     async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
-        """See `Work`. Most services consist of work that answers for itself."""
+        """Whether nothing is left to do up to these end offsets; tests wait for this."""
         return True
 
 

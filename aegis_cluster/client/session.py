@@ -1,4 +1,8 @@
-"""The parts of an engine that its producers, subscribers, groups and subscriptions use."""
+"""The parts of an engine that its producers, subscribers, groups and subscriptions use.
+
+An engine is the application's client object, and links are its connections. A sandbox is a test
+cluster with a clock that tests can advance.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Calls that change and list a cluster's rules, and the copy of them by which a gateway decides."""
+"""Changes and lists a cluster's ACL rules, and caches them for a gateway.
+
+A grant records the options of one `aegis acl add`, from which rules were made. `may_write` says
+whether the cluster has finalized its upgrade to the release that can store a feature.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +83,7 @@ async def set_mode(
     """Set the mode, on all nodes that answer. Raises `Refused`, also if nobody could change the
     rules afterwards.
 
-    without_keys: see `SetMode`.
+    without_keys: enforce ACLs at the gateways although native clients have no keys.
     """
     if mode is not Mode.OFF:
         await _require_release(cluster, deadline)

@@ -24,8 +24,8 @@ async def add_node(
 ) -> Added:
     """Get the id of a node, and metadata that has it. A repeat gets the same id.
 
-    Raises `ConfigError` with the controller's reason; `UnsupportedVersion` before the cluster is
-    finalized; `RequestTimeout`, `OutcomeUnknown`.
+    Raises `ConfigError` with the controller's reason; `UnsupportedVersion` while an upgrade of the
+    cluster is not finalized; `RequestTimeout`, `OutcomeUnknown`.
     """
     await cluster.refresh([], deadline)
     if not versions.may_write(versions.MOVES, cluster.metadata.release):

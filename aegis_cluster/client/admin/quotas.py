@@ -1,4 +1,7 @@
-"""Changes and lists the cluster's quotas."""
+"""Changes and lists the cluster's quotas.
+
+Quotas need a cluster whose upgrade to their release is finalized, which `may_write` checks.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ async def list_quotas(cluster: ClusterClient, deadline: float) -> list[Quota]:
 
 
 async def read_usages(cluster: ClusterClient, deadline: float) -> list[Usage]:
-    """Return the budgets that were used in the last ten minutes. Raises `RequestTimeout`."""
+    """Return the use of each quota in the last ten minutes. Raises `RequestTimeout`."""
     if not versions.may_write(versions.QUOTAS, cluster.metadata.release):
         return []
     return (await cluster.ask_controller(AskUsages(), deadline)).usages

@@ -1,8 +1,10 @@
-"""Whether a node carries its share, so that the next one may be stopped.
+"""Decides whether a node is ready, so that a rolling restart may stop the next one.
 
-A node does if the others have links to it, and the leader of each of its logs counts it as a voter
-that is in sync. A replica that only moves to it does not count, since the one that it relieves
-still votes.
+A node is ready if all its shards (broker processes) answer, the others are connected to it, and the
+leader of each of its logs counts it as a voter that is in sync. A replica that only moves to it
+does not count, since the one that it replaces still votes.
+
+In a shard's status, "keepers" are the nodes that are to hold the metadata log.
 """
 
 from __future__ import annotations

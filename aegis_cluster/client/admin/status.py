@@ -1,9 +1,12 @@
-"""Administration of a whole cluster: its status, transfer of leadership, and finalizing.
+"""Administration of a whole cluster: its status, leader transfers, and finalizing an upgrade.
 
-The idea: every shard reports its own replicas, and the status combines these reports. A node that
-does not answer is shown as not alive, with the nodes that reach it. The cluster view only adds load
-figures, stuck shards and leases: every node returns its copy, and the newest valid one is used.
-Without a view, the status lacks these figures and has the reason.
+The idea: every shard (broker process) reports its own replicas, and the status combines these
+reports. A node that does not answer is shown as not alive, with the nodes that reach it. The
+cluster view, a summary that the nodes share, only adds load figures, stuck shards and leases: every
+node returns its copy, and the newest valid one is used. Without a view, the status lacks these
+figures and has the reason.
+
+In a shard's status, "keepers" are the nodes that are to hold the metadata log.
 """
 
 from __future__ import annotations
@@ -92,7 +95,7 @@ async def cluster_status(
         infos = sorted(cluster.metadata.nodes.values(), key=lambda info: info.node)
         soon = min(deadline, cluster.now() + SHARD_S)
         reasons, views, snapshot = await asyncio.gather(
-            asyncio.gather(*(_hear_of_topics(cluster, info, soon) for info in infos)),
+            asyncio.gather(*(_merge_metadata_of(cluster, info, soon) for info in infos)),
             asyncio.gather(*(_ask_view(cluster, info, deadline) for info in infos)),
             take_status_snapshot(cluster, soon),
         )
@@ -160,7 +163,7 @@ async def _require_one_release(cluster: ClusterClient, deadline: float) -> None:
         raise versions.too_old(name, program)
 
 
-async def _hear_of_topics(cluster: ClusterClient, info: NodeInfo, deadline: float) -> str | None:
+async def _merge_metadata_of(cluster: ClusterClient, info: NodeInfo, deadline: float) -> str | None:
     """Merge a node's metadata if it is newer. The node that answered first may not have the newest
     topics. Returns the reason to wait of a node with an empty disk."""
     try:
@@ -268,7 +271,7 @@ def status_json(cluster: ClusterClient, snapshot: StatusSnapshot) -> dict[str, A
 
 
 def last_backup(snapshot: StatusSnapshot) -> dict[str, int] | None:
-    """The time and the age of the last backup's cut; None if the cluster has recorded none."""
+    """The time and the age of the last backup; None if the cluster has recorded none."""
     if not (time_ms := snapshot.identity.get("last_backup_ms")):
         return None
     return {"time_ms": time_ms, "age_seconds": max(0, int(time.time() - time_ms / 1_000))}
@@ -400,10 +403,10 @@ def _add_details(status: dict[str, Any], views: Mapping[int, ViewAnswer], best: 
     names = {node: each["name"] for node, each in zip(views, status["nodes"], strict=True)}
     status["view"] |= {
         "leader": names.get(best["leader"]),
-        "reign": best["reign"],
+        "reign": best["reign"],  # the epoch of the view's leader
         "leases": [_lease(lease) for lease in best["leases"]],
     }
-    seen = {said["node"]: said for said in best["nodes"]}
+    seen = {node_entry["node"]: node_entry for node_entry in best["nodes"]}
     for node, each in zip(views, status["nodes"], strict=True):
         if node in seen:
             _add_figures(each, seen[node])
@@ -418,15 +421,15 @@ def _lease(lease: list[Any]) -> dict[str, Any]:
     return {"name": name, "holder": holder, "token": token, "ends_in_s": left_ms / 1000}
 
 
-def _add_figures(node: dict[str, Any], said: dict[str, Any]) -> None:
-    node["announced"] = said["up"]
-    node["since_ms"] = said.get("since_ms")
-    node["clock_ahead_ms"] = said.get("clock_ahead_ms")
-    node["load"] = said.get("load", {})
-    shards = {shard["shard"]: shard for shard in said.get("shards", [])}
+def _add_figures(node: dict[str, Any], node_entry: dict[str, Any]) -> None:
+    node["announced"] = node_entry["up"]
+    node["since_ms"] = node_entry.get("since_ms")
+    node["clock_ahead_ms"] = node_entry.get("clock_ahead_ms")
+    node["load"] = node_entry.get("load", {})
+    shards = {shard["shard"]: shard for shard in node_entry.get("shards", [])}
     for shard in node["shards"]:
         announced = shards.get(shard["shard"])
-        if announced is not None and said["up"] and not shard["alive"]:
+        if announced is not None and node_entry["up"] and not shard["alive"]:
             shard["stuck_ms"] = announced.get("stuck_ms", 0)
         # After a restart, the view may still have the figures of the previous process.
         if announced is not None and announced.get("boot_id") == shard.get("boot_id"):

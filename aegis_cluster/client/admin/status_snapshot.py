@@ -1,4 +1,4 @@
-"""The state of every partition, from the reports of all shards. Every interface shows this one.
+"""The state of every partition, from the reports of all shards (the nodes' broker processes).
 
 The rule it protects: nothing is guessed. An idle leader notices late that it has lost a follower or
 its majority, so only replicas that answer count, and without a leader the offsets are unknown. But
@@ -28,7 +28,7 @@ REASONS: Final = {
     "behind": "catches up",
 }
 UNDER_WAY_MAX: Final = 100
-"""The frames that a replica may lack for a moment."""
+"""The log entries that a replica may lack for a moment."""
 
 
 def keeping_up(leader: ReplicaReport, committed_before: int) -> list[NodeId]:
@@ -43,7 +43,7 @@ def keeping_up(leader: ReplicaReport, committed_before: int) -> list[NodeId]:
 class Bounds(NamedTuple):
     """The offsets that a partition has.
 
-    records_end: see `ReplicaReport`.
+    records_end: the offset after the last record, if only markers or aborted records follow.
     """
 
     start: int
@@ -61,7 +61,7 @@ class OutOfSync(NamedTuple):
     """A replica that is behind.
 
     reason: a key of `REASONS`.
-    frames: how many it lacks, if known.
+    frames: how many log entries it lacks, if known.
     """
 
     node: NodeId
@@ -91,8 +91,12 @@ class PartitionStatus(NamedTuple):
 
     @property
     def bounds(self) -> Bounds | None:
-        led = self.report
-        return Bounds(led.log_start, led.high_watermark, led.records_end) if led else None
+        leader_report = self.report
+        return (
+            Bounds(leader_report.log_start, leader_report.high_watermark, leader_report.records_end)
+            if leader_report
+            else None
+        )
 
     @property
     def is_under_replicated(self) -> bool:
@@ -178,7 +182,7 @@ class StatusSnapshot:
 
     @property
     def metadata(self) -> PartitionStatus:
-        """The log of the metadata, whose leader is the controller."""
+        """The log of the metadata, whose leader is the controller and whose nodes are "keepers"."""
         reports = self._reports.get(METADATA_LOG, {}).values()
         best = max(
             reports, key=lambda r: (r.term, r.role == "leader", r.commit_index), default=None
@@ -190,22 +194,26 @@ class StatusSnapshot:
     def partition(self, log: LogId, replicas: Sequence[NodeId]) -> PartitionStatus:
         heard = self._reports.get(log, {})
         leaders = (report for report in heard.values() if report.role == "leader")
-        led = max(leaders, key=lambda report: report.term, default=None)
-        if led is None:
+        leader_report = max(leaders, key=lambda report: report.term, default=None)
+        if leader_report is None:
             return self._by_followers(log, replicas)
-        linked = {node for node, by in self.reached_by.items() if led.leader in by}
-        if 2 * len({*heard, *linked}.intersection(led.voters)) <= len(led.voters):
+        linked = {node for node, by in self.reached_by.items() if leader_report.leader in by}
+        if 2 * len({*heard, *linked}.intersection(leader_report.voters)) <= len(
+            leader_report.voters
+        ):
             return self._by_followers(log, replicas)
-        in_sync = [node for node in led.in_sync if node in heard or node in linked]
-        in_sync = [node for node in in_sync if not self._votes_as_another(node, led)]
-        behind = [self._why_behind(node, led) for node in replicas if node not in in_sync]
-        return PartitionStatus(log, replicas, led, in_sync, behind, sorted(linked & {*in_sync}))
+        in_sync = [node for node in leader_report.in_sync if node in heard or node in linked]
+        in_sync = [node for node in in_sync if not self._votes_as_another(node, leader_report)]
+        behind = [self._why_behind(node, leader_report) for node in replicas if node not in in_sync]
+        return PartitionStatus(
+            log, replicas, leader_report, in_sync, behind, sorted(linked & {*in_sync})
+        )
 
-    def _votes_as_another(self, node: NodeId, led: ReplicaReport) -> bool:
+    def _votes_as_another(self, node: NodeId, leader_report: ReplicaReport) -> bool:
         """Whether the leader still counts an earlier disk of this node."""
         shard = next(filter(None, self._shards.get(node, ())), None)
         incarnation = shard and shard.identity.get("incarnation")
-        voters = zip(led.voters, led.incarnations, strict=False)
+        voters = zip(leader_report.voters, leader_report.incarnations, strict=False)
         return bool(incarnation) and any(
             voter == node and disk != incarnation for voter, disk in voters
         )
@@ -236,16 +244,16 @@ class StatusSnapshot:
         ]
         return PartitionStatus(log, replicas, None, in_sync, behind, unreached, leader)
 
-    def _why_behind(self, node: NodeId, led: ReplicaReport) -> OutOfSync:
-        usual = "behind" if led.lagging is None else "joining"  # release 0.2 does not say
-        said = (row[1:] for row in led.lagging or () if row[0] == node)
-        reason, frames = next(said, (usual, None))
+    def _why_behind(self, node: NodeId, leader_report: ReplicaReport) -> OutOfSync:
+        usual = "behind" if leader_report.lagging is None else "joining"  # release 0.2 does not say
+        lag_rows = (row[1:] for row in leader_report.lagging or () if row[0] == node)
+        reason, frames = next(lag_rows, (usual, None))
         shards = self._shards.get(node)
-        is_linked = led.leader in self.reached_by.get(node, ())
-        if not is_linked and (not shards or shards[led.group % len(shards)] is None):
+        is_linked = leader_report.leader in self.reached_by.get(node, ())
+        if not is_linked and (not shards or shards[leader_report.group % len(shards)] is None):
             reason = "silent"
         elif (node, METADATA_LOG, "disk") in self._damages:
             reason = "disk_full"
-        elif (node, led.group, None) in self._damages:
+        elif (node, leader_report.group, None) in self._damages:
             reason = "damaged"
         return OutOfSync(node, reason if reason in REASONS else "behind", frames)

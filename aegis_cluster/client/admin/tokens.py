@@ -1,4 +1,7 @@
-"""Adds, lists and removes the tokens of users."""
+"""Adds, lists and removes the tokens with which users log in to HTTP.
+
+Tokens need a cluster whose upgrade to their release is finalized, which `may_write` checks.
+"""
 
 from __future__ import annotations
 

@@ -130,7 +130,7 @@ async def read_accounts(cluster: ClusterClient, deadline: float) -> Accounts:
 async def purge_account(
     cluster: ClusterClient, name: str, account: Account, deadline: float
 ) -> None:
-    """Remove the quotas, presets and ACLs of a user."""
+    """Remove the quotas and ACLs of a user, and the grants that record how ACLs were added."""
     for quota in account.quotas:
         await set_quotas(
             cluster, [QuotaChange(quota.entity, way, None) for way in Direction], deadline

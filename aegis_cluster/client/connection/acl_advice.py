@@ -1,4 +1,8 @@
-"""Lets a job that lacks an ACL advise its whole preset, so that one command is enough."""
+"""Extends a `Forbidden` error with the command that grants all the ACLs that a job needs.
+
+A preset is the set of ACLs for one kind of job, such as "consumer", and a `Grant` gives it to a
+user. A `Need` is one operation on one resource. `GIVES` is the text that begins an error's advice.
+"""
 
 from __future__ import annotations
 

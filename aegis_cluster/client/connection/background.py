@@ -1,4 +1,4 @@
-"""A thread with its own event loop and links, for work that must continue while handlers work.
+"""A thread with its own event loop and connections, for work that handlers must not block.
 
 The rule it protects: a group does not exclude a member whose handler blocks its event loop for
 minutes, because this thread sends the heartbeats.
@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 
 class BackgroundThread:
-    """Runs coroutines in the background thread until `close`, which ends its tasks and links."""
+    """Runs coroutines in the background thread until `close`, which ends its tasks and client."""
 
     def __init__(self, make_cluster: Callable[[], ClusterClient]) -> None:
         self._make_cluster = make_cluster

@@ -1,8 +1,8 @@
 """Sends changes of topics that begin at the same moment to the controller in one request.
 
-The idea: a shard takes requests for only a moment in each turn, and its turns are long while it
-opens new replicas. So the last of a thousand single requests would wait for most of the work that
-the first ones have caused.
+The idea: a broker reads requests only briefly in each iteration of its loop, and iterations are
+long while it opens new replicas. So the last of a thousand single requests would wait for most of
+the work that the first ones have caused.
 
 The rule it protects: each change gets the reply or the error that it would get alone.
 """

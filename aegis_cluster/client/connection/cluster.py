@@ -3,6 +3,9 @@
 The rule it protects: every public call has one absolute deadline, which covers connecting, retries
 and waiting, except for a quota (`delays`). A request is only repeated if that is harmless, or if
 the cluster can recognise the repeated request.
+
+A link is a connection to a shard, one broker process of a node. Finalizing an upgrade enables the
+new release's formats (`versions.Addition`) and rules out a rollback.
 """
 
 from __future__ import annotations
@@ -138,7 +141,7 @@ class ClusterClient:
         self.client_id = uuid.uuid4().hex
         self.delays = Delays()
         self.event_stamps: dict[str, int] = {}
-        """By event store, the highest stamp that this client has appended or read."""
+        """By event store, the highest logical timestamp that this client has appended or read."""
         self._bootstrap = [split_node_name(address)[1] for address in bootstrap]
         self._own_context = context is None
         self._context = context
@@ -773,7 +776,7 @@ def _another_may_serve(error: AegisError) -> bool:
 
 
 def new_context() -> zmq.Context[zmq.Socket[bytes]]:
-    """Only links that are not plain need libzmq, whose import takes a tenth of a client's start."""
+    """Only links other than plain TCP need libzmq, whose import is a tenth of the start time."""
     from aegis_cluster.network import zeromq
 
     return zeromq.new_context()

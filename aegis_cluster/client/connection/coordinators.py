@@ -1,7 +1,7 @@
 """Calls to the coordinators of groups, transactions and subscriptions.
 
-A coordinator is the leader of a partition of an internal topic, and is found like any leader. Every
-request to a coordinator may be repeated.
+A coordinator is the leader of a partition of an internal topic (a request's `home`), and is found
+like any leader. Every request to a coordinator may be repeated.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ async def ask_coordinator(
     `RequestTimeout`, `OutcomeUnknown`.
 
     missing: the error to raise if the internal topic does not exist yet; None: create the topic.
-    on_failure: see `ask_leader`.
+    on_failure: gets the error of each attempt.
     """
     if missing is not None and not await exists(cluster, deadline, request.home):
         raise missing
@@ -155,7 +155,7 @@ async def positions_of(
 
     stable: wait for transactions that may still change one of them (KIP-447). Members that start
         reading there need this.
-    noted: see `AskOffsets`.
+    noted: also return each commit's details, such as its leader epoch and metadata.
     """
     asked = None if partitions is None else tuple(OfPartition(*p) for p in sorted(partitions))
     request = AskOffsets(group, asked, stable, noted or UNSET)

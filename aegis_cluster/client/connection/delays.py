@@ -1,7 +1,7 @@
 """Counts the time for which quotas hold back a client's answers.
 
-The rule it protects: a quota causes no timeout. Deadlines stand still while a shard says that it
-delays an answer. If the shard falls silent, they run again.
+The rule it protects: a quota causes no timeout. Deadlines stand still while a broker sends notices
+that it delays an answer. If the notices stop, they run again.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ POLL_NOTICE_S: Final = 3.0
 
 
 class Delays:
-    """The quota delays of all links of one client.
+    """The quota delays of all connections of one client.
 
     total_s: the time that notices have covered so far.
     """

@@ -1,4 +1,4 @@
-"""Which failures pass, and which of several explains most.
+"""Decides which failures are transient, and which of several explains most.
 
 The rule it protects: the error at a deadline has the best reason that any node gave, although the
 last attempt is usually cut short by that deadline.

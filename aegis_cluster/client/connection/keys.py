@@ -1,4 +1,4 @@
-"""Loads a client's keys. One without any imports no cryptography, and no libzmq."""
+"""Loads a client's keys for encrypted connections. Without keys, no cryptography is imported."""
 
 from __future__ import annotations
 

@@ -5,6 +5,9 @@ the wrong replica. A request is sent again after a lost reply, so it must be saf
 
 The rule it protects: the caller learns whether the request may have been executed. `RequestTimeout`
 means that it was not; `OutcomeUnknown` means that this is not known.
+
+A leader runs on a shard, one broker process of a node. `StreamHeld` says that a transaction has
+locked an event stream, so it is retried at the same leader.
 """
 
 from __future__ import annotations
@@ -52,7 +55,7 @@ async def ask_leader(
 
     find: returns the topic; called before each attempt.
     try_s: the seconds to wait for one leader.
-    is_read, knows_repeats: see `ask_until`.
+    is_read, knows_repeats: whether the request changes nothing; whether leaders deduplicate it.
     on_failure: gets the failure of each attempt before the deadline.
 
     Raises the leader's refusal, `RequestTimeout`, `OutcomeUnknown`.

@@ -1,4 +1,4 @@
-"""A link to one listener of one shard: first a greeting, then requests and their replies.
+"""A link: a connection to one shard (broker process), with a greeting and then requests.
 
 The rules it protects: errors distinguish a request that was never sent (`Unavailable`) from one
 that may have been received (`OutcomeUnknown`). And a request that was queued for one connection is
@@ -68,8 +68,9 @@ BROKEN_S: Final = 0.02
 HEARTBEAT_BYTES_PER_S: Final = 512
 """The most bytes of pings and pongs, which are not part of a reply."""
 OF_MEMBERS: Final = (Api.GROUP_BEAT, Api.SUBSCRIPTION_POLL, Api.SUBSCRIPTION_SETTLE)
-"""A link with these requests never rests: after silence, its end would be taken for a failure of
-the network, and the member's work would wait for its timeout."""
+"""A link with these requests never reduces its pings: after silence, its end would be taken for a
+failure of the network, and the member's work would wait for its timeout.
+"""
 POLLS: Final = frozenset({Api.FETCH, Api.GROUP_BEAT, Api.SUBSCRIPTION_POLL})
 """The requests that a shard keeps until there is something new."""
 _HELLO: Final = 0
@@ -123,7 +124,7 @@ class Link:
         self.watch: Callable[[Link], None] = lambda _: None
         """Called at a request unless `is_watched`; see `Watchdog`."""
         self.is_watched = False
-        self._last_prompt = 0
+        self._last_non_poll = 0
         """The number of the last request that was no poll."""
         self._context = context
         self._keys = keys
@@ -136,7 +137,7 @@ class Link:
         self._alarm = Alarm(self._loop, self._expire)
         self._is_greeted = False
         """Whether this connection is ready or refused."""
-        self._shows_life = False
+        self._proves_liveness = False
         """Whether a coordinator takes the end of this link for the end of the process."""
         self._broken_at: float | None = None
         """The time at which the last connection has broken; None: it has not."""
@@ -179,7 +180,7 @@ class Link:
     @property
     def only_polls(self) -> bool:
         """Whether the requests that wait are probably all of `POLLS`."""
-        return self._last_prompt not in self._pending
+        return self._last_non_poll not in self._pending
 
     def probe(self) -> None:
         """Ask the shard's loop for a reply, which only `replies` counts. A link that is not ready
@@ -250,7 +251,7 @@ class Link:
     async def ask(self, request: Request[R], parts: Sequence[Part] = (), *, deadline: float) -> R:
         """Send a request and wait for its reply. Raises the errors of `request`, and
         `OutcomeUnknown` for an invalid reply."""
-        self._shows_life |= request.api in OF_MEMBERS
+        self._proves_liveness |= request.api in OF_MEMBERS
         reply = await self.request(request.api, request, parts, deadline=deadline)
         return reply_to(request, reply)
 
@@ -366,7 +367,7 @@ class Link:
             raise Unavailable(f"The connection to {self.endpoint} is full or gone.")
         self._pending[number] = done
         if api not in POLLS:
-            self._last_prompt = number
+            self._last_non_poll = number
         if not self.is_watched:
             self.is_watched = True
             self.watch(self)
@@ -420,7 +421,7 @@ class Link:
         return socket
 
     def _is_idle(self) -> bool:
-        return self._is_greeted and not self._pending and not self._shows_life
+        return self._is_greeted and not self._pending and not self._proves_liveness
 
     def _changed(self, event: int) -> None:
         self._last_event = event

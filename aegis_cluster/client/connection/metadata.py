@@ -1,7 +1,7 @@
 """The metadata of a client: nodes, topics, and the probable leader of each partition.
 
 All of it may be outdated, except the log ids. A wrong leader costs one more request, because the
-shard refuses the request and names the leader.
+shard (the broker process) refuses the request and names the leader.
 
 The rule it protects: no known topic is older than `current_at`. So the changes since that index
 bring all of them up to date, and a client never needs the whole table twice.
@@ -129,7 +129,7 @@ class Metadata:
     index: LogIndex = NO_INDEX
     controller: NodeId = NO_NODE
     release: int = versions.FIRST
-    """The release at which the cluster is finalized; see `versions`."""
+    """The latest release to which the cluster has completed its upgrade."""
     nodes: dict[NodeId, NodeInfo] = field(default_factory=dict)
     topics: dict[str, TopicInfo] = field(default_factory=dict)
     leaders: dict[LogId, NodeId] = field(default_factory=dict)
@@ -143,7 +143,7 @@ class Metadata:
     sweeps: int = 0
     """Rises with each look for the leaders of deleted logs; see `SWEEP_SHARE`."""
     hidden: dict[str, None] = field(default_factory=dict)
-    """Names of topics that the rules do not let this client see, the oldest first."""
+    """Names of topics that ACLs do not let this client see, the oldest first."""
     has_acls: bool = False
     """Whether ACLs may leave things out of the lists that this client gets."""
     unreadable: set[str] = field(default_factory=set)
@@ -220,7 +220,7 @@ class Metadata:
     def _note_hidden(
         self, answer: wire.Metadata, hidden: list[str], asked: Sequence[str], is_whole: bool
     ) -> None:
-        """After a change of the rules, a topic that a whole list lacks counts as hidden until it is
+        """After a change of ACLs, a topic that a whole list lacks counts as hidden until it is
         asked for by name. A producer that took it for deleted would repeat sequence numbers."""
         if is_whole and isinstance(answer.acl_index, int) and answer.acl_index > self.current_at:
             listed = {led.topic[0] for led in answer.topics if led.topic}
@@ -312,7 +312,7 @@ class Metadata:
             raise no_topic(name) from None
 
     def require_visible(self, name: str) -> None:
-        """Raise `Forbidden` if a topic is missing here because the rules hide it."""
+        """Raise `Forbidden` if a topic is missing here because ACLs hide it."""
         if name in self.hidden:
             raise hidden_topic(name, self.user) from None
 

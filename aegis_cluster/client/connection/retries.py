@@ -91,7 +91,7 @@ async def ask_until(
 
 
 async def retry_transient(attempt: Callable[[], Awaitable[T]]) -> T:
-    """Repeat an attempt for as long as its failures are passing ones."""
+    """Repeat an attempt for as long as its failures are transient."""
     while True:
         try:
             return await attempt()

@@ -102,7 +102,7 @@ class ClientSocket(LinkSocket):
             self._on_event(CONNECTED)
 
     def _follow(self) -> None:
-        """Report new and lost connections, and call again when the pulse is due."""
+        """Report connection changes, and run again when the pulse is due."""
         for event in self.events(self._loop.time()):
             if event == LOST:
                 self._readable()  # the messages of a lost connection are delivered first

@@ -1,9 +1,10 @@
-"""Gives up on a shard that keeps its connections open, and answers nothing.
+"""Gives up on a shard (a broker process) that keeps its connections open, and answers nothing.
 
 The idea: other threads answer a connection's pings, also while the shard's loop is stuck on its
-disk. So if a request has waited for a moment, the client greets the shard again, which only its
-loop answers. That goes over the control link, where it waits behind no data. Without an answer, all
-links to the shard are suspended: their requests fail, and their callers ask other nodes.
+disk. So if a request has waited for a moment, the client greets the shard again (repeats the
+handshake), which only its loop answers. That goes over the control link, a separate connection,
+where it waits behind no data. Without an answer, all links to the shard are suspended: their
+requests fail, and their callers ask other nodes.
 
 The rule it protects: a shard that is only slow keeps its requests, so that no retry adds to its
 load. And a client that waits for nothing sends nothing.

@@ -1,7 +1,8 @@
 """Collects records in batches: it chooses their partitions, and checks them against their topics.
 
-Records come one by one (`send`), in chunks (`publish_many`) or from the queues of `post`. All of
-them are rows, and get into a batch by `put`. The `Sender` closes batches and sends them.
+Records come one by one (`send`), in chunks (`publish_many`) or from the queues of `post`, the call
+that does not wait. All of them are rows of (timestamp, key, value, headers), and get into a batch
+by `put`. The `Sender` closes batches and sends them.
 
 The rule it protects: the records of one partition are in batches in the order of their calls.
 """

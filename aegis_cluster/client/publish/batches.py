@@ -2,6 +2,8 @@
 
 The rule it protects: every record enters a batch by `OpenBatch.admit`, which alone decides whether
 it fits, and accounts for it. A new rule about which records may share a batch belongs there.
+
+A row is an encoded record: (timestamp, key, value, headers).
 """
 
 from __future__ import annotations

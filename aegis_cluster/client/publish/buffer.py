@@ -21,7 +21,7 @@ class Buffer:
         self.loop = loop
         self.limit = limit
         self.used = 0
-        """The size of the records, and of the space that is reserved for posted ones."""
+        """The size of the records, and of the space that is reserved for those still queued."""
         self.under_way: set[BatchOutcome] = set()
         """The batches whose outcome is not known."""
         self.failure: BaseException | None = None

@@ -2,6 +2,8 @@
 
 The idea: such a message is a record in the cluster's topic `__later+`, so it is batched, repeated
 and made part of a transaction like any other. The cluster moves it to its topic when it is due.
+
+The value of that record is a `Schedule`: the message with its target and its due time.
 """
 
 from __future__ import annotations
@@ -52,7 +54,7 @@ _MILLISECOND: Final = timedelta(milliseconds=1)
 
 @dataclass(frozen=True, slots=True)
 class When:
-    """The time of a message; see `Schedule`."""
+    """When a message is due: its delay, and the time of day if one was given."""
 
     delay_ms: int
     at_ms: int | None = None

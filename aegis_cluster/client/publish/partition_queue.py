@@ -271,7 +271,7 @@ class PartitionQueue:
     def expire(self, now: float, absent: Callable[[], str] = str) -> None:
         """End batches whose deadline has passed. Those that may have been appended end as unknown.
 
-        absent: see `ClusterClient.absent`.
+        absent: returns a sentence that names the unreachable nodes.
         """
         for batch in (*self.in_flight, *self.waiting):
             if batch.deadline <= now:

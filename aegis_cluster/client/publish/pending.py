@@ -56,7 +56,7 @@ class Pending:
 
 
 class QueuedPending(Pending):
-    """A message that waits in a queue of `Posts`, until `assign` names its batch."""
+    """A message that waits in the producer's queues (`Posts`), until `assign` names its batch."""
 
     __slots__ = ("_assigned", "_posts")
 

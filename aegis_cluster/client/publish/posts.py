@@ -1,4 +1,4 @@
-"""Posted messages that are in no batch yet: a queue for each topic.
+"""Messages that the non-blocking call `post` has accepted, queued by topic until batching.
 
 The rule it protects: every message that `post` has accepted is stored, or `flush` raises an error
 and the log counts it. This is also true if the topic must be found first, and if several threads

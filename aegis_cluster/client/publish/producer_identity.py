@@ -46,7 +46,7 @@ class ProducerIdentity:
         self.identity: Identity | None = None
         """Producer id and epoch for the next transaction. None: ask the coordinator, which also
         ends an open transaction."""
-        self.sticky: dict[str, int] = {}
+        self.sticky: dict[str, int] = {}  # by topic, the partition for records without a key
         self.usual: set[TopicPartition] = set()
         """The partitions of both the last transactions. The next one probably needs them, too."""
         self._last_used: set[TopicPartition] = set()

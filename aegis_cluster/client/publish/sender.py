@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
 
 REQUEST_BYTES: Final = 4 * MIB
-"""The most bytes of batches in one request to a shard."""
+"""The most bytes of batches in one request to a shard, one broker process of a node."""
 REQUESTS_IN_FLIGHT: Final = 2
 """The limit for each shard: it handles one request while the next one is sent. Batches that are
 full meanwhile go together in a later request, so a busy shard has fewer requests, writes and
@@ -93,7 +93,7 @@ class _Attempt(NamedTuple):
     """A request in flight.
 
     until: it is given up at this time.
-    number: that on its link.
+    number: that on its link (connection).
     """
 
     until: float
@@ -348,11 +348,11 @@ class Sender:
             opened = target.open
             # If its shard has enough requests, the batch may grow until an answer comes.
             if opened is not None and len(under_way) < REQUESTS_IN_FLIGHT:
-                ripe_in = opened.since + self.options.linger_s - now
-                if not (under_way or self._is_streaming) or ripe_in <= 0:
+                due_in = opened.since + self.options.linger_s - now
+                if not (under_way or self._is_streaming) or due_in <= 0:
                     target.close_batch()
                 else:
-                    pause = min(pause, ripe_in)
+                    pause = min(pause, due_in)
             if target.queue.waiting:
                 has_batches = True
                 if target.queue.retry_at > now:

@@ -3,6 +3,9 @@
 The fetcher returns records of one partition at a time. They wait here in blocks, not decoded, until
 the program asks for the next message. So a seek, a pause or a redelivery takes effect between two
 messages, and a record that does not decode stops the reader exactly there.
+
+A run is a fast path on which the program iterates over a block directly. A checkpoint's `Point` is
+an offset with a fingerprint of the batch before it, by which a restored log is detected.
 """
 
 from __future__ import annotations

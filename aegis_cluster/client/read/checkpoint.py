@@ -1,7 +1,9 @@
 """Checkpoints: positions that are kept outside the log, with fingerprints of what was read.
 
-The text has the fingerprints, an empty item, and the offsets: `0:1885…,,0:17,1:0`. Releases up to
-0.3 take the last number of each partition, so they read it as a plain position.
+A fingerprint identifies a batch by its append time and hash, so a reader notices if a restore has
+given its offsets to other records (another history). The text has the fingerprints, an empty item,
+and the offsets: `0:1885…,,0:17,1:0`. Releases up to 0.3 take the last number of each partition, so
+they read it as a plain position.
 """
 
 from __future__ import annotations

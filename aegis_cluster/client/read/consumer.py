@@ -114,7 +114,7 @@ class TopicConsumer:
         self.is_start_chosen = False
         """Whether the program has named its `start`, and so knows what a new group skips."""
         self.may_stay: Callable[[], bool] = lambda: True
-        """See `GroupSession`."""
+        """Called before each heartbeat; if it returns False, the member leaves its group."""
         self._unacknowledged_since: float | None = None
         self._polled: list[MessageBatch] = []
         """The last result of `poll_batch`, if there is one."""
@@ -188,7 +188,7 @@ class TopicConsumer:
             self.delivery.fail()
         self.delivery.close()
         if is_well and not self.is_closed:
-            self._end_well()
+            self._end_cleanly()
         self.is_closed = True
         self.session.users.discard(self)
         if self._member is not None:
@@ -309,7 +309,7 @@ class TopicConsumer:
         def take() -> MessageBatch | None:
             batch = self.buffer.take_batch()
             if batch is not None:
-                self._batch_in_hand(batch)
+                self._note_batch_delivered(batch)
                 self.delivery.hand_over((batch,))
                 previous.append(batch)
             return batch
@@ -477,7 +477,7 @@ class TopicConsumer:
             return False
         return True
 
-    def _batch_in_hand(self, batch: MessageBatch) -> None:
+    def _note_batch_delivered(self, batch: MessageBatch) -> None:
         if self.membership is not None:
             self.buffer.asked_by = caller()
             partition = TopicPartition(batch.topic, batch.partition)
@@ -497,7 +497,7 @@ class TopicConsumer:
         else:
             membership.positions.batches_handled(except_for=unfinished)
 
-    def _end_well(self) -> None:
+    def _end_cleanly(self) -> None:
         """Mark the finished messages as handled, because the program ends without an exception."""
         membership = self.membership
         if membership is None or not membership.positions.has_in_hand:
@@ -619,7 +619,7 @@ class TopicConsumer:
         self.has_runs = self.filter is None
 
     def _progress(self) -> forgotten.Progress:
-        """See `forgotten.WatchedMember`."""
+        """Return the count of waits and the positions, by which an unused subscriber is found."""
         if self.is_closed or self.buffer.is_waiting or not self.assignment:
             return None
         return self.buffer.waits, dict(self.buffer.positions())
@@ -697,7 +697,9 @@ class TopicConsumer:
 
 class Steps(AsyncLoopIterator):
     """The iterator of `async for`. It can be used again after an error or a timeout. After the
-    first message of a block, the others are a run."""
+    first message of a block, the others are a run, which is iterated without bookkeeping for each
+    message.
+    """
 
     __slots__ = ("_consumer", "_may_run", "_run", "_source")
 

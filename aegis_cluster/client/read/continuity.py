@@ -2,6 +2,10 @@
 
 The rule it protects: the answer comes from the log alone, because a copied directory or a disk's
 snapshot has the ids, terms and offsets of its original.
+
+A checkpoint has a `Point` for each partition: the next offset, and a fingerprint (append time and
+hash) of the batch before it. `FoundHistory` is the leader's account of that offset and of the times
+of its Raft terms.
 """
 
 from __future__ import annotations

@@ -2,13 +2,16 @@
 
 The idea: the partitions of one leader share a session (`sessions`) with one long poll, and only
 those that were answered are named again. So quiet partitions cost nothing, and records of a busy
-one are fetched while the program handles earlier ones. A held partition drops its fetched records
-and fetches them again later, so that it takes no memory from the others.
+one are fetched while the program handles earlier ones. A held (paused) partition drops its fetched
+records and fetches them again later, so that it takes no memory from the others.
 
 The rules it protects: each partition delivers its offsets in order, without a gap or a duplicate,
 over any number of leader changes, because the next fetch starts after the last whole batch. Markers
 of transactions are never delivered. Aborted records are only delivered to readers that have asked
 for them; every reply of a leader lists the aborted ranges.
+
+Leaders return frames: Raft log entries with a batch and optional metadata (the annotation). A
+fingerprint identifies a frame, so that a reader detects a restored log.
 """
 
 from __future__ import annotations

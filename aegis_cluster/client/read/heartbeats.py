@@ -59,7 +59,8 @@ class MemberConfig:
     """The settings of a group member.
 
     static: the name is fixed, so a restart keeps the assignment.
-    next_log: see `Beat`.
+    next_log: above the ids of all Raft logs of its topics, so a coordinator can detect that its
+    metadata lacks one.
     """
 
     group: str
@@ -76,7 +77,8 @@ class Assigned:
 
     epoch: the epoch to use in commits.
     session: the id under which the member has joined.
-    logs: the log of the first partition of each assigned topic; a topic that was created again has
+    logs: the id of the Raft log of the first partition of each assigned topic; a topic that was
+    created again has
         another one.
     """
 
@@ -96,7 +98,8 @@ class GroupSession:
     """Keeps a member in its group with heartbeats. Call it from the subscriber's event loop, where
     it calls `on_news`.
 
-    unacknowledged: see `Membership`; called in the background thread.
+    unacknowledged: returns the number of delivered messages if none was ever acknowledged; called
+    in the background thread.
     may_stay: called there before each heartbeat. If it returns False, the member leaves the group.
     """
 
@@ -158,9 +161,9 @@ class GroupSession:
             await asyncio.gather(running, return_exceptions=True)
         finally:
             with suppress(Misuse):  # the engine was closed meanwhile
-                goodbye = self._background.spawn(self._leave())
+                leaving = self._background.spawn(self._leave())
                 if is_awaited:
-                    await asyncio.wait([goodbye])  # it is sent even if the caller is cancelled
+                    await asyncio.wait([leaving])  # it is sent even if the caller is cancelled
 
     # ---- in the background thread
 
@@ -171,7 +174,7 @@ class GroupSession:
     async def _run(self, session: str) -> None:
         stop_counting()
         self._changed = changed = asyncio.Event()
-        heard = 0
+        seen_version = 0
         while True:
             changed.clear()
             if not self._may_stay():
@@ -182,11 +185,13 @@ class GroupSession:
             if isinstance(reply, AegisError):
                 self._report(session, reply)
                 return
-            if reply is not None and reply.version != heard:
-                heard = reply.version
+            if reply is not None and reply.version != seen_version:
+                seen_version = reply.version
                 partitions = partitions_from(reply.assigned)
-                self._report(session, Assigned(session, reply.epoch, heard, partitions, reply.logs))
-            if heard != self._version:
+                self._report(
+                    session, Assigned(session, reply.epoch, seen_version, partitions, reply.logs)
+                )
+            if seen_version != self._version:
                 # The coordinator would answer at once until the member has followed the new
                 # assignment. A slow member still sends heartbeats.
                 await is_set_within(changed, self.config.session_timeout_ms / 3_000)
@@ -247,6 +252,6 @@ class GroupSession:
     async def _leave(self) -> None:
         cluster = self._background.cluster
         config = self.config
-        goodbye = LeaveGroup(config.group, config.name, self._session, self._unacknowledged())
+        leaving = LeaveGroup(config.group, config.name, self._session, self._unacknowledged())
         with suppress(AegisError):  # the coordinator does not answer, or has removed us before
-            await ask_coordinator(cluster, goodbye, cluster.deadline(LEAVE_S), ask_s=LEAVE_S)
+            await ask_coordinator(cluster, leaving, cluster.deadline(LEAVE_S), ask_s=LEAVE_S)

@@ -3,6 +3,8 @@
 The rule it protects: the result has every message that was acknowledged or committed before the
 call, within the given count or time. Only an open transaction holds messages back: the end is the
 last stable offset of each partition at the time of the call.
+
+`Typed` decodes payloads as the type that the reader has asked for.
 """
 
 from __future__ import annotations

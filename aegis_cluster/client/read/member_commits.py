@@ -2,6 +2,8 @@
 
 The rule it protects: a commit never has the position of a partition that the member has lost since,
 even if it has got that partition back.
+
+`Handled` is the progress in one partition, and is replaced when the partition is assigned anew.
 """
 
 from __future__ import annotations
@@ -197,8 +199,8 @@ class MemberCommits:
                         f"{partition} was revoked. Uncommitted messages are delivered again.",
                         partition=str(partition),
                     )
-            news = self.assignment
-            if news is None:
+            assigned = self.assignment
+            if assigned is None:
                 raise MemberFenced(f"This member is not in group {self._config.group} any more.")
             try:
                 await commit_positions(
@@ -208,8 +210,8 @@ class MemberCommits:
                     self._positions.logs,
                     deadline,
                     member=self._config.name,
-                    session=news.session,
-                    epoch=news.epoch,
+                    session=assigned.session,
+                    epoch=assigned.epoch,
                     number=self._commit_number,
                     producer=producer,
                 )
@@ -218,17 +220,17 @@ class MemberCommits:
                 if not isinstance(refusal, MemberFenced) or "partition" in refusal.details:
                     raise  # this is still a member, but it has lost the partition
                 if not refusal.details.get("stale"):
-                    self._on_excluded(news.session)
+                    self._on_excluded(assigned.session)
                     raise
                 if self._cluster.now() >= deadline:
                     raise
-                await self._newer_than(news, deadline)
+                await self._newer_than(assigned, deadline)
             else:
                 return
 
-    async def _newer_than(self, news: Assigned, deadline: float) -> None:
+    async def _newer_than(self, assigned: Assigned, deadline: float) -> None:
         """Wait for a newer assignment from the coordinator."""
-        while self.assignment is news and (left_s := deadline - self._cluster.now()) > 0:
+        while self.assignment is assigned and (left_s := deadline - self._cluster.now()) > 0:
             self._assigned.clear()
             await is_set_within(self._assigned, left_s)
 

@@ -1,6 +1,9 @@
 """How far a member of a group has come in each of its partitions, and what of that is committed.
 
 The rule it protects: a position never passes a message that was delivered and not handled.
+
+`Handled` tracks one partition. A run is a series of messages that the program iterates over on a
+fast path, and that is reported here only when it ends.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """The positions of a group's member that transactions commit.
 
 The rule it protects: no transaction commits a message whose partition has moved to another member.
+
+Messages are *in hand* from their delivery until a transaction commits them. `Handled` tracks them
+for one partition.
 """
 
 from __future__ import annotations

@@ -68,7 +68,7 @@ class MemberReader(Protocol):
         """Deliver no more messages of these partitions, and drop the fetched ones."""
 
     def end_run(self) -> None:
-        """Call `run_handed_out` for messages that were delivered and not reported yet."""
+        """Report to `positions` the messages that were delivered on the fast path (a run)."""
 
     is_waiting: bool
     """Whether the program is waiting for a message."""
@@ -98,7 +98,7 @@ class Membership:
 
         on_failure: gets an error that ends the membership, unless `join` raises it.
         on_skipped: gets a topic in which the group starts at the end, and the offsets before that.
-        may_stay: see `GroupSession`.
+        may_stay: called before each heartbeat; if it returns False, the member leaves.
         """
         self._on_skipped = on_skipped
         self._on_failure = on_failure
@@ -198,7 +198,7 @@ class Membership:
         self._joined.set()
         try:
             await self._tasks.close()
-            await self._on_revoked(self._going(self.positions.current))
+            await self._on_revoked(self._not_yet_revoked(self.positions.current))
         finally:
             await self._commit_and_leave(has_begun=has_begun)
 
@@ -265,7 +265,7 @@ class Membership:
         self.positions.current.clear()
         self.positions.committed.clear()
         self.commits.reassign(None)
-        await self._call(self._on_revoked, self._going(lost))
+        await self._call(self._on_revoked, self._not_yet_revoked(lost))
         self.commits.assignment = None  # also drop an assignment of the old session
         self._fenced = False
         self._session.join()
@@ -281,7 +281,7 @@ class Membership:
         if self._closed:  # the callback has closed the subscriber
             raise asyncio.CancelledError
 
-    def _going(self, partitions: Iterable[TopicPartition]) -> list[TopicPartition]:
+    def _not_yet_revoked(self, partitions: Iterable[TopicPartition]) -> list[TopicPartition]:
         """The partitions for which `on_revoked` still has to be called."""
         going = sorted(set(partitions) - self._revoked)
         self._revoked.update(going)
@@ -301,7 +301,7 @@ class Membership:
     async def _give_up(self, gone: frozenset[TopicPartition]) -> None:
         self._reading.stop(gone)
         await self._until_handled(gone)
-        await self._call(self._on_revoked, self._going(gone))
+        await self._call(self._on_revoked, self._not_yet_revoked(gone))
         if self._in_transactions:
             self.transactions.note_lost(gone)
         if self.positions.commits_itself:

@@ -107,7 +107,7 @@ class Block:
         self.typed = typed
         self.given_back = given_back
         self.messages: Iterator[ReceivedMessage] | None = None
-        """The messages from `at` on. Each takes an item of `_left`, so no Python counts them."""
+        """The messages from `at` on. Each takes an item of `_left`, which counts them in C."""
         self._left = repeat(True, len(columns.offsets))
 
     @property
@@ -202,7 +202,7 @@ class Block:
         """Return the rest as columns, up to a damaged record.
 
         below: only messages below this offset.
-        fields: see `decode_payloads`.
+        fields: the only fields of JSON payloads that the caller reads; None: all.
 
         Raises `CorruptRecord` if the first is damaged.
         """

@@ -176,8 +176,10 @@ async def _ask(
     deadline: float,
     failures: dict[TopicPartition, AegisError],
 ) -> dict[TopicPartition, FoundOffsets]:
-    """The offsets of the partitions that one shard leads. The others are missing in the result, and
-    get their best reason in `failures`."""
+    """The offsets of the partitions that one broker leads.
+
+    The others are missing in the result, and get their best reason in `failures`.
+    """
 
     def failed(partition: TopicPartition, error: AegisError) -> None:
         failures[partition] = better(failures.get(partition), error)

@@ -1,4 +1,4 @@
-"""A reader's fetch sessions with shards: its requests name only the partitions that have changed.
+"""A reader's fetch sessions with shards (broker processes): requests name only what changed.
 
 The idea: a reader wants each partition from an offset on, until it is answered with records or an
 error. The shard remembers that between requests (`broker.records.sessions`), and a new request
@@ -44,7 +44,8 @@ class SessionReader(Protocol[T_contra]):
     ) -> None:
         """Take a shard's answer.
 
-        frames: None if this only reports the partition's offsets, and it is still wanted.
+        frames: the fetched log entries; None if this only reports the partition's offsets, and it
+        is still wanted.
         """
 
     def unanswered(self, cursors: Sequence[T_contra], error: AegisError) -> None:

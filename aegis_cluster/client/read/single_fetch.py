@@ -25,7 +25,7 @@ async def fetch_once(
     *,
     wait_ms: int = 0,
 ) -> tuple[FetchResult, bytes]:
-    """Send one fetch for one partition. Returns the result and the frames."""
+    """Send one fetch for one partition. Returns the result and the raw log entries."""
     link = cluster.link(leader.endpoint)
     await link.ready(min(deadline, cluster.now() + CONNECT_S))
     request = Fetch(wait_ms, [item])

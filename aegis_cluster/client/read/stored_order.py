@@ -1,9 +1,9 @@
 """The merge of several logs by stored order, for joins of processors and for the event store.
 
-Each input delivers records whose stamps never fall. A record is held until every input is past its
-stamp. An input without records gets past a stamp once it was read up to its *end*: an offset before
-which everything lies that has a lower stamp. This needs no timeout and no clock of the reader, and
-nothing happens while no record waits.
+Each input delivers records whose stamps (append times or logical timestamps) never fall. A record
+is held until every input is past its stamp. An input without records gets past a stamp once it was
+read up to its *end*: an offset before which everything lies that has a lower stamp. This needs no
+timeout and no clock of the reader, and nothing happens while no record waits.
 
 The rule it protects: the order depends only on the stamps, never on arrival.
 """

@@ -55,7 +55,7 @@ class TopicWatch:
         self._config = config
         self._timeout = timeout
         self._tasks = Tasks()
-        self._follower = Follower()
+        self._follower = Follower()  # a cursor in the list of changed topics
         self._matched: set[str] = set()
         self._denied: set[str] = set()
         """The matching topics that ACLs leave out."""

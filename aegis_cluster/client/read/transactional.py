@@ -2,6 +2,9 @@
 
 The rule it protects: after a transaction that may not be committed, the subscriber delivers nothing
 until it is back at the committed positions.
+
+Messages are *in hand* from their delivery until a transaction commits them. They are *unreached* if
+the program's loop over a poll's result has stopped before them.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ class TransactionalPositions:
         """The producer whose transactions commit our positions; None: not known yet."""
         self._given_up: set[Committer] = set()
         """Producers with a transaction that was not committed and may have handled our messages."""
-        self._is_spoiled = False
+        self._has_partial_results = False
         """Whether the open transaction may have a part of the results of interrupted work."""
         self._expected_at: float | None = None
         """The event loop's time by which a transaction should have named the subscriber."""
@@ -71,12 +74,12 @@ class TransactionalPositions:
             self._buffer.delivery.clear()
             if self._buffer.membership and self._buffer.membership.positions.has_in_hand:
                 self.must_go_back = True
-                self._is_spoiled = True
+                self._has_partial_results = True
 
     def transaction_begins(self) -> None:
         """Note that a new transaction has none of the results of interrupted work."""
         self.note_interruption()
-        self._is_spoiled = False
+        self._has_partial_results = False
 
     def is_committed_by(self, owner: Committer) -> None:
         """Note that this producer's transactions commit our positions. Raises `Misuse`."""
@@ -97,7 +100,7 @@ class TransactionalPositions:
         Raises `MemberFenced`, `Misuse`.
         """
         self.note_interruption()
-        if self._is_spoiled:
+        if self._has_partial_results:
             raise Misuse(
                 "The work on the last messages was interrupted, so they are delivered again, and"
                 " this transaction cannot be committed. Catch the interruption outside its block."

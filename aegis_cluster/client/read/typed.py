@@ -1,4 +1,7 @@
-"""Decodes records for readers with `type=`."""
+"""Decodes records for readers with `type=`.
+
+A `Model` wraps that type, such as a dataclass. A channel is a view of the engine for one topic.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 Every call may be repeated: polls and acknowledgements have numbers, a report has its first offset,
 and dead letters are settled by a transaction.
+
+A subscription is a work queue on a topic. Its rules are its stored settings, and its token is an id
+that changes at a reset. In a report, a consumer lists the offsets that hold messages. A parked
+message has failed, and is set aside until it is replayed.
 """
 
 from __future__ import annotations
@@ -108,7 +112,7 @@ class SubscriptionCalls:
 
     @property
     def absent(self) -> str:
-        """See `ClusterClient.absent`."""
+        """A sentence that names the unreachable nodes, for errors."""
         return self.cluster.absent()
 
     def send_one_way(self, request: SubscriptionRequest[Any]) -> None:
@@ -147,7 +151,8 @@ class SubscriptionCalls:
     ) -> Opened:
         """Get the subscription.
 
-        mode: `"look"`; `"have"`, which creates it at `starts` if it does not exist. Only `"look"`
+        mode: `"look"`, which only reads it; `"have"`, which creates it at `starts` if it does not
+        exist. Only `"look"`
             raises `SubscriptionNotFound`.
         """
         token = uuid.uuid4().hex if mode == "have" else ""

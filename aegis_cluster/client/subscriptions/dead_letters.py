@@ -4,6 +4,9 @@ The idea: the coordinator chooses a consumer to write dead letters. This consume
 subscription's transactional id, which aborts an open transaction of an earlier consumer. It adds
 the acknowledgement of the messages to the transaction, writes the letters, and commits. So either a
 message stays in the subscription, or its letter is stored, but never both or neither.
+
+`Unwritten` is a failed message whose letter is still due. If the letter can never be written, the
+message is parked: set aside in its subscription for an operator.
 """
 
 from __future__ import annotations
@@ -95,9 +98,9 @@ def _letters(
     letters = []
     for original in dead_letters:
         letter = _letter(session, original, info)
-        if original.trace and _unfit(letter, info):
+        if original.trace and _why_unwritable(letter, info):
             letter = _letter(session, original._replace(trace=""), info)
-        reason = _unfit(letter, info)
+        reason = _why_unwritable(letter, info)
         if reason:
             _park(session, original, reason)
         else:
@@ -127,7 +130,7 @@ def _letter(session: SubscriptionSession, original: Unwritten, info: TopicInfo) 
         if session.has_tasks:
             header = task.header.without_expiry().encode()
             where.append((letter_headers.TASK_OPTIONS, header.hex().encode()))
-    # A letter may die again, and the error of its first death is not that of this one. Nor is
+    # A dead letter may fail again, and must not keep the error of its first failure. Nor is
     # the letter of a task a task itself.
     added = [
         header
@@ -142,7 +145,7 @@ def _letter(session: SubscriptionSession, original: Unwritten, info: TopicInfo) 
     )
 
 
-def _unfit(letter: _Letter, info: TopicInfo) -> str:
+def _why_unwritable(letter: _Letter, info: TopicInfo) -> str:
     """The reason why the topic would never accept a letter; "" if there is none."""
     size = len(encode_batch([letter.row]))
     if size > info.settings.max_message_bytes:

@@ -1,4 +1,4 @@
-"""Refuses a delay that ends after the retention of the topic has removed the message.
+"""Refuses a redelivery delay that would end after retention has removed the message.
 
 Only `retention` can be foreseen. A message that goes in another way is reported as lost.
 """
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 LOOK_UP_S: Final = 1.0
 """The longest wait for the age of the messages, and for the present settings."""
-CLOCKS_MS: Final = 60_000
+CLOCKS_MS: Final = 60_000  # the allowance for clock skew
 
 
 def delay_ms_of(delay: Seconds) -> int:

@@ -56,7 +56,7 @@ class ReceivedBatch:
     announced: the number of messages, from the first one on, for which the coordinator knows that
         the program gets them.
     taken: the number of messages that the program has got.
-    suspect: see `Run`.
+    suspect: whether they may have crashed their last consumer.
     """
 
     since: float
@@ -97,7 +97,7 @@ class Holdings:
         self.ahead_s = MOMENT_S
         """As many messages are fetched ahead as the program settles in this time, or a moment."""
         self._at_most = at_most
-        self._portions: deque[ReceivedBatch] = deque()
+        self._received_batches: deque[ReceivedBatch] = deque()
         self.waiting = 0
         """The number of messages that wait for the program."""
         self._in_hand: dict[MessageLock, tuple[_DeliveredBatch, int]] = {}
@@ -147,19 +147,21 @@ class Holdings:
     def add(self, portion: ReceivedBatch) -> None:
         """Add received messages after all others."""
         if portion.locks:
-            self._portions.append(portion)
+            self._received_batches.append(portion)
             self.waiting += len(portion.locks)
 
     @property
     def is_suspect_next(self) -> bool:
-        return bool(self._portions) and self._portions[0].suspect
+        return bool(self._received_batches) and self._received_batches[0].suspect
 
     def waiting_locks(self) -> list[MessageLock]:
-        return [lock for portion in self._portions for lock in portion.locks[portion.taken :]]
+        return [
+            lock for portion in self._received_batches for lock in portion.locks[portion.taken :]
+        ]
 
     def is_stale(self, now: float) -> bool:
         """Whether messages wait for too long, because the program does not ask for them."""
-        return bool(self._portions) and self.late_at(self._portions[0].since) < now
+        return bool(self._received_batches) and self.late_at(self._received_batches[0].since) < now
 
     def late_at(self, since: float) -> float:
         """The latest time at which the program should get messages that were delivered at
@@ -169,7 +171,7 @@ class Holdings:
     def give_up(self) -> list[MessageLock]:
         """Remove and return all waiting messages, to give them back."""
         locks = self.waiting_locks()
-        self._portions.clear()
+        self._received_batches.clear()
         self.waiting = 0
         return locks
 
@@ -189,7 +191,7 @@ class Holdings:
         unseen: list[MessageLock] = []
         parts: list[tuple[ReceivedBatch, int]] = []
         if not self.is_stale(now):
-            for portion in self._portions:
+            for portion in self._received_batches:
                 if len(messages) >= at_most or (messages and (portion.alone or parts[0][0].alone)):
                     break
                 end = portion.taken + (1 if portion.alone else at_most - len(messages))
@@ -202,7 +204,7 @@ class Holdings:
         for portion, end in parts:
             portion.taken = end
             if end >= len(portion.locks):
-                self._portions.popleft()
+                self._received_batches.popleft()
         self.waiting -= len(locks)
         self._moved[self._hold(locks, now)] = None
         return messages
@@ -211,9 +213,9 @@ class Holdings:
         """The message that the program gets next, if the coordinator was not informed of that yet.
         It goes into the same request as the last acknowledgement. So a program that handles one
         message after the other needs no extra requests."""
-        if not self._portions:
+        if not self._received_batches:
             return []
-        first = self._portions[0]
+        first = self._received_batches[0]
         if first.announced > first.taken:
             return []
         first.announced = first.taken + 1
@@ -224,7 +226,7 @@ class Holdings:
         back = [pair for pair in messages if self._in_hand.pop(pair[0], None) is not None]
         if back:
             locks, given = zip(*back, strict=True)
-            self._portions.appendleft(ReceivedBatch(now, locks, given))
+            self._received_batches.appendleft(ReceivedBatch(now, locks, given))
             self.waiting += len(back)
 
     # ---- messages in hand

@@ -1,4 +1,8 @@
-"""Sends the outcomes of a worker's jobs to the coordinator: done, failed, postponed or released."""
+"""Sends the outcomes of a worker's jobs to the coordinator: done, failed, postponed or released.
+
+A job is one attempt at a message, which stays locked until it is settled. After its last attempt,
+the message becomes a dead letter or is parked: set aside for an operator.
+"""
 
 from __future__ import annotations
 

@@ -15,8 +15,9 @@ TASK: Final = f"{PREFIX}task"
 TASK_OPTIONS: Final = f"{PREFIX}task-options"
 """The header of the task in hexadecimal, if its queue has kept its state."""
 ORIGIN: Final = f"{PREFIX}origin"
-"""The subscription's token and the message's log, which distinguish them from others of the same
-names."""
+"""The ids of the subscription and of the message's log, which distinguish them from others of the
+same names.
+"""
 REPLAYED_FOR: Final = f"{PREFIX}replayed-for"
 """The first header of a letter that was published again: its topic, "/", and its subscription."""
 LOST: Final = f"{PREFIX}lost"

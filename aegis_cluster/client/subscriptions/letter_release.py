@@ -1,8 +1,8 @@
-"""Lets retention pass the records of a dead-letter topic that are not a queue's open letters.
+"""Lets retention delete the records of a dead-letter topic that a queue no longer needs.
 
-A queue with `keep_unfinished` holds that topic from the first offset that it has not taken back.
-Its coordinator reads no records, so it cannot recognise the letters of other queues, nor those that
-a reset has made obsolete. One consumer of the queue looks for these, and takes them back.
+A queue with `keep_unfinished` blocks retention from the first offset that was neither replayed nor
+dismissed. Its coordinator reads no records, so it cannot recognise the dead letters of other
+queues, nor those that a reset has made obsolete. One consumer finds these, and dismisses them.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ async def release_letters(
 ) -> None:
     """Search regularly, for as long as the queue holds a dead-letter topic.
 
-    opened: has the present rules.
+    opened: has the queue's present settings.
     is_chosen: whether this is the consumer that searches.
     """
     cluster = calls.cluster

@@ -2,6 +2,9 @@
 
 Records that the program must not get are settled here: expired and cancelled tasks, records that
 cannot be decoded, and records that retention or compaction has removed.
+
+A run is a range of offsets that were delivered together, and a suspect one may have crashed its
+last consumer. `Holdings` keeps the loaded messages, and `Notices` reports problems to the program.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ PUT_OFF_MS: Final = 2_000
 TRY_S: Final = 0.25
 """The timeout for a partition that could not be read before."""
 LONG_TRY_EVERY: Final = 8
-"""One in so many of these attempts gets the usual time, because the way may just be slow."""
+"""One in so many of these attempts gets the usual time, because the network may be slow."""
 
 
 class Unwritten(NamedTuple):
@@ -66,7 +69,8 @@ class Unwritten(NamedTuple):
 class MessageLoader:
     """Loads the messages of one consumer, and adds them to those that wait for its program.
 
-    make, time_at, settle_soon, lose: see `SubscriptionSession`.
+    `make` builds a message, `time_at` applies a test's clock, `settle_soon` queues an
+    acknowledgement or release, and `lose` handles messages that retention has removed.
     """
 
     def __init__(

@@ -5,6 +5,8 @@ loop.
 
 A blocked event loop is as silent as a failed network. So each coordinator soon gets a request over
 this thread's connection, by whose end it knows that the process has died.
+
+A request lists the locks as marks, which are ranges of offsets with an action.
 """
 
 from __future__ import annotations
@@ -69,7 +71,7 @@ async def keep_locks(
     """
     loop = asyncio.get_running_loop()
     extended_at = loop.time()
-    known_in = ""
+    extended_in_epoch = ""
     while True:
         every_s = min(consumer.opened.rules.ack_timeout_ms / 1000 / TIMES_IN_A_LOCK, EVERY_S_MAX)
         await asyncio.sleep(min(LOOK_S, extended_at + every_s - loop.time()))
@@ -80,7 +82,7 @@ async def keep_locks(
             await wakeup.wait(lambda: locks_at(loop.time()))
             extended_at = loop.time()
             continue
-        if now < extended_at + every_s - 0.001 and epoch == known_in:
+        if now < extended_at + every_s - 0.001 and epoch == extended_in_epoch:
             continue
         extended_at = now
         calls = SubscriptionCalls(background.cluster, *consumer.calls.key)
@@ -88,4 +90,4 @@ async def keep_locks(
         request = SettleMessages(*consumer.key, NUMBER_MAX, marks([(EXTEND, locks)]))
         with suppress(AegisError):  # the consumer notifies the program of outages
             await calls.ask(request, now + every_s)
-            known_in = epoch
+            extended_in_epoch = epoch

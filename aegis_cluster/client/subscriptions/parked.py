@@ -1,4 +1,4 @@
-"""Reads the parked messages of a subscription."""
+"""Reads a subscription's parked messages: those that failed and were set aside for an operator."""
 
 from __future__ import annotations
 

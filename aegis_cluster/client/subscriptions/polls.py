@@ -2,6 +2,9 @@
 
 Polls are numbered. The coordinator gives each number one reply, which it repeats after a retry, so
 a lost reply loses no messages.
+
+A reply has runs, the ranges of offsets that are now locked for the consumer. It also assigns the
+partitions that the `AheadReader` scans, to report their messages to the coordinator.
 """
 
 from __future__ import annotations
@@ -27,8 +30,10 @@ POLL_S: Final = 3.0
 IDLE_POLLS: Final = Backoff(POLL_S, 40.0, jitter=0.1)
 """Polls grow longer while none gets a message. A message still ends a poll at once."""
 IDLE_CONSUMERS_MAX: Final = 500
-"""With more consumers in an engine, all keep their waits short. A shard limits the waiting requests
-of a client, and long ones would leave no turn to the others."""
+"""With more consumers in an engine, all keep their waits short.
+
+A broker limits the waiting requests of a client, and long ones would leave no turn to the others.
+"""
 SILENCE_S: Final = 10.0
 """The program is notified if polls fail for this time."""
 
@@ -52,12 +57,12 @@ class Poller:
         self._answered = 0
         """The number of the last poll with a reply."""
         self.answered_at = self._loop.time()
-        self._heard_over: object = None
+        self._reply_connection: object = None
         """The connection of the last reply."""
         self.epoch = ""
-        """Changes with the coordinator and with the rules of the subscription."""
+        """Changes with the coordinator and with the settings of the subscription."""
         self._digest = 0
-        """Stands for the partitions that this consumer reads ahead; see `Polled`."""
+        """A hash of the partitions that this consumer reads ahead, sent in place of their list."""
 
     @property
     def is_pending(self) -> bool:
@@ -67,7 +72,9 @@ class Poller:
     @property
     def is_connected(self) -> bool:
         """Whether the coordinator has answered over the present connection."""
-        return self._heard_over is not None and self._calls.connection is self._heard_over
+        return (
+            self._reply_connection is not None and self._calls.connection is self._reply_connection
+        )
 
     def begin_next(self) -> None:
         self.number += 1
@@ -102,7 +109,7 @@ class Poller:
 
     def note_reply(self, reply: Polled) -> bool:
         """Note the reply to the present poll, and return whether it begins a new epoch."""
-        self._heard_over = self._calls.connection
+        self._reply_connection = self._calls.connection
         self._answered = self.number
         self.answered_at = self._loop.time()
         is_new = reply.delivery_epoch != self.epoch

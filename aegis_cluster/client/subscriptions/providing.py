@@ -1,4 +1,8 @@
-"""Creates a queue together with its topic, for libraries that create topics at their first use."""
+"""Creates a queue together with its topic, for libraries that create topics at their first use.
+
+Nothing is created before the cluster has the release in which a queue can suspend retention for its
+unfinished tasks (`QUEUE_CONTROLS`).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Drops the messages that wait in a subscription, and the delayed messages of its topic."""
+"""Drops the messages that wait in a subscription, and the delayed messages of its topic.
+
+Delayed messages wait in the internal topic `LATER_TOPIC`. One queue of a topic is *bound* to its
+tasks, which means that it keeps their states. Opening with "look" checks that a queue exists.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,8 @@ async def purge(
     topic_calls = TaskCalls(cluster, await cluster.topic(calls.topic, deadline_of()))
     count = 0
     if (tasks := await bound_tasks(calls, deadline_of())) is not None:
-        # A named task without a delay also travels as a delayed message.
+        # A task with a chosen ID or a unique name, even without a delay, travels as a delayed
+        # message.
         cancellation = BulkCancellation(tasks, deadline_of)
         await cancellation.delayed(lambda task: with_delayed or task.is_due)
         count += cancellation.count

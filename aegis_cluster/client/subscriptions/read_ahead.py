@@ -75,7 +75,7 @@ class AheadReader:
         self._needs_digests = False
         self._has_tasks = False
         """Whether the queue keeps the states of the topic's tasks."""
-        self._binding = Binding(calls)
+        self._binding = Binding(calls)  # makes this queue the one that keeps task states
         self._notices = notices
         self._loop = asyncio.get_running_loop()
         self._fetcher: Fetcher
@@ -90,9 +90,9 @@ class AheadReader:
         """Partitions that stop at lost messages, with the time of the next attempt."""
         self._starts: dict[int, int] = {}
         """The first offset of each partition, up to which the losses are known."""
-        self._look_back_at = 0.0
+        self._loss_check_at = 0.0
         self._empty_reads = 0
-        self._owes_look = False
+        self._is_loss_check_due = False
         """Whether the last call of `_look_back` came too early."""
 
     def assign(self, partitions: tuple[int, ...], *, restart: bool) -> None:
@@ -171,12 +171,12 @@ class AheadReader:
     async def _read_some(self) -> None:
         """Report the next messages of any partition."""
         deadline = min(self._again_at.values(), default=self._loop.time() + self._fetcher.wait_s)
-        if self._owes_look:
-            deadline = min(deadline, self._look_back_at)
+        if self._is_loss_check_due:
+            deadline = min(deadline, self._loss_check_at)
         try:
             fetched = await self._fetcher.next_batches(deadline)
         except OffsetOutOfRange as error:
-            await self._meet_loss(error)
+            await self._handle_loss(error)
             return
         self._empty_reads = self._empty_reads + 1 if fetched is None and self.may_idle else 0
         self._fetcher.wait_s = IDLE_FETCHES.pause_s(self._empty_reads)
@@ -185,12 +185,12 @@ class AheadReader:
         partition, batches = fetched
         self._reader.remember(self._logs[partition.partition], batches)
         end = self._fetcher.position(partition)
-        behind = await self._report_batches(partition.partition, end, batches)
-        self._reported[partition.partition] = behind
-        if behind != end:
-            self._fetcher.seek(partition, behind)
+        reported_to = await self._report_batches(partition.partition, end, batches)
+        self._reported[partition.partition] = reported_to
+        if reported_to != end:
+            self._fetcher.seek(partition, reported_to)
 
-    async def _meet_loss(self, error: OffsetOutOfRange) -> None:
+    async def _handle_loss(self, error: OffsetOutOfRange) -> None:
         """Skip messages that retention has removed, or stop there until another consumer has."""
         partition = self._fetcher.failure_of
         log_start = error.details.get("log_start")
@@ -206,19 +206,19 @@ class AheadReader:
             self._give_up({number})
             self._again_at[number] = self._loop.time() + LOST_AGAIN_MS / 1000
             return
-        behind, has_capacity = await self._report(number, first, log_start, [], b"", lost=True)
+        reported_to, has_capacity = await self._report(number, first, log_start, [], b"", lost=True)
         if not has_capacity:
             await asyncio.sleep(REPORT_RETRY_S)
-        self._reported[number] = behind
-        self._fetcher.seek(partition, behind)
+        self._reported[number] = reported_to
+        self._fetcher.seek(partition, reported_to)
 
     async def _look_back(self) -> None:
-        """Report lost messages that are put off or parked, which nobody would read for long."""
+        """Report lost messages that are delayed or set aside, which nobody would read for long."""
         now = self._loop.time()
-        self._owes_look = now < self._look_back_at
-        if self._owes_look:
+        self._is_loss_check_due = now < self._loss_check_at
+        if self._is_loss_check_due:
             return
-        self._look_back_at = now + LOOK_BACK_S
+        self._loss_check_at = now + LOOK_BACK_S
         self._calls.cluster.renew_aside(now)  # `nack` needs the present retention
         starts = {read.partition: at for read, at in self._fetcher.take_log_starts().items()}
         if moved := {
@@ -258,12 +258,14 @@ class AheadReader:
             packed = pack_keys(keys[start : start + len(part)]) if self._keyed else None
             digests = pack_digests(keys[start : start + len(part)]) if self._needs_digests else b""
             of_part = list(zip(part, tasks[start : start + len(part)], strict=False))
-            behind, has_capacity = await self._report(
+            reported_to, has_capacity = await self._report(
                 partition, first, stop, _runs(part), packed, tasks=of_part, digests=digests
             )
-            if behind != stop and (has_capacity or behind != first):
-                return behind  # another consumer has reported, or the coordinator now needs keys
-            if behind != stop:
+            if reported_to != stop and (has_capacity or reported_to != first):
+                return (
+                    reported_to  # another consumer has reported, or the coordinator now needs keys
+                )
+            if reported_to != stop:
                 await asyncio.sleep(REPORT_RETRY_S)
                 await self._look_back()
                 if not self._has_tasks:
@@ -272,9 +274,9 @@ class AheadReader:
                         await self._binding.bind(until, has_seen_tasks=False)
                 continue
             if is_last:
-                return behind
+                return reported_to
             start += len(part)
-            first = behind
+            first = reported_to
 
     async def _report(
         self,

@@ -42,7 +42,7 @@ class CachedBatch:
     with a requested message are never needed.
 
     payload: the stored form of the batch, if it is not decoded yet.
-    appended_ms: the time of its frame, if the batch does not have it.
+    appended_ms: the time of its frame (its log entry), if the batch does not have it.
     """
 
     __slots__ = ("_batch", "_payload", "appended_ms", "last", "offsets", "size")
@@ -107,11 +107,11 @@ class RecordReader:
         """The first offset in [offset, end) that a batch covers, and the time at which that was
         stored; None if there is none. Raises the errors of `read`."""
         while offset < end:
-            fetched, behind = await self._fetch(log, offset, deadline)
+            fetched, next_offset = await self._fetch(log, offset, deadline)
             for kept in fetched:
                 if offset <= kept.last and kept.offsets[0] < end:
                     return max(offset, kept.offsets[0]), kept.appended_ms or 0
-            offset = behind
+            offset = next_offset
         return None
 
     def remember(self, log: LogId, batches: Iterable[RecordColumns]) -> None:
@@ -148,12 +148,12 @@ class RecordReader:
                 records += kept.between(offset, end)
                 offset = kept.last + 1
                 continue
-            fetched, behind = await self._fetch(log, offset, deadline)
+            fetched, next_offset = await self._fetch(log, offset, deadline)
             self._keep(log, fetched)
             for kept in fetched:
                 if offset <= kept.last and kept.offsets[0] < end:
                     records += kept.between(offset, end)
-            offset = behind
+            offset = next_offset
         return records
 
     async def _fetch(
@@ -192,10 +192,10 @@ class RecordReader:
                     self._starts[log] = log_start
                     return [], log_start
                 raise NotReady(f"The leader does not know offset {offset} yet.") from error
-            batches, behind = _decoded(frames)
-            if behind <= offset:
+            batches, next_offset = _decoded(frames)
+            if next_offset <= offset:
                 raise NotReady(f"The leader does not know offset {offset} yet.")
-            return batches, behind
+            return batches, next_offset
 
         return await ask_leader(
             cluster,
@@ -219,15 +219,15 @@ def number_of(info: TopicInfo, log: LogId) -> int | None:
 def _decoded(frames: bytes) -> tuple[list[CachedBatch], int]:
     """The batches with records in these frames, and the offset after the frames."""
     batches: list[CachedBatch] = []
-    behind = 0
+    next_offset = 0
     for position, header in iter_frames(frames):
         if header.kind is not FrameKind.DATA:
             continue
         payload = frame_payload(frames, header, position)
         stored = batch_header(payload)
-        behind = stored.base_offset + stored.last_offset_delta + 1
+        next_offset = stored.base_offset + stored.last_offset_delta + 1
         if stored.count == stored.last_offset_delta + 1:
             batches.append(CachedBatch(None, bytes(payload), header.time_ms))
         elif batch := decode_columns(payload):  # compaction has left gaps
             batches.append(CachedBatch(batch, appended_ms=header.time_ms))
-    return batches, behind
+    return batches, next_offset

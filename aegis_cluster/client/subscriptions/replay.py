@@ -2,6 +2,9 @@
 
 The coordinator remembers which letters were replayed; see `broker/subscriptions/replaying.py`. This
 module reads the letters, and finds out whether their messages are still in the topic.
+
+A letter is fresh until it is replayed or dismissed. A `Period` is the time between two resets of
+the subscription, with a token as its id and the runs (offset ranges) that it has delivered.
 """
 
 from __future__ import annotations
@@ -101,7 +104,7 @@ class Replayed:
 class _StoredLetter(NamedTuple):
     """A letter in its log.
 
-    first: see `WrittenLetter`.
+    first: from this offset up to the letter's, the log has no other letter of the subscription.
     """
 
     letter: DeadLetter
@@ -249,7 +252,7 @@ class DeadLetters:
             # Letters whose messages a reset has delivered again would hold back retention.
             async with aclosing(self._pages()) as pages:
                 async for page in pages:
-                    if outdated := [s for s in page.letters if await self._came_again(s)]:
+                    if outdated := [s for s in page.letters if await self._was_redelivered(s)]:
                         await self._dismiss(page._replace(letters=outdated), ends_tasks=False)
         return dismissed
 
@@ -270,7 +273,7 @@ class DeadLetters:
         return False
 
     async def release_others(self, released: dict[LogId, int]) -> None:
-        """Take back the offsets before the first letter that was not replayed, in each partition.
+        """Dismiss the offsets before the first letter that was not replayed, in each partition.
 
         released: the offsets below which that is done; this call advances them.
         """
@@ -402,9 +405,9 @@ class DeadLetters:
             return page.letters
         offsets = await self._ask(page, [stored.written() for stored in page.letters], 0)
         fresh = [stored for stored in page.letters if stored.record.offset in offsets]
-        return [stored for stored in fresh if not await self._came_again(stored)]
+        return [stored for stored in fresh if not await self._was_redelivered(stored)]
 
-    async def _came_again(self, stored: _StoredLetter) -> bool:
+    async def _was_redelivered(self, stored: _StoredLetter) -> bool:
         """Whether a reset, or a new subscription, has delivered the message since, or will."""
         letter = stored.letter
         periods = self._periods

@@ -170,7 +170,7 @@ class Runner:
         """Handle messages until `stop`, `abort` or an error of the subscription."""
         self._consumer = consumer
         self._outcomes.consumer = consumer
-        consumer.owes_letters = True
+        consumer.owes_letters = True  # it writes the pending dead letters when it closes
         consumer.loader.on_undecodable = self._engine.job_failed
         consumer.on_cancelled = self._cancel
         if self._watcher is not None:
@@ -322,6 +322,7 @@ class Runner:
                 if self._stopping.is_set():
                     return
                 self.resume()
+                # `moment_s` is the interval of lock renewals, at most a second.
                 deadline = self._loop.time() + (consumer.moment_s if must_wait else 0)
                 self._begin(await consumer.next(1, deadline), is_suspect=True)
                 await asyncio.sleep(0 if self._held or must_wait else consumer.moment_s)

@@ -9,6 +9,9 @@ The rules it protects: a message that the program never received does not count 
 poll has the number of messages that the program waits for. When the program gets other messages,
 the coordinator is informed before. And only the end of the subscription or of its topic ends a
 consumer: after any other failure its tasks go on, and `Notices` informs the program.
+
+A run is a range of offsets that were delivered together. Messages are *in hand* once the program
+has them, and `moment_s` is the interval at which their locks are renewed.
 """
 
 from __future__ import annotations
@@ -92,7 +95,7 @@ class SubscriptionSession:
     """A consumer: call `start`, then `next`, and finally `close`.
 
     make: creates a message from its partition, lock and record.
-    time_at: see `Session.time_at`.
+    time_at: converts the real time to that of a test's clock.
     """
 
     def __init__(
@@ -143,11 +146,11 @@ class SubscriptionSession:
         """The number of messages that the program waits for."""
         self._skips_suspects = False
         self._is_paused = False
-        self._is_all = False
+        self._has_all_available = False
         """Whether that reply had all messages that were available for this consumer."""
         self._runs: deque[tuple[DeliveredRun, float]] = deque()
         """Messages from replies that are not read yet, with the time of their delivery."""
-        self._is_left = False
+        self._must_release = False
         """Whether to give back the waiting messages, because the program does not ask for them."""
         self._failure: AegisError | None = None
         self._closed = False
@@ -185,7 +188,7 @@ class SubscriptionSession:
         """Wait for messages, and return up to `count` of them; an empty list at the deadline or
         after `close`.
 
-        skips_suspects: also if the next message is suspect; see `DeliveredRun`.
+        skips_suspects: also if the next message may have crashed its last consumer.
 
         Raises `SubscriptionNotFound` or `TopicNotFound` at every call once the session has ended;
         `OffsetOutOfRange`, `Throttled` and `Corruption` whenever their cause is met again.
@@ -199,7 +202,7 @@ class SubscriptionSession:
             now = self._loop.time()
             is_late = deadline is not None and deadline <= now
             is_enough = self._held.waiting >= count or self._held.free <= 0
-            if is_late or self._is_all or is_enough or self._closed:
+            if is_late or self._has_all_available or is_enough or self._closed:
                 messages = self._held.take(count, now, self._announce)
                 if messages or is_late or self._closed:
                     self._space_freed.set()
@@ -224,7 +227,7 @@ class SubscriptionSession:
             async with asyncio.timeout_at(deadline):
                 await self._news.wait()
         except TimeoutError:
-            self._is_all = True
+            self._has_all_available = True
         finally:
             self._asked -= count
 
@@ -265,7 +268,7 @@ class SubscriptionSession:
     def pause(self) -> None:
         """Give back the messages that wait for the program, and fetch no others until `resume`."""
         if not self._closed:
-            self._is_paused = self._is_left = True
+            self._is_paused = self._must_release = True
             self._poll_again()
 
     def resume(self) -> None:
@@ -280,7 +283,7 @@ class SubscriptionSession:
     async def until_given_back(self) -> None:
         """Wait, for a short time, until the coordinator has the messages back after `pause`."""
         deadline = self._loop.time() + LEAVE_S
-        while (self._is_left or self.settling.pending) and self._loop.time() < deadline:  # noqa: ASYNC110
+        while (self._must_release or self.settling.pending) and self._loop.time() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(GIVEN_BACK_LOOK_S)
 
     async def abandon(self, locks: Sequence[MessageLock]) -> None:
@@ -354,8 +357,8 @@ class SubscriptionSession:
         delivered."""
         deadline = max(deadline, self._loop.time() + LEAVE_S)
         await _end(self._looking)
-        await self._polled_out(deadline)
-        self._is_left = False
+        await self._finish_polling(deadline)
+        self._must_release = False
         for decision, left in (
             (RELEASE, self._unseen()),
             (SettleDecision("nack"), self._held.in_hand),
@@ -386,7 +389,7 @@ class SubscriptionSession:
                 if self._writing is None:
                     return
 
-    async def _polled_out(self, deadline: float) -> None:
+    async def _finish_polling(self, deadline: float) -> None:
         """Stop polling, and get the reply of the last poll. Otherwise the coordinator would answer
         a waiting poll with the messages that this consumer gives back."""
         await _end(self._polling)
@@ -422,7 +425,7 @@ class SubscriptionSession:
             if self._asked and self._held.is_stuck(now):
                 self.notices.full(len(self._held.in_hand))
             if self._held.is_stale(now):
-                self._is_left = True
+                self._must_release = True
                 self._poll_again()
 
     def _settled(self, wanted: PendingSettlement, refused: set[tuple[int, int]]) -> None:
@@ -446,10 +449,10 @@ class SubscriptionSession:
         """Poll until cancelled. A new task continues where the last one was."""
         while True:
             if self._poller.is_pending:
-                want = 0 if self._is_left else self._wanted()
+                want = 0 if self._must_release else self._wanted()
                 self._on_polled(await self._ask(want, self._loop.time() + SILENCE_S))
-            if self._is_left:
-                self._is_left = False
+            if self._must_release:
+                self._must_release = False
                 self.settle_soon(RELEASE, self._unseen())
             while self._runs:
                 await self.loader.load(*self._runs[0], has_tasks=self.has_tasks)
@@ -474,7 +477,9 @@ class SubscriptionSession:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(BEAT_S):
                 while not self._wanted():
-                    self._is_all = False  # new messages may come, and no poll looks for them
+                    self._has_all_available = (
+                        False  # new messages may come, and no poll looks for them
+                    )
                     self._space_freed.clear()
                     await self._space_freed.wait()
 
@@ -509,10 +514,12 @@ class SubscriptionSession:
         if reply.runs:
             self._has_messages.set()
         self._poller.adjust_duration(reply, self._asked)
-        self._is_all = sum(run.end - run.first for run, _ in self._runs) < self._poller.want
+        self._has_all_available = (
+            sum(run.end - run.first for run, _ in self._runs) < self._poller.want
+        )
         if self.has_tasks and not reply.rules.is_limited:
             # Short tasks also have to last until the next reply, or the workers would idle.
-            is_busy = self._poller.want >= BUSY_TASKS and not self._is_all
+            is_busy = self._poller.want >= BUSY_TASKS and not self._has_all_available
             refill_s = 2 * (now - self._poller.sent_at) if is_busy else 0.0
             self._held.ahead_s = min(TASKS_AHEAD_S + refill_s, TASKS_AHEAD_S_MAX)
         if reply.cancelled:

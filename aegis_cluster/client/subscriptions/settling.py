@@ -56,7 +56,7 @@ SETTLE_TIMEOUT_S: Final = 60.0
 
 LINES_BYTES: Final = REQUEST_CONTROL_BYTES_MAX // 2
 LINE_BYTES: Final = 50
-"""The largest size of a line in a request, without its reason."""
+"""The largest size of a line (a `Mark`: one range of offsets) in a request, without its reason."""
 RESULTS_BYTES: Final = MIB
 """The results of tasks in one request, unless one alone is larger."""
 
@@ -69,14 +69,15 @@ log = logging.getLogger(__name__)
 class SettleDecision(NamedTuple):
     """A way to settle messages.
 
-    kind: `"ack"`, `"nack"`, `"park"`, `"extend"`, or `"release"` for messages that the program has
+    kind: `"ack"`, `"nack"`, `"park"` (set aside for an operator), `"extend"`, or `"release"` for
+    messages that the program has
         not got.
     delay_ms: deliver them again after this time.
     reason: why they are parked, or have failed.
     trace: the traceback of that.
     is_final: no further try.
     error_class: the path of the exception's class.
-    key, digest: see `Mark`.
+    key, digest: the hash and the digest of their key, if the coordinator lacks them.
     """
 
     kind: str

@@ -25,7 +25,7 @@ ABORT_S: Final = 5.0
 
 
 def transactional_id(calls: SubscriptionCalls, token: str) -> str:
-    """The transactional id for the dead letters of a subscription."""
+    """The transactional id for the dead letters of a subscription, with `token` as its suffix."""
     topic, queue = (name[:DEAD_LETTER_ID_NAME_CHARS] for name in (calls.topic, calls.name))
     return f"dead-letters/{topic}/{queue}/{token}"
 
@@ -41,7 +41,8 @@ async def transact(
     """Take over a transactional id, and write to some of these partitions of a topic. After an
     error the transaction is aborted, at once or by its timeout.
 
-    settle: adds the change of the subscription, and returns the rows with their partitions.
+    settle: adds the change of the subscription, and returns the
+    rows with their partitions.
     """
     cluster = calls.cluster
     name = transactional_id(calls, token)
@@ -49,7 +50,7 @@ async def transact(
         cluster, name, timeout_ms=round(WRITE_S * 1000), client=calls.client, deadline=deadline
     )
     joined = {TopicPartition(info.name, partition) for partition in partitions}
-    joined.add(await calls.home(deadline))
+    joined.add(await calls.home(deadline))  # the partition with the subscription's state
     await transaction_calls.join(cluster, name, identity, joined, deadline)
     try:
         rows = await settle(identity)

@@ -1,4 +1,9 @@
-"""A consumer's state for those of its messages that are tasks."""
+"""A consumer's state for those of its messages that are tasks.
+
+A task is a message with a header of options (`terms`), whose state and result the cluster keeps in
+the topic's *task table*. One queue holds that table. A new queue with the same handler can take it
+over, which is called a succession.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Calls to the coordinator that has the task table of a topic; see `wire.messages.tasks`."""
+"""Calls to the coordinator that has a topic's task table: the states and results of its tasks.
+
+The table is held by the queue that runs the tasks, and also stores values under IDs that programs
+choose. A named task is identified by a name, not by its offset, and travels as a schedule: an
+encoded delayed message in the internal topic `LATER_TOPIC`.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +58,7 @@ ROW_BYTES: Final = 50
 
 
 async def has_tasks(cluster: ClusterClient, deadline: float) -> bool:
-    """Whether the cluster is finalized at a release that has them."""
+    """Whether the cluster has completed its upgrade to a release that has tasks."""
     if not versions.may_write(versions.TASKS, cluster.metadata.release):
         await cluster.refresh([], deadline)
     return versions.may_write(versions.TASKS, cluster.metadata.release)

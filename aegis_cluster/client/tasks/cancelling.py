@@ -1,4 +1,10 @@
-"""Cancels tasks: one, all with a key, or all that are delayed."""
+"""Cancels tasks: one, all with a key, or all that are delayed.
+
+The coordinator knows a task by its position in the topic, or by a name while it is delayed. The
+state `PLACED` redirects from one such task key to another. In a reply, `is_heard` says that every
+worker with the task knows of its end, and `doubt_ms` how long one that lost its lock might still
+begin it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Finds and cancels the delayed messages of named tasks."""
+"""Finds and cancels the delayed messages of named tasks.
+
+A named task is identified by a name, since it has no offset until it is due. Its `Submission`
+records the enqueueing, and holds the delayed message as a `Schedule`.
+"""
 
 from __future__ import annotations
 

@@ -66,7 +66,8 @@ class RowSender(Protocol):
 class Naming(NamedTuple):
     """Why a task has a name.
 
-    is_sole, keeps_alias: see `NamedTask`.
+    With `is_sole`, a running task also counts as a duplicate of `unique`. With `keeps_alias`, the
+    name of a duplicate refers to the earlier task.
     """
 
     when: When
@@ -175,7 +176,7 @@ async def send_named(
 ) -> Task:
     """Store a task at its coordinator.
 
-    row: made at the time `UNDATED`.
+    row: the encoded record, whose timestamp is `UNDATED` unless the program has set one.
     """
     note_output(topic)
     name = naming.name or uuid.uuid4().hex[:24]
@@ -201,7 +202,7 @@ async def _store(
 def named_task(
     session: Session, topic: str, row: Row, header: TaskHeader, naming: Naming
 ) -> tuple[NamedTask, bytes]:
-    """Return a checked task for its coordinator, with its schedule."""
+    """Return a checked task for its coordinator, with its encoded delayed message."""
     when = naming.when
     info = session.cluster.metadata.topic(topic)
     timestamp_ms, key, value, headers = row

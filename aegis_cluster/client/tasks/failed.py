@@ -1,4 +1,8 @@
-"""Retries or dismisses one failed task, wherever its message is kept."""
+"""Retries or dismisses one failed task, wherever its message is kept.
+
+The message is either still in its queue or a dead letter. `sighting` is the result of looking the
+task up, and `calls.holder` is the queue that keeps the states of the topic's tasks.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ if TYPE_CHECKING:
 async def resolve(
     calls: TaskCalls, task_id: str, sighting: TaskLookup, deadline: float, *, dismisses: bool
 ) -> bool:
-    """See `Task.retry` and `Task.dismiss`."""
+    """Run a failed task again, or give it up. Returns False if the task has not failed."""
     view = sighting.view
     position = position_in(view.key)
     # A dead letter may be kept for longer than the error of its task.

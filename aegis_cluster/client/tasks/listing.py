@@ -8,6 +8,10 @@ The list has three sections:
 
 The rule it protects: a task's place in this order does not depend on its state, or on other tasks.
 So a page goes on behind a task that has left the list meanwhile.
+
+`sight` looks a task up. A task with a name first waits as a delayed message, and has up to three
+records of its way: the submission when it is enqueued, the departure when the delay ends or is
+cancelled, and the placement with its position in the topic.
 """
 
 from __future__ import annotations
@@ -131,9 +135,9 @@ class Listing:
         task = parse_id(candidate.id)
         if task is None:
             return TaskStatus(candidate.id, "unknown")
-        sighting = await sight(self._calls, task, self._deadline, candidate.record)
-        sighting = await with_expiry(self._session, self._calls, sighting, self._deadline)
-        return status_of(candidate.id, sighting, self._now_ms())
+        lookup = await sight(self._calls, task, self._deadline, candidate.record)
+        lookup = await with_expiry(self._session, self._calls, lookup, self._deadline)
+        return status_of(candidate.id, lookup, self._now_ms())
 
     def _now_ms(self) -> int:
         return self._session.time_at(now_ms())
@@ -205,14 +209,14 @@ class Listing:
         self, after: Order | None, *, has_removed: bool
     ) -> AsyncGenerator[Sequence[PossibleMatch]]:
         topic = self._calls.topic
-        lived_ms = await delayed.now_ms(self._calls, self._deadline)
+        log_clock_ms = await delayed.now_ms(self._calls, self._deadline)
         while True:
-            page = delayed.DelayedTaskPage([], None, lived_ms)
+            page = delayed.DelayedTaskPage([], None, log_clock_ms)
             if self._state != State.CANCELLED:
                 page = await delayed.page(self._calls, after, PAGE, self._deadline)
             removed: list[tuple[Order, str]] = []
             if has_removed:
-                removed, _ = await self._removed(max(after or FIRST, (lived_ms + 1, -1)))
+                removed, _ = await self._removed(max(after or FIRST, (log_clock_ms + 1, -1)))
             named = {task.order: task.name for task in page.tasks if self._may_match(task)}
             ends = [page.last] if page.last is not None else []
             ends += [removed[-1][0]] if len(removed) == PAGE else []
@@ -234,8 +238,8 @@ class Listing:
 
     async def _past(self, after: Order | None) -> AsyncGenerator[Sequence[PossibleMatch]]:
         while True:
-            removed, lived_ms = await self._removed(after or FIRST)
-            past = [(order, name) for order, name in removed if order[0] <= lived_ms]
+            removed, log_clock_ms = await self._removed(after or FIRST)
+            past = [(order, name) for order, name in removed if order[0] <= log_clock_ms]
             topic = self._calls.topic
             yield [
                 PossibleMatch(id_named(topic, name), ListCursor(PAST, order))

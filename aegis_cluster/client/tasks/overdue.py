@@ -1,7 +1,8 @@
-"""Finds a named task whose name is forgotten, because `keep_unfinished` has kept it for longer.
+"""Finds a task by scanning its topic, after the coordinator has forgotten the task's name.
 
-Only unfinished and failed messages that are older than the retention are read, so the search costs
-one request in a topic without any.
+That happens when the queue option `keep_unfinished` keeps a task beyond the retention. Only
+unfinished and failed messages that are older than the retention are read, so the search costs one
+request in a topic without any.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 
 async def find_overdue(calls: TaskCalls, key: str, deadline: float) -> str | None:
-    """Return the key of the position of the task with this name's key, or None."""
+    """Convert a task's key from the form `#NAME` to `LOG.OFFSET`; None if it is not found."""
     for log, offsets in (await _older_than_retention(calls, deadline)).items():
         for state in (UNFINISHED, State.FAILED.value):
             scan = TopicScan(calls, state, 0, deadline)

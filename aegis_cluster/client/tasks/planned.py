@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 Delay = Annotated[int, msgspec.Meta(ge=0, le=LATER_DELAY_MS_MAX)]
 
 ARRIVAL: Final = Backoff(0.02, 0.5)
-"""The pauses between two looks for a task that the cluster does not know yet."""
+"""The pauses between two polls for a task that the cluster does not know yet."""
 JSON_FIELD: Final = "aegis-task-1"
 """The only field of a task's JSON. Its number is the version of the format."""
 
@@ -143,7 +143,7 @@ class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         return id_named(self.topic, self.name)
 
     def prepare(self, session: Session) -> tuple[Row, TaskHeader, Naming]:
-        """Return the message with its header, that header, and the naming, as of now."""
+        """Return the message with its header, that header, and its name and delay, as of now."""
         header = header_in(self.headers) or TaskHeader()
         terms = msgspec.structs.replace(header.terms, name=self.name)
         if self.expires_after_ms is not None:

@@ -1,8 +1,9 @@
 """The tasks of one transaction.
 
-Each is a record in `__later+`, which the cluster forwards to the topic's coordinator after the
-commit, also if this process dies. The transaction forwards them too, so that their handles know
-them as soon as its block has ended. The coordinator stores a name only once.
+Each is a record in `__later+`, the internal topic of delayed messages (schedules). The cluster
+forwards it to the topic's coordinator after the commit, also if this process dies. The transaction
+forwards them too, so that their handles know them as soon as its block has ended. The coordinator
+deduplicates them by their names.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Describes a task, from its coordinator's view and from its message."""
+"""Describes a task, from its coordinator's view and from its message.
+
+A task is known by its position in the topic, or by a name if it was enqueued before it had one. For
+a name, the `Submission` record holds the message, and the state `PLACED` redirects to the position.
+"""
 
 from __future__ import annotations
 

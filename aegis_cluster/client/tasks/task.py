@@ -1,4 +1,8 @@
-"""The handle of a task."""
+"""The handle of a task.
+
+`sight` looks a task up, and a `TaskView` is its state at the coordinator. The state `PLACED`
+redirects from a task's name to another key, usually its position in the topic.
+"""
 
 from __future__ import annotations
 
@@ -84,8 +88,8 @@ class Task:
     async def status(self, *, timeout: Timeout = None) -> TaskStatus:
         """Return the state, attempts, progress, result and error at this moment. An ID that no task
         has gives the state `"unknown"`."""
-        _, sighting = await self._sight(self._session.deadline(timeout))
-        return status_of(self.id, sighting, self._session.time_at(now_ms()))
+        _, lookup = await self._look_up_task(self._session.deadline(timeout))
+        return status_of(self.id, lookup, self._session.time_at(now_ms()))
 
     async def result(self, timeout: Timeout = None) -> Any:
         """Wait until the task has finished, and return what its handler has returned.
@@ -98,7 +102,7 @@ class Task:
         view = await self._final_view(timeout)
         outcome = TaskRecords.decode(view.rows).outcome
         if outcome is not None and outcome.data is None:  # it was too large for that reply
-            view = (await self._sight(self._session.deadline(None)))[1].view
+            view = (await self._look_up_task(self._session.deadline(None)))[1].view
             outcome = TaskRecords.decode(view.rows).outcome
         if view.state == State.SUCCEEDED and outcome is not None:
             return decode_value(outcome.data)
@@ -118,18 +122,18 @@ class Task:
         time limit, and its result is dropped. Raises `TaskNotFound`, `OutcomeUnknown`.
         """
         deadline = self._session.deadline(timeout)
-        calls, sighting = await self._sight(deadline)
-        view = sighting.view
+        calls, lookup = await self._look_up_task(deadline)
+        view = lookup.view
         if calls is None or view.state == State.UNKNOWN:
             raise self._error_of(view)
         if view.state in FINAL_STATES and view.state != State.CANCELLED:
             return False
         key = await cancelling.cancel(calls, view.key, f"The task {self.id}", deadline)
-        is_delayed = key is not None and position_in(key) is None and sighting.due_ms is not None
-        if is_delayed and sighting.submission is not None:
+        is_delayed = key is not None and position_in(key) is None and lookup.due_ms is not None
+        if is_delayed and lookup.submission is not None:
             until = min(deadline, calls.cluster.now() + WITHDRAW_S)
             with suppress(AegisError):  # it is skipped when it arrives
-                if task := await delayed.find(calls, sighting.submission, until):
+                if task := await delayed.find(calls, lookup.submission, until):
                     await delayed.withdraw(calls, task.message, until)
         return key is not None
 
@@ -151,12 +155,12 @@ class Task:
 
     async def _resolve(self, timeout: Timeout, *, dismisses: bool) -> bool:
         deadline = self._session.deadline(timeout)
-        calls, sighting = await self._sight(deadline)
-        if calls is None or sighting.view.state == State.UNKNOWN:
-            raise self._error_of(sighting.view)
-        return await failed.resolve(calls, self.id, sighting, deadline, dismisses=dismisses)
+        calls, lookup = await self._look_up_task(deadline)
+        if calls is None or lookup.view.state == State.UNKNOWN:
+            raise self._error_of(lookup.view)
+        return await failed.resolve(calls, self.id, lookup, deadline, dismisses=dismisses)
 
-    async def _sight(self, deadline: float) -> tuple[TaskCalls | None, TaskLookup]:
+    async def _look_up_task(self, deadline: float) -> tuple[TaskCalls | None, TaskLookup]:
         unknown = TaskLookup(TaskView("", State.UNKNOWN))
         task = parse_id(self.id)
         for _ in range(2):  # the topic may have been created again
@@ -164,8 +168,8 @@ class Task:
             if task is None or calls is None:
                 break
             with suppress(TopicNotFound):
-                sighting = await sight(calls, task, deadline)
-                return calls, await with_expiry(self._session, calls, sighting, deadline)
+                lookup = await sight(calls, task, deadline)
+                return calls, await with_expiry(self._session, calls, lookup, deadline)
         return None, unknown
 
     async def _final_view(self, timeout: Timeout) -> TaskView:
@@ -177,7 +181,7 @@ class Task:
         except TimeoutError:
             pass
         with suppress(AegisError):  # a finished task has its result within any timeout
-            view = (await self._sight(self._session.deadline(SEARCH_S)))[1].view
+            view = (await self._look_up_task(self._session.deadline(SEARCH_S)))[1].view
             if view.state in FINAL_STATES:
                 return view
         raise ResultTimeout(f"The task {self.id} has not finished within {timeout}; it goes on.")
@@ -191,13 +195,13 @@ class Task:
         while True:
             if calls is None or key is None:
                 try:
-                    calls, sighting = await self._sight(session.deadline(None))
+                    calls, lookup = await self._look_up_task(session.deadline(None))
                 except (RequestTimeout, OutcomeUnknown):  # the wait continues through an outage
                     continue
-                if calls is None or sighting.view.state in FINAL_STATES:
-                    return sighting.view
-                key = sighting.view.key
-                expires_ms = sighting.header.terms.expires_ms
+                if calls is None or lookup.view.state in FINAL_STATES:
+                    return lookup.view
+                key = lookup.view.key
+                expires_ms = lookup.header.terms.expires_ms
             left_s = (
                 math.inf if expires_ms is None else (expires_ms - session.time_at(now_ms())) / 1000
             )

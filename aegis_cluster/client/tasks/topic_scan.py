@@ -1,4 +1,8 @@
-"""Reads those tasks of a topic that may have a state, and skips the offsets of all others."""
+"""Reads the tasks of a topic that may be in a given state, and skips all other offsets.
+
+The cluster names `Candidates`: ranges of offsets, complete from `floor` on. A `Reach` is a queue's
+progress in a log: all below `first` is settled, and nothing from `end` on.
+"""
 
 from __future__ import annotations
 

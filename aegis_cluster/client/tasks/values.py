@@ -1,6 +1,7 @@
 """Values that a program stores and awaits under its own IDs, such as the results of Celery's tasks.
 
-They are rows in the task table of a topic, so they are batched, kept and watched as results are.
+They are rows in the table in which a coordinator keeps the states of a topic's tasks, so they are
+batched, kept and watched as results are.
 """
 
 from __future__ import annotations

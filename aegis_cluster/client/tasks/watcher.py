@@ -53,7 +53,7 @@ class TaskWatcher:
         self._timer: asyncio.Handle | None = None
 
     async def wait(self, key: str, seen: int = 0) -> TaskView:
-        """Wait until a task ends or has a place, or until a value is newer than `seen`."""
+        """Wait until a task ends or gets another key, or a stored value is newer than `seen`."""
         future: asyncio.Future[TaskView] = self._loop.create_future()
         waiters = self._waiters.setdefault(key, {})
         waiters[future] = seen
