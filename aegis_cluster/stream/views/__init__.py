@@ -1,8 +1,8 @@
-"""Materialized views in SQL, as steps of live tables. DuckDB parses, binds and evaluates them.
+"""Materialized views in SQL, as stream processing steps. DuckDB parses, binds and evaluates them.
 
 The inputs of a task's views are logs of column pages in its state (`input_log`, `input_steps`).
 `task_views` applies them to one durable `database`, which has each table once (`sources`). There,
 `compiler` splits each query into `relations`, which follow the changes of their inputs by a few
 statements (`query_plan`). `step` passes the difference to `results`, and keeps a view's failures.
-`freshness` is for the programs that read views.
+`stream.freshness` is for the programs that read views.
 """

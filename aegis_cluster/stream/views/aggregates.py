@@ -1,4 +1,9 @@
-"""Chooses the relations for the aggregates of one `SELECT`, and joins their results."""
+"""Chooses the relations for the aggregates of one `SELECT`, and joins their results.
+
+A relation is an incrementally maintained part of a query. `Totals` keeps running totals, and
+`Groups` computes each changed group again. A total is exact if a removed row can be taken back
+without rounding. A `Tree` is a node of DuckDB's syntax tree.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Turns the changes of a captured table into columns for its log.
 
 A row stays the JSON that its feed has. Only a change that lacks long values is read in Python.
+
+The feed is the database's CDC topic, and the log stores a view's input. Long values are TOAST
+values, which an update may leave out. Tags name the types that JSON lacks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Checks the views over topics at a start, by the messages that these topics have."""
+"""Checks the views over topics at a start, by the messages that these topics have.
+
+A topic's columns are inferred ("learned") from its messages, and `settle` fixes them. Those of
+captured tables come from the catalogs, the table definitions of CDC topics.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 A `SELECT` becomes a `Joined` for its FROM and WHERE, and relations of `groups` on top of it. What
 this does not cover becomes a `Whole`. DuckDB has the last word on each part: unless it binds all
 its statements, with the types of the original, that part becomes a `Whole` too.
+
+A relation is a part of a query with its own table in DuckDB. A `Whole` is computed again after each
+change.
 """
 
 from __future__ import annotations

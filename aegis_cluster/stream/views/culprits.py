@@ -1,4 +1,8 @@
-"""Finds the rows at which the query of a view fails, which DuckDB's errors do not name."""
+"""Finds the rows at which the query of a view fails, which DuckDB's errors do not name.
+
+Each input row has the sequence number of its last change, and a side is the index of an input.
+`OF_THE_MACHINE` are errors of memory or files, which no row causes.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,9 @@ DuckDB writes no log for this file, so it changes only by a checkpoint, which is
 takes one, with the positions of all inputs in it. After a crash the file is as it was last saved.
 
 Its methods block; one caller at a time may use them.
+
+A plan keeps one view's result, as relations: the parts of its query, each with a table. `Incoming`
+and `Outgoing` describe the columns of inputs and results.
 """
 
 from __future__ import annotations

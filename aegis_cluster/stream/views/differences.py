@@ -1,4 +1,7 @@
-"""Names what a view in DuckDB's dialect uses that means something else to its source database."""
+"""Names what a view in DuckDB's dialect uses that means something else to its source database.
+
+A feed is the CDC topic of that database, and its catalog has the table definitions.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Keeps aggregates, window functions and `DISTINCT` up to date, group by group.
 
 Some columns of their input are the key of the group. They store it as `k0`, `k1`, ….
+
+A `Relation` is a part of a query with its own table in DuckDB. Its delta has the rows that the last
+change has removed or added, with a weight `w` of -1 or 1.
 """
 
 from __future__ import annotations

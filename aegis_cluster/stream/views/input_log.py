@@ -6,6 +6,8 @@ Compaction drops the changes that later ones have replaced.
 
 The rule it protects: a file continues only from a position that this very log has had, and after
 which no change was dropped.
+
+A consistent point is a transaction boundary of the source database.
 """
 
 from __future__ import annotations

@@ -1,7 +1,13 @@
 """Implements the steps that keep the inputs of views, each in an `InputLog`.
 
-Release 0.5 stores each row by itself. Until the cluster is finalized these steps still do that, and
-their logs are temporary. Afterwards they move such rows into their logs, once.
+Release 0.5 stores each row by itself. Until the cluster's upgrade is finalized (`has_pages`) these
+steps still do that, and their logs are temporary. Afterwards they move such rows into their logs,
+once.
+
+A log has an input's changes in compressed batches ("pages"). A captured table comes from a feed, a
+CDC topic whose catalog defines its tables. The table is indirect if its rows come from several
+parts, such as partitions, or are keyed by a replica identity. A row's origin is then its part and
+record key.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Converts the pages of a captured table's log to the columns that views read."""
+"""Converts the pages of a captured table's log to the columns that views read.
+
+A page is a batch of changes, whose rows are JSON. `part` names the table or partition of a row, and
+a misfit is a value that does not fit its column's type.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,10 @@ computed again. A change in any other table counts as a change of the rows that 
 
 Most readers need neither these ids nor a table. Then the outdated results are computed too, from
 the rows as they were.
+
+An `Item` is one use of a relation in the query, and a `Link` is an equality between two items. A
+relation's delta has the rows that the last change has removed or added, with a weight `w` of -1 or
+1.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 These columns follow from all messages. One that does not fit them raises `Mismatch`, and the
 topic's table is then loaded again.
+
+To learn is to infer columns from messages, and `settle` fixes the columns inferred so far. A page
+is a stored batch of messages, and a feed is a CDC topic.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Keeps the result of one view in DuckDB, from the changes of the tables that all views share."""
+"""Keeps the result of one view in DuckDB, from the changes of the tables that all views share.
+
+The query is split into relations, each with a table and a delta: the rows that the last change has
+removed or added. A view has `parsers` if it was translated from its source database's dialect. A
+misfit is a value that does not fit its column's type.
+"""
 
 from __future__ import annotations
 

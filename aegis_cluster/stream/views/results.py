@@ -1,4 +1,8 @@
-"""Stores the rows of a view, passes their changes on, and publishes them in the view's topic."""
+"""Stores the rows of a view, passes their changes on, and publishes them in the view's topic.
+
+A page is a batch of results, each with a weight of 1 if it is added, or -1 if it is removed. The
+header lists the view's columns.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,8 @@ class ResultStep(QueriedStep):
     """Stores rows by their key. Without one, a row's key is its digest and its number among its
     duplicates. Its methods raise `ViewError` before they store anything.
 
-    rejections, untried: see `StoredResult`.
+    rejections: the errors of the sinks that have rejected a row.
+    untried: those of these sinks that have got changes since.
     checksum: that of the `QueryPlan` whose result it has stored; None: unknown.
     """
 
@@ -150,7 +155,7 @@ class ResultStep(QueriedStep):
     async def _send(self) -> None:
         records = self._records
         self._records = []
-        if records and not self.context.rebuild.is_suspended:  # a fill runs a copy of it
+        if records and not self.context.rebuild.is_suspended:  # a backfill runs a copy of it
             self.context.publish(self.node, records)
         await super()._send()
 

@@ -1,6 +1,9 @@
 """Finds the tables of a `SELECT` and of its subqueries, and the equalities between them.
 
 Leaving out an equality costs only time, so whatever is in doubt is left out.
+
+A relation is an incrementally maintained part of a query, and a `Tree` is a node of DuckDB's syntax
+tree. A table is preserved if no outer join can leave it out.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Turns one `SELECT` into relations: its joins first, then its aggregates, windows and limits."""
+"""Turns one `SELECT` into relations: its joins first, then its aggregates, windows and limits.
+
+A relation is an incrementally maintained part of a query. `Totals` keeps running totals or distinct
+rows, `Groups` computes each changed group again, `Top` keeps the first rows, and `Whole` is
+computed again entirely. `halves` splits full joins into one-sided ones.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Reads what can be known of a view from its text alone: its tables, its key, its mistakes."""
+"""Reads what can be known of a view from its text alone: its tables, its key, its mistakes.
+
+A feed is the CDC topic of a database, whose tables a query names as `feed.table`.
+"""
 
 from __future__ import annotations
 

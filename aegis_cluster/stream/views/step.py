@@ -1,7 +1,10 @@
-"""Runs a view as a step of live tables: stores how its result changes, and keeps its failures.
+"""Runs a view as a step of a task: stores how its result changes, and keeps its failures.
 
 A view that fails keeps its last rows, while the other steps go on. It is computed again when its
 tables change.
+
+A feed is a CDC topic, and its catalog has the table definitions. `_settle` runs at each transaction
+boundary of the source. A topic's examples are the messages from which its columns were inferred.
 """
 
 from __future__ import annotations

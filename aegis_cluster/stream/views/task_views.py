@@ -2,6 +2,10 @@
 
 The database follows the logs of the inputs only at consistent points, and is saved only after a
 commit. So its file is never ahead of the task's state, and a start replays just each log's end.
+
+A consistent point is a transaction boundary of the source. A log has an input's changes in batches
+("pages"). A partial row lacks long (TOAST) values, which the earlier row at its `origin` has.
+`Mismatch` means that a message does not fit the columns inferred for its topic.
 """
 
 from __future__ import annotations

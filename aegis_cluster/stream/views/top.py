@@ -2,6 +2,9 @@
 
 It stores more rows than are wanted, and always all up to its last one. A changed row behind that
 one does not matter. So the input is sorted again only once too many stored rows have gone.
+
+A relation is a part of a query with its own table. Its delta has the rows that the last change has
+removed or added, with a weight `w` of -1 or 1.
 """
 
 from __future__ import annotations

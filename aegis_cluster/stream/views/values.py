@@ -1,4 +1,8 @@
-"""Converts between the values of feeds and those of DuckDB, by their declared types."""
+"""Converts between the values of feeds and those of DuckDB, by their declared types.
+
+A feed is a CDC topic, whose rows are JSON with tags for the types that JSON lacks. `PLACEHOLDER`
+stands for a long (TOAST) value that a change has left out.
+"""
 
 from __future__ import annotations
 

@@ -50,7 +50,7 @@ class Workspace(NamedTuple):
     def file_of(self, topic: str, *, is_copy: bool = False) -> Path:
         """Return the path of the database for the views in the task of a topic.
 
-        is_copy: for a fill, which runs copies of them.
+        is_copy: for a backfill, which runs copies of them.
         """
         ending = ".copy" * is_copy + ".duckdb"
         return self.folder / made(topic, ending, bytes_max=STREAM_FILE_NAME_BYTES_MAX)

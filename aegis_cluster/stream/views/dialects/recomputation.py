@@ -2,6 +2,9 @@
 
 The rule it protects: the queries of all views together keep a source busy for at most `DUTY` of the
 time. After a query, its view pauses for its share of the rest.
+
+The source is the captured database, and a feed is its CDC topic. A query is `unfollowed` if it
+reads something that is not captured.
 """
 
 from __future__ import annotations

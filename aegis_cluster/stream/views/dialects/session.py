@@ -1,4 +1,7 @@
-"""Defines what views need of a source database: to describe a query, and to answer it."""
+"""Defines what views need of a source database: to describe a query, and to answer it.
+
+A feed is that database's CDC topic, and its catalog has the table definitions.
+"""
 
 from __future__ import annotations
 

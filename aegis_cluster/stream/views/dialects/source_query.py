@@ -1,4 +1,8 @@
-"""Decides how a view in its source's dialect is kept: by a translation, or by the source."""
+"""Decides how a view in its source's dialect is kept: by a translation, or by the source.
+
+A translation is the query in DuckDB's SQL, which is maintained incrementally. The `outline` has the
+query's tables and columns; `unfollowed` names something it reads that is not captured.
+"""
 
 from __future__ import annotations
 

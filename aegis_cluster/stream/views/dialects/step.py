@@ -1,4 +1,9 @@
-"""Runs a view in its source's dialect: by its translation if it can, or else by the source."""
+"""Runs a view in its source's dialect: by its translation if it can, or else by the source.
+
+The translation is the query in DuckDB's SQL, which is maintained incrementally. Its guards fail at
+values for which it may be wrong. An objection is a verification's reason not to use it, and a plan
+is provisional until the source database has answered.
+"""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ class Term:
     collation: that of a text; each dialect has its own form.
     constant: its value, if that is known and not null.
     is_null: it is a null constant.
-    is_ordinary: it is a time that has passed the guard `aegis_ordinary`.
+    is_ordinary: it is a time that was checked to lie in the years 1000 to 9999.
     """
 
     sql: str

@@ -1,4 +1,7 @@
-"""Reads the committed rows of a view from its topic; see `wire.view_topics`."""
+"""Reads the committed rows of a view from its topic; see `wire.view_topics`.
+
+The record with the key `HEADER` lists the columns, and voids all earlier rows.
+"""
 
 from __future__ import annotations
 

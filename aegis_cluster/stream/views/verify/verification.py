@@ -2,6 +2,10 @@
 
 A view that the source computes is of a later commit than its feed. So it can be compared only if
 nothing was committed meanwhile. A difference counts once a second attempt shows one too.
+
+The feed is the source's CDC topic. A hold pauses it at the snapshot's place in the log (the
+cutoff). The hold is exact if the feed had just the snapshot's transactions, and quiet if nothing
+else was committed meanwhile.
 """
 
 from __future__ import annotations

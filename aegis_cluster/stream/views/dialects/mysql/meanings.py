@@ -1,7 +1,10 @@
-"""Has the allow-list of MySQL and MariaDB.
+"""Translates the supported functions and operators of MySQL and MariaDB to DuckDB's SQL.
 
 Its further types are those of `numbers`, `date`, `datetime` and `blob`. A text without a
 `collation` is a literal, which takes that of the other side. An enum is a text with `members`.
+
+A `Term` is a translated expression with its source type, and `Over` writes an aggregate's call. The
+macro `aegis_ordinary` fails outside the years 1000 to 9999.
 """
 
 from __future__ import annotations

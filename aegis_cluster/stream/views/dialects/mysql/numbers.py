@@ -1,7 +1,9 @@
-"""Has the arithmetic of MySQL and MariaDB.
+"""Translates the arithmetic of MySQL and MariaDB to DuckDB's SQL.
 
 A `quotient` is a decimal of which the server knows more digits than it shows. Which of them count
 depends on its plan, so a quotient can only be shown or rounded. Its `text` has all digits.
+
+A `Term` is a translated expression with its source type, and `Over` writes an aggregate's call.
 """
 
 from __future__ import annotations

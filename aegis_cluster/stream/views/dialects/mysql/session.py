@@ -1,4 +1,8 @@
-"""Asks MySQL or MariaDB about queries, and for their answers."""
+"""Asks MySQL or MariaDB about queries, and for their answers.
+
+An answer is a query's result in a snapshot, whose place in the log is the `Cutoff`. A query is
+`unfollowed` if it reads something that is not captured, and `varying` if time changes its result.
+"""
 
 from __future__ import annotations
 

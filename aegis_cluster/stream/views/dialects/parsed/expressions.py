@@ -1,4 +1,8 @@
-"""Translates sqlglot's expressions. A kind of node that has no entry here is not allowed."""
+"""Translates sqlglot's expressions. A kind of node that has no entry here is not allowed.
+
+A `Term` is an expression in DuckDB's SQL with its source type. `Meanings` has the translation rules
+of the source's dialect.
+"""
 
 from __future__ import annotations
 

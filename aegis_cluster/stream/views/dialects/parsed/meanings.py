@@ -1,4 +1,7 @@
-"""Defines what a dialect has to say about the parts of a query."""
+"""Defines the rules that a dialect supplies to translate a query to DuckDB's SQL.
+
+A `Term` is a translated expression with its source type. Of a `model`, only the type counts.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Translates the clauses of sqlglot's tree, and finds the column that each name means."""
+"""Translates the clauses of sqlglot's tree, and finds the column that each name means.
+
+A `Term` is an expression in DuckDB's SQL with its source type. Of a `model`, only the type counts.
+`Meanings` has the translation rules of the source's dialect.
+"""
 
 from __future__ import annotations
 

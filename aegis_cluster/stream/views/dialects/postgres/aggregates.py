@@ -1,4 +1,8 @@
-"""Has the allow-list of PostgreSQL's aggregates and window functions, by their signatures."""
+"""Has the allow-list of PostgreSQL's aggregates and window functions, by their signatures.
+
+Each rule translates a call to a `Term`: an expression in DuckDB's SQL with its source type. Its
+`places` is SQL for a numeric's decimal places, where they vary by row.
+"""
 
 from __future__ import annotations
 

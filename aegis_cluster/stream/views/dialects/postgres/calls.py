@@ -1,4 +1,8 @@
-"""Defines what a rule of the allow-list gets, and how values of PostgreSQL's types are held."""
+"""Defines what a rule of the allow-list gets, and how values of PostgreSQL's types are held.
+
+A rule translates one supported function or operator to a `Term`: an expression in DuckDB's SQL with
+its source type. Its `places` is SQL for a numeric's decimal places, where they vary by row.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Translates the constants of a tree."""
+"""Translates the constants of PostgreSQL's analyzed query tree to DuckDB's SQL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Translates the expressions of a tree. A kind of node that has no entry here is not allowed."""
+"""Translates the expressions of a tree. A kind of node that has no entry here is not allowed.
+
+The tree is PostgreSQL's analyzed query (`pg_node_tree`). A `Term` is an expression in DuckDB's SQL
+with its source type, and a rule translates one function or operator.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Gives a translation the columns of PostgreSQL's captured tables."""
+"""Gives a translation the columns of PostgreSQL's captured tables.
+
+A translation is a view's query in DuckDB's SQL, and a `Term` is one of its expressions with its
+source type.
+"""
 
 from __future__ import annotations
 

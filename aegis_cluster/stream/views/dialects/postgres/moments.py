@@ -1,4 +1,8 @@
-"""Has the rules for PostgreSQL's dates, timestamps and intervals."""
+"""Has the rules for PostgreSQL's dates, timestamps and intervals.
+
+A rule translates a function or operator to DuckDB's SQL. A moment is a date or timestamp. The macro
+`aegis_ordinary` fails outside the years 1000 to 9999, and `aegis_modern` outside 1970 to 2099.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Has the rules for PostgreSQL's integers, floats and numerics."""
+"""Has the rules for PostgreSQL's integers, floats and numerics.
+
+A rule translates a function or operator to a `Term`: an expression in DuckDB's SQL with its source
+type. Its `places` is SQL for a numeric's decimal places, where they vary by row.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Looks up the types, functions and relations that a tree names by their ids."""
+"""Looks up the types, functions and relations that a tree names by their ids.
+
+The tree is PostgreSQL's analyzed query (`pg_node_tree`).
+"""
 
 from __future__ import annotations
 

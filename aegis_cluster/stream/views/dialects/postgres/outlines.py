@@ -1,4 +1,8 @@
-"""Finds what a query of PostgreSQL depends on, also through views, and the key of its rows."""
+"""Finds what a query of PostgreSQL depends on, also through views, and the key of its rows.
+
+A query is `unfollowed` if it reads something that is not captured, and `varying` if time alone
+changes its result.
+"""
 
 from __future__ import annotations
 

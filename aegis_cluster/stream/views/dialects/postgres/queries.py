@@ -1,4 +1,8 @@
-"""Translates the clauses of a tree: FROM, GROUP BY, windows, subqueries and set operations."""
+"""Translates the clauses of a tree: FROM, GROUP BY, windows, subqueries and set operations.
+
+The tree is PostgreSQL's analyzed query (`pg_node_tree`). A `Term` is an expression in DuckDB's SQL
+with its source type. Of a `model`, only the type counts.
+"""
 
 from __future__ import annotations
 

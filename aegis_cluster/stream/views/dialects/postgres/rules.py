@@ -1,6 +1,8 @@
 """Has the allow-list of PostgreSQL's operators, functions and casts, by their signatures.
 
 `a::b` stands for a cast that has no function, and goes through the value's text.
+
+Each rule translates a call to DuckDB's SQL. It is a template, or a function of a `RuleCall`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Has the rules for PostgreSQL's texts and JSON."""
+"""Has the rules for PostgreSQL's texts and JSON.
+
+A rule translates a function or operator to a `Term`: an expression in DuckDB's SQL with its source
+type. The macro `aegis_ordinary` fails outside the years 1000 to 9999.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,11 @@
-"""Has the allow-list of SQLite.
+"""Translates the supported functions and operators of SQLite to DuckDB's SQL.
 
 Its further types are `float`; `number` for a value that may be an integer or a float, as in a
 NUMERIC column; `moment` for a text in a column with numeric affinity, such as a DATETIME; and
 `blob`.
+
+A `Term` is a translated expression with its source type, and `Over` writes an aggregate's call. A
+guard is a macro that fails at values for which the translation may be wrong.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Asks a SQLite file about queries, and for their answers."""
+"""Asks a SQLite file about queries, and for their answers.
+
+An answer is a query's result in a snapshot, whose place among the captured changes is the `Cutoff`.
+"""
 
 from __future__ import annotations
 
