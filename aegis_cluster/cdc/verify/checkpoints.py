@@ -40,9 +40,9 @@ class VerifyCheckpoint(NamedTuple):
 
     offsets: the end of each partition.
     given, passes: the transactions that the source has returned, and when it last began to rescan
-    each table whose rows change without the log. copies: the full names of the tables that the
-    connector leaves out as copies of masked ones. warnings: those of the source, such as about
-    tables that it cannot capture.
+    each table whose rows change without the log.
+    copies: the full names of the tables that the connector leaves out as copies of masked ones.
+    warnings: those of the source, such as about tables that it cannot capture.
     """
 
     offsets: list[int]

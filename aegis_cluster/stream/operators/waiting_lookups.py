@@ -30,8 +30,8 @@ class WaitingRecord(NamedTuple):
 class WaitingLookups:
     """The waiting records of one step.
 
-    first_due, last_due: the log append times ("stamps") at which the first and the last one time
-    out. first_mark: the watermark of the first one. All three are `NEVER` while none waits.
+    first_due, last_due: the log append times ("stamps") at which the first and last one time out.
+    first_mark: the watermark of the first one. All three are `NEVER` while none waits.
     """
 
     def __init__(self, state: TaskState, node: int) -> None:
