@@ -1,9 +1,9 @@
-"""Measures what a connector costs the PostgreSQL server that it reads, on the same cores.
+"""Measures what a CDC connector costs the PostgreSQL server that it reads, on the same cores.
 
 `pgbench` runs its TPC-B with and without a connector in turns, so that other work on the machine
-affects both. Connector, feed, server and clients share all cores; a server on a machine of its own
-is slowed down less. Besides the rates, the report shows the CPU time of a transaction, and
-how much longer the server takes to stop while a connector is at work.
+affects both. Connector, cluster (the `Stage`), server and clients share all cores; a server on a
+machine of its own is slowed down less. Besides the rates, the report shows the CPU time of a
+transaction, and how much longer the server takes to stop while a connector is at work.
 """
 
 from __future__ import annotations
@@ -105,9 +105,9 @@ def _run(server: PostgresServer, seconds: float) -> int:
 def _server_cpu_s(server: PostgresServer) -> float:
     """The CPU time of the server's processes, and of its clients that have ended, in
     seconds."""
-    marked = (server.directory / "postmaster.pid").read_text(encoding="utf-8").split()
+    pid_file = (server.directory / "postmaster.pid").read_text(encoding="utf-8").split()
     total = sum(os.times()[2:4])  # of children that have ended
-    first = psutil.Process(int(marked[0]))
+    first = psutil.Process(int(pid_file[0]))
     total += sum(first.cpu_times()[:4])  # includes children that have ended
     for process in first.children():
         with suppress(psutil.NoSuchProcess):

@@ -1,6 +1,7 @@
 """Scenarios of the data path: writing in bulk and one by one, latency, reading, many partitions.
 
-Every run that writes reads everything back at its end, and fails if the counts differ.
+They run on the benchmark's cluster, the `Stage`. Every run that writes reads everything back at its
+end, and fails if the counts differ.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ CALLS: Final = 2
 """Concurrent calls of `publish_many`: one is encoded while another one is sent."""
 READ_TOPIC: Final = "bench-read"
 READ_RECORDS: Final = 4_000_000
-"""The size of the topic that the read scenarios read: more than a shard keeps in memory."""
+"""The size of the topic that the read scenarios read: more than a broker process keeps in memory.
+"""
 MANY_PARTITIONS: Final = 300
 WINDOW: Final = 16
 """Concurrent batches when they go round-robin over partitions."""
@@ -108,7 +110,7 @@ async def publish_many(stage: Stage, seconds: float) -> Sample:
 
 
 async def publish_large(stage: Stage, seconds: float) -> Sample:
-    """Publish in turns with bare writers, because a disk's rate changes from second to second."""
+    """Alternate with plain file writers, because a disk's rate changes from second to second."""
     values = values_of(LARGE, 4_000)
     rounds = math.ceil(seconds / ROUND_SECONDS)
     round_s = seconds / rounds

@@ -1,8 +1,8 @@
 """Measures how long writes pause when a leader is killed or frozen, or a node is restarted.
 
-One writer for each partition sends one message after another. The figure is the longest time
-without an acknowledgement after the fault. Each trial starts with all replicas in sync, so that it
-does not measure the recovery from the trial before.
+In the benchmark's cluster (the `Stage`), one writer for each partition sends one message after
+another. The figure is the longest time without an acknowledgement after the fault. Each trial
+starts with all replicas in sync, so that it does not measure the recovery from the trial before.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ _STATUS_TIMEOUT_S: Final = 5.0
 
 async def kill_leader(stage: Stage, trials: int = 20) -> list[float]:
     """Seconds without an acknowledgement after `kill -9` of the leader's node, one per trial."""
-    return await _blows(stage, trials, "SIGKILL")
+    return await _signal_trials(stage, trials, "SIGKILL")
 
 
 async def pause_leader(stage: Stage, trials: int = 5) -> list[float]:
     """Seconds without an acknowledgement after SIGSTOP of the leader's node, one per trial. Its
     connections stay open."""
-    return await _blows(stage, trials, "SIGSTOP")
+    return await _signal_trials(stage, trials, "SIGSTOP")
 
 
 async def stop_node(stage: Stage, trials: int = 5) -> list[float]:
@@ -57,7 +57,7 @@ async def stop_node(stage: Stage, trials: int = 5) -> list[float]:
     return pauses
 
 
-async def _blows(stage: Stage, trials: int, blow: str) -> list[float]:
+async def _signal_trials(stage: Stage, trials: int, signal_name: str) -> list[float]:
     pauses = []
     async with writing(stage) as writers:
         for _ in range(trials):
@@ -65,11 +65,11 @@ async def _blows(stage: Stage, trials: int, blow: str) -> list[float]:
             victim = leaders[0]
             group = process_group(stage, victim)
             since = time.perf_counter()
-            system.signal_group(group, blow)
+            system.signal_group(group, signal_name)
             try:
                 await writers.go_on(since)
             finally:
-                if blow == "SIGSTOP":
+                if signal_name == "SIGSTOP":
                     system.signal_group(group, "SIGCONT")
                 else:
                     await asyncio.to_thread(stage.cluster.restart, victim)
@@ -138,13 +138,13 @@ async def leaders_when_in_sync(stage: Stage, topic: str) -> dict[int, str]:
                 view = await asyncio.to_thread(
                     stage.probe, bootstrap_of(stage.nodes), _STATUS_TIMEOUT_S
                 )
-                leaders = _leaders_when_whole(view, topic)
+                leaders = _leaders_if_in_sync(view, topic)
                 if leaders:
                     return leaders
             await asyncio.sleep(_POLL_S)
 
 
-def _leaders_when_whole(view: dict[str, Any], topic: str) -> dict[int, str]:
+def _leaders_if_in_sync(view: dict[str, Any], topic: str) -> dict[int, str]:
     """The leader of each partition; empty unless all nodes are alive and all replicas in sync."""
     partitions = [p for each in view["topics"] if each["name"] == topic for p in each["partitions"]]
     whole = all(node["alive"] for node in view["nodes"]) and all(

@@ -1,4 +1,7 @@
-"""Scenarios, their runs, and the figures that come from several runs."""
+"""The benchmark's scenarios, their runs, and the figures that summarize several runs.
+
+A scenario runs on a `Stage`: a local cluster with a client. A shard is a node's worker process.
+"""
 
 from __future__ import annotations
 

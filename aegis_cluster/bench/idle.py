@@ -1,4 +1,7 @@
-"""Measures what idling costs, in CPU time and in the bytes that the kernel counts as written."""
+"""Measures what idling costs, in CPU time and in the bytes that the kernel counts as written.
+
+The `Stage` is the benchmark's cluster with its client, and a node's `family` is its process tree.
+"""
 
 from __future__ import annotations
 

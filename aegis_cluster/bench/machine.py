@@ -98,10 +98,12 @@ def _writers(directory: Path, size: int, seconds: float) -> tuple[float, float]:
             )
             for number in range(WRITERS)
         ]
-        said = [process.communicate()[0].split() for process in started]
+        outputs = [process.communicate()[0].split() for process in started]
     if any(process.returncode for process in started):
         raise Unavailable(f"The writers that measure the disk in {directory} failed.")
-    return sum(float(mb_s) for mb_s, _ in said), statistics.median(float(ms) for _, ms in said)
+    return sum(float(mb_s) for mb_s, _ in outputs), statistics.median(
+        float(ms) for _, ms in outputs
+    )
 
 
 @contextlib.contextmanager
@@ -168,14 +170,14 @@ def _stream(endpoint: str, seconds: float) -> float:
 
 def one_write(directory: Path, seconds: float) -> float:
     """Median milliseconds of the simplest replicated write: four messages and two syncs."""
-    ahead = directory / "limit-leader"
-    behind = directory / "limit-follower"
+    leader_file = directory / "limit-leader"
+    follower_file = directory / "limit-follower"
     took = []
     with contextlib.ExitStack() as stack:
-        for file in (ahead, behind):
+        for file in (leader_file, follower_file):
             stack.callback(file.unlink, missing_ok=True)
-        follower = stack.enter_context(_running("keep", str(behind)))
-        leader = stack.enter_context(_running("keep", str(ahead), _line(follower)))
+        follower = stack.enter_context(_running("keep", str(follower_file)))
+        leader = stack.enter_context(_running("keep", str(leader_file), _line(follower)))
         connection = stack.enter_context(connect(int(_line(leader))))
         end = time.perf_counter() + seconds
         while (before := time.perf_counter()) < end:

@@ -1,6 +1,7 @@
 """Measures what a user at a quota gets, and what it takes from another user.
 
-The other one writes single records all the time, in turns alone and beside the first.
+The other user writes single records to the benchmark's cluster (the `Stage`) all the time,
+alternately alone and beside the first.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ async def _add_user(stage: Stage, name: str) -> keys.ClientKeys:
     assert security.peers is not None
     secret, public = keys.write_new_pair(pair, stage.directory)
     keys.write_public(pair, security.clients / public.name)
-    await stage.restart()  # so that each shard knows the key
+    await stage.restart()  # so that each broker process knows the key
     return keys.ClientKeys(secret, security.peers)
 
 

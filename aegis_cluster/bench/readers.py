@@ -1,7 +1,8 @@
-"""Measures whether a reader costs as much as its messages, or as much as its partitions.
+"""Measures whether a consumer's CPU cost grows with its messages or with its partitions.
 
-Both readers get the same messages, one at a time, beside the same topics. So the nodes' own upkeep
-of quiet partitions is in both figures, and it is taken off where a reader is idle.
+A reader of few partitions and one of many get the same messages from the benchmark's cluster (the
+`Stage`), one at a time, beside the same topics. So the nodes' own upkeep of quiet partitions is in
+both figures, and it is taken off where a reader is idle.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The report for people: tables of figures and limits, and a plot."""
+"""The benchmark's report for people: tables of figures and of the machine's limits, and a plot.
+
+A figure's "must" is its required value, and its "aim" the desired one.
+"""
 
 from __future__ import annotations
 

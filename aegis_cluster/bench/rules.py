@@ -1,7 +1,7 @@
-"""Measures what enforced rules add to the CPU time of a record that is written and read.
+"""Measures what enforced ACLs (rules) add to the CPU time of a record that is written and read.
 
-One cluster with keys takes short turns with its rules off and on, so that the machine's swings are
-in both figures.
+The benchmark's cluster (the `Stage`) alternates between short runs with ACLs off and on, so that
+the machine's noise affects both figures.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs a plan: every scenario, several times, on nodes with each durability."""
+"""Runs the benchmark: every scenario, several times, on a cluster (`Stage`) of each durability."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ DURABILITIES: Final = (FSYNC, MEMORY)
 class BenchPlan:
     """The settings of a run.
 
-    only: names of scenarios; empty: all that do not run `apart`.
+    only: names of scenarios; empty: all but the long ones, which run `apart` on their own nodes.
     """
 
     seconds: float = 10.0

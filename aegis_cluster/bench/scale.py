@@ -2,6 +2,8 @@
 
 Partitions are created, left idle and restarted, and lose a node. A partition is ready when its
 leader serves and reports that all replicas hold what is committed.
+
+The `Stage` is the benchmark's cluster with its client. In a status, "group" is a Raft log's id.
 """
 
 from __future__ import annotations

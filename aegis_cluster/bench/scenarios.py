@@ -1,4 +1,8 @@
-"""The table of all measurements: what runs, the limit it is compared with, and its goals."""
+"""The table of all measurements: what runs, the limit it is compared with, and its goals.
+
+A `Goal` has a unit, the machine's limit to compare with, a required value and a desired one. A
+scenario that runs `apart` gets its own cluster, and runs only if it is named.
+"""
 
 from __future__ import annotations
 
@@ -103,7 +107,7 @@ GROWTH: Final = (
         ),
     }, apart=True),
 )
-"""Scenarios that show that work follows what has changed, and not all that there is."""
+"""Scenarios that check that costs grow with the activity, and not with the amount of state."""
 
 SCENARIOS: Final = (
     Scenario("publish_many", "publish_many, 100 B", data_path.publish_many, {

@@ -1,4 +1,4 @@
-"""The cluster for scenarios: three nodes on this machine, with one client and clocks for both."""
+"""The benchmark's cluster: three nodes on this machine, with one client and clocks for both."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ class Stage:
         return sum(map(node_cpu_s, self.nodes))
 
     async def syncs(self) -> int:
-        """Rounds of writes that all shards have synced since they started."""
+        """The number of group commits that the nodes have synced since they started."""
         statuses = [await shard_status(node.config.endpoint, TOPIC_SECONDS) for node in self.nodes]
         return sum(int(status["identity"].get("syncs", 0)) for status in statuses)
 
@@ -152,8 +152,9 @@ def key_for(partition: int, partitions: int) -> bytes:
 
 
 def family(node: LocalNode) -> list[psutil.Process]:
-    """The processes of a node: its supervisor and its shards. The list is empty if it does not
-    run."""
+    """The processes of a node: its supervisor and its workers (shards). The list is empty if it
+    does not run.
+    """
     mark = running_mark(node.config.data)
     if mark is None:
         return []

@@ -1,7 +1,8 @@
 """Measures stream processing: filter and map, a keyed count in windows, and restoring a state.
 
 Records have about 200 bytes of JSON. A processor with one worker reads a topic to its end, exactly
-once, first on an embedded engine, then on the three nodes, and its results are counted.
+once, first on an embedded engine, then on the benchmark's three nodes (the `Stage`), and its
+results are counted.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Measures the first start of a processor with many joins of live tables, over three partitions."""
+"""Measures the first start of a stream processor with many table joins, over three partitions.
+
+The tables come from a CDC topic (the feed) in the benchmark's cluster (the `Stage`).
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Measures what unused transactional ids, producers and groups cost.
 
-A second cluster gets all three kinds. Both clusters then take short turns, so that the machine's
-swings are in both figures.
+A second cluster (`Stage`) gets all three kinds. Short runs then alternate between both clusters, so
+that the machine's noise affects both figures.
 """
 
 from __future__ import annotations
