@@ -1,4 +1,4 @@
-"""The process of a test's broker: a node in one thread, and its gateway in the other."""
+"""The process of a test's broker: a node in one thread, and its Kafka gateway in the other."""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 The rule it protects: no node outlives the test's process. However that ends, the input of this one
 ends with it.
+
+`Wanted` holds the requested settings of the nodes, and `running_mark` identifies a node's running
+process, if it has one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Inspects the replicas of a simulated cluster after all faults: have they reached the same end?"""
+"""Inspects the replicas of a simulated cluster after all faults: have they reached the same end?
+
+`Operations` finds the logs and their replicas, and `Plan` has the run's settings. A quiet replica
+has stopped its heartbeats, and `History.gone` lists the reads that were before the log start.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +36,7 @@ def describe_replicas(nodes: Sequence[SimulatedNode]) -> list[str]:
 
 
 def nothing_is_kept(operations: Operations, log_ids: Iterable[LogId]) -> bool:
+    """Whether retention has deleted all records of these logs."""
     return all(
         any(copy.serving and copy.log_start_offset == copy.high_watermark for copy in members)
         for members in map(operations.members, log_ids)
@@ -51,7 +56,7 @@ def log_starts(history: History) -> dict[int, int]:
 def flow_control_us(operations: Operations, nodes: Sequence[SimulatedNode], plan: Plan) -> int:
     """The time that the plan's small appends need for the largest backlog of a replica.
 
-    Each append may be half empty, and wait for the syncs of a segment, the journal and a
+    Each append may be half empty, and wait for the syncs of a segment, the write-ahead log and a
     checkpoint. A backlog below half an append adds no time.
     """
     backlog = 0

@@ -79,8 +79,8 @@ class DatabaseServer:
                 self._process.wait(STOP_S)
             except subprocess.TimeoutExpired as error:
                 left = psutil.Process(self._process.pid).children()
-                said = (" ".join(process.cmdline()).strip() for process in left)
-                error.add_note("\n".join(("Processes that are left:", *said)))
+                command_lines = (" ".join(process.cmdline()).strip() for process in left)
+                error.add_note("\n".join(("Processes that are left:", *command_lines)))
                 raise
             self._tree.close()
             self._process = None

@@ -1,4 +1,7 @@
-"""Replaces constants of the product during a simulation, so that short runs reach its limits."""
+"""Replaces constants of the product during a simulation, so that short runs reach its limits.
+
+The `Plan` holds the settings that the run's seed has chosen.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +33,9 @@ if TYPE_CHECKING:
 
 
 SCAVENGING_MS: Final = 200
-"""How often runs with streams of events check whether scavenging is due. It is short, so that many
-passes meet a fault."""
+"""How often runs with streams of events check whether scavenging, the removal of deleted events, is
+due. It is short, so that many passes meet a fault.
+"""
 EVENT_SEGMENT_BYTES: Final = 2 * 1024
 """The segment size of logs of events, so small that most segments are closed."""
 SLICES: Final = (
@@ -44,7 +48,9 @@ SLICES: Final = (
     (transaction_table, "SLICE_ROWS"),
     (metadata_table, "SLICE_ENTRIES"),
 )
-"""The constants that limit the size of one slice of a state, for each kind of state."""
+"""The constants that limit the size of one slice (chunk) of a state's snapshot, for each kind of
+state.
+"""
 TINY_CACHE: Final = (
     (backing, "CACHE_ROWS", 0),
     (backing, "SHARE_ROWS_MIN", 4),
@@ -52,7 +58,9 @@ TINY_CACHE: Final = (
     (maintenance, "SNAPSHOT_ROWS", 16),
     (runs, "BLOCK_ROWS", 2),
 )
-"""The constants with which a few streams are written to runs, merged, and read from there."""
+"""The constants with which a few streams are written to sorted files (runs), merged, and read from
+there.
+"""
 INTERNAL_PARTITIONS: Final = 2
 """The number of partitions of each internal topic: few, but more than one."""
 

@@ -1,8 +1,10 @@
-"""The plan that a seed decides before a run starts: the cluster, its load, and the possible faults.
+"""The plan that a seed decides for a simulation: the cluster, its load, and the possible faults.
 
 The idea, from FoundationDB and TigerBeetle: the seed also chooses the configuration, and many runs
 allow only some kinds of faults. So the system recovers from time to time, and rare combinations
 appear. A plan is plain data, which a test can change before it runs it.
+
+A shard is a worker process of a node, and its journal is its write-ahead log.
 """
 
 from __future__ import annotations
@@ -156,7 +158,7 @@ class Plan:
     value_bytes_max: int = 0
     pause_from_us: int = 0
     pause_to_us: int = 0
-    """Between these times nobody writes, so that logs may become quiet."""
+    """Between these times nobody writes, so that logs may stop their heartbeats."""
     faults: dict[str, int] = field(default_factory=dict)
     """Kind of fault -> weight; other kinds do not happen."""
     fault_every_us: int = 400 * MS
@@ -169,10 +171,10 @@ class Plan:
     lease_us: int = 0
     """The mean time until a lease goes to another client; 0 for no lease."""
     snapshot_frames: int = 100_000
-    """The number of frames after which a snapshot of the state is due."""
+    """The number of log entries after which a snapshot of the state is due."""
     transactions: TransactionLoad | None = None
     events: bool = False
-    """Whether clients write, limit and delete streams of events, which are scavenged."""
+    """Whether clients write, limit and delete streams of events, whose space is reclaimed."""
     passing: bool = False
     """Whether a client creates and deletes a topic again and again."""
     workloads: tuple[str, ...] = ()
@@ -184,10 +186,11 @@ class Plan:
     producers_known: int = 0
     """The limit for producers that a partition remembers; 0 for the product's default."""
     slice_rows: int = 0
-    """The limit for rows in one slice of a state, when it is stored or sent; 0 for the product's
-    default. With a limit, the cache of event streams is tiny too."""
+    """The limit for rows in one chunk of a state's snapshot, when it is stored or sent; 0 for the
+    product's default. With a limit, the cache of event streams is tiny too.
+    """
     finalized: int = versions.NEWEST
-    """The release at which the cluster is finalized; the newest, as in every new cluster."""
+    """The release whose formats the cluster writes; the newest, as in every new cluster."""
 
     @property
     def expires(self) -> bool:

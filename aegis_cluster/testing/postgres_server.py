@@ -63,13 +63,13 @@ def _folders() -> list[Path]:
 def _version(folder: Path) -> int:
     """The major version of the server in a directory; 0 if the user who would run it cannot."""
     try:
-        said = subprocess.run(
+        result = subprocess.run(
             [folder / "postgres", "--version"],
             check=True, capture_output=True, text=True, cwd="/", **runner(),
         )  # fmt: skip
     except (OSError, subprocess.CalledProcessError):
         return 0
-    major = re.search(r"\d+", said.stdout)
+    major = re.search(r"\d+", result.stdout)
     return int(major[0]) if major else 0
 
 

@@ -31,7 +31,7 @@ class Report:
     events: int = 0
     counts: dict[str, int] = field(default_factory=dict)
     acts: list[str] = field(default_factory=list)
-    """The faults that the adversary caused, and why processes ended."""
+    """The faults that were injected, and why processes ended."""
 
     def fail(self, verdict: Verdict, problems: list[str]) -> None:
         """Add problems; the worst verdict is kept."""
@@ -39,7 +39,7 @@ class Report:
         self.problems += problems
 
     def check(self, problems: list[str]) -> None:
-        """Add the broken promises that a check has found, if any."""
+        """Add the violations that a check has found, if any."""
         if problems:
             self.fail(Verdict.SAFETY, problems[:VIOLATIONS_SHOWN])
 

@@ -1,4 +1,8 @@
-"""Lets `connect()` reach the node of a test as the server of a shared directory."""
+"""Lets `connect()` reach the node of a test as the server of a shared directory.
+
+Of the processes that share a data directory, the one with the lock file `server` runs the node. The
+others connect to its Unix sockets.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,9 @@ end, new ones must be stored, all replicas must agree, and everything must be re
 
 The rule it protects: a seed always gives the same run. All random numbers come from generators made
 from the seed, and `Report.trace` is a hash of everything that was delivered.
+
+The `Adversary` injects the faults of the `Plan`, and `ReplicaWatch` checks Raft's invariants. An
+`Asker` polls end offsets, and `PassingTopic` creates and deletes a topic again and again.
 """
 
 from __future__ import annotations
@@ -145,7 +148,7 @@ class Simulation:
         return nodes
 
     def look(self, node: SimulatedNode, process: SimulatedProcess) -> None:
-        """Check what a turn of a process has done."""
+        """Check the invariants after one iteration of a process's loop."""
         self.watch.look(node, process)
 
     def _new_workload(self, name: str) -> Workload:
@@ -437,8 +440,9 @@ class Simulation:
             self.report.problems += run.hanging()
 
     def _end_events(self) -> None:
-        """Wait until every append is acknowledged, then let scavenging delete hidden events and
-        restart nodes."""
+        """Wait until every append is acknowledged, then let the nodes remove deleted events from
+        disk, and restart nodes.
+        """
         writer = self.event_writer
         if writer is None:
             return

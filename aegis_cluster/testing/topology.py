@@ -6,6 +6,9 @@
 
 Tasks, state and event time work as in a running processor. Records for repartition topics are
 processed at once. For joins with tables, messages count as stored in the order of the calls.
+
+A step is an operator of the topology, and a `Cycle` collects the output of one commit. A task holds
+a record for a join until all sources have passed its append time (its stamp).
 """
 
 from __future__ import annotations
@@ -243,10 +246,10 @@ class TopologyTestDriver:
 
     def advance(self, time: float | datetime) -> None:
         """Advance event time in all partitions of the sources, without a record."""
-        mark = milliseconds(time, "time")
+        watermark = milliseconds(time, "time")
         for (topic, _), task in self._tasks.items():
             if topic in self._topology.source_topics:
-                self._drive(task.follow(mark))
+                self._drive(task.follow(watermark))
                 self._collect(task)
         self._run()
 
@@ -258,8 +261,8 @@ class TopologyTestDriver:
             stamps = (task.held.stamp for task in self._tasks.values() if task.held)
             self._reach(max(stamps) + time_ms)
             self._run()
-        marks = (task.time.watermark for task in self._tasks.values())
-        self._present_ms = max(self._present_ms, *marks) + time_ms
+        watermarks = (task.time.watermark for task in self._tasks.values())
+        self._present_ms = max(self._present_ms, *watermarks) + time_ms
         self._idle_ms += time_ms
         idle_ms = self._settings.close_after_idle_ms
         if idle_ms is not None and self._idle_ms >= idle_ms:
@@ -272,9 +275,9 @@ class TopologyTestDriver:
         has_moved = False
         for (topic, _), task in self._tasks.items():
             if topic in pending and not task.is_behind_repartition:
-                mark = pending[topic].target(latest_ms)
-                if mark is not None and mark > task.time.watermark:
-                    self._drive(task.follow(mark))
+                watermark = pending[topic].target(latest_ms)
+                if watermark is not None and watermark > task.time.watermark:
+                    self._drive(task.follow(watermark))
                     self._collect(task)
                     has_moved = True
         return has_moved

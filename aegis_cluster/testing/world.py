@@ -10,6 +10,9 @@
         world.run(main(world.bootstrap))
 
 The rule it protects: the same seed always gives the same run.
+
+A shard is a worker process of a node. A cluster writes the formats of the release at which it is
+finalized. The `Adversary` injects the random faults.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Readers of transactional topics: one during the run, and one that reads everything at the end."""
+"""Simulated readers of transactional topics: one during the run, and one at its end.
+
+Both write to the `TransactionHistory`, which is checked afterwards: each record as `Seen`, and the
+reader's positions in all partitions as a `Round`.
+"""
 
 from __future__ import annotations
 

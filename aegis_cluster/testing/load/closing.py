@@ -1,8 +1,11 @@
-"""Producers send without waiting, and are closed at any moment, as are their engines.
+"""A simulated workload whose producers send without waiting, and are closed at any moment.
 
-The rule it protects: after that, each message is stored, or awaiting it raises an error that says
-why not. Posted messages are stored if `flush` raises no error. Without faults, every message is
-stored exactly once. A producer never changes the order.
+`keep` restarts the senders after faults, until these end (`is_calm`); `broken` reports a violation.
+To post a message is to send it without a result to await.
+
+The rule it protects: after the close, each message is stored, or awaiting it raises an error that
+says why not. Posted messages are stored if `flush` raises no error. Without faults, every message
+is stored exactly once. A producer never changes the order.
 """
 
 from __future__ import annotations

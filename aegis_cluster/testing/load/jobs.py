@@ -1,4 +1,7 @@
-"""A consumer group handles each job at least once, while its members come and go."""
+"""A simulated workload: a consumer group handles each job at least once, as members come and go.
+
+`keep` runs a process and restarts it after faults, and `is_calm` is set once these have ended.
+"""
 
 from __future__ import annotations
 

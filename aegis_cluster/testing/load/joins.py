@@ -5,6 +5,9 @@ processor. At the end, the results are compared with the times at which the logs
 
 The rule it protects: each order is joined once, with the row that its key had when it was stored.
 Where the clocks of two logs disagree, a message may count as stored just after an earlier one.
+
+In this simulated workload, `keep` restarts a process after faults, until these end (`is_calm`).
+`broken` reports a violation, and `knobs` overrides constants of the product.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ CUSTOMERS: Final = tuple("abcde")
 BACKLOG: Final = 20
 MESSAGES_MAX: Final = 90
 APART_MS: Final = 10
-"""How far the stamps that idle sources reach may move between two messages."""
+"""How far an idle source's append-time watermark may advance between two messages."""
 
 
 class StoredRow(NamedTuple):
@@ -56,7 +59,9 @@ class Joins(Workload):
         self._is_ordered = versions.may_write(
             versions.HELD_RECORDS, engine.cluster.metadata.release
         )
-        """False in a cluster that is not finalized yet: each order only has to be joined once."""
+        """False in a cluster that still writes an older release's formats: each order only has to
+        be joined once.
+        """
         self._counts_rows = self.rng.random() < 0.3
         """Whether the table is an aggregate, behind a repartition topic of its own."""
         self._commit_interval = self.rng.choice(("50ms", "300ms"))

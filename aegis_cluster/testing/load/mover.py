@@ -1,4 +1,5 @@
-"""Clients that move money in transactions, with all the ways in which transactions can end.
+"""Simulated clients that move money in transactions, with all the ways in which transactions can
+end.
 
 The idea: they use transactions as a program does, and record what the library reports of each.
 Errors mean what their documentation says: after a `Refused` the transaction is not committed, and
@@ -41,7 +42,7 @@ CALL_S: Final = 6.0
 """The timeout for every call of a transaction, including its end."""
 
 
-class _ChangedItsMind(Exception):
+class _DeliberateAbort(Exception):
     """Raised within a transaction to abort it."""
 
 
@@ -117,10 +118,10 @@ class Mover(Client):
                 await asyncio.sleep(think_s)
                 if orders is not None:
                     await block.send_offsets(orders)
-                await self._hesitate()
+                await self._maybe_abort()
                 transaction.commit_us = self.now_us
             transaction.outcome = Outcome.OK
-        except _ChangedItsMind:
+        except _DeliberateAbort:
             transaction.outcome = Outcome.REFUSED
         except AegisError as error:
             transaction.reason = f"{type(error).__name__}: {error}"
@@ -156,13 +157,13 @@ class Mover(Client):
             if not at_once:
                 await pending
 
-    async def _hesitate(self) -> None:
+    async def _maybe_abort(self) -> None:
         """Abort the transaction, let it time out, or do nothing."""
         drawn = 1.0 if self.hurries else self._rng.random()
         if drawn < 0.04:
             await asyncio.sleep(self._timeout_ms * 1.5 / 1000)
         elif drawn < self._aborted:
-            raise _ChangedItsMind
+            raise _DeliberateAbort
 
     async def _settled(self, block: Block) -> Outcome:
         try:
@@ -185,13 +186,13 @@ class Mover(Client):
         """The two records of a transfer; each account is a partition."""
         partitions = self.partitions(ACCOUNTS)
         drawn = crc32(order)
-        here = drawn % len(partitions)
-        there = (here + 1 + drawn // 7 % (len(partitions) - 1)) % len(partitions)
+        debited = drawn % len(partitions)
+        credited = (debited + 1 + drawn // 7 % (len(partitions) - 1)) % len(partitions)
         amount = 1 + drawn // 64 % 100
         tag = b"%d.%s" % (transaction.number, order)
         return [
-            Append(partitions[here], tag + b".from", amount=-amount),
-            Append(partitions[there], tag + b".to", amount=amount),
+            Append(partitions[debited], tag + b".from", amount=-amount),
+            Append(partitions[credited], tag + b".to", amount=amount),
         ]
 
     async def poll(

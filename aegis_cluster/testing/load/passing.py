@@ -34,7 +34,7 @@ KEYS: Final = keys_for(PARTITIONS)
 
 
 class PassingTopic(Client):
-    """Adds a sentence to `problems` for each broken promise.
+    """The client of the short-lived (passing) topic. Each violation adds to `problems`.
 
     deleted: this set gets the logs of each deleted topic. The `topic` argument is kept up to date,
         and has no partitions while the topic does not exist.
@@ -119,11 +119,11 @@ def wrong_records(
     generation: int, partition: int, written: Sequence[bytes], read: Sequence[bytes]
 ) -> list[str]:
     """Check that a topic has all acknowledged records in order, and none of an earlier topic."""
-    mine = b"%d.%d." % (generation, partition)
+    prefix = b"%d.%d." % (generation, partition)
     problems = [
         f"topic {generation} holds {value!r} in partition {partition}"
         for value in read
-        if not value.startswith(mine)
+        if not value.startswith(prefix)
     ]
     problems += [
         f"topic {generation} has lost {value!r} from partition {partition}"

@@ -7,6 +7,9 @@ with a wrong clock, and some are so old that their window is closed.
 The rule it protects: each reading counts once in the total of its sensor, and once in its window or
 among the late ones. A reading is late only if an earlier one with a correct date has closed its
 window.
+
+In this simulated workload, `keep` runs a process and restarts it after faults, `under_way` names
+those that still run, and `broken` reports a violation.
 """
 
 from __future__ import annotations
@@ -189,7 +192,7 @@ class Processors(Workload):
         for reading in stored.in_windows:
             if (number := reading.payload["number"]) not in late:
                 numbers[reading.payload[self._by], _window(reading.payload["at"])].append(number)
-        expected = [(*window, sorted(those)) for window, those in numbers.items()]
+        expected = [(*window, sorted(in_window)) for window, in_window in numbers.items()]
         sent = [
             (message.key, _window(message.timestamp.timestamp()), sorted(message.payload))
             for message in stored.windows

@@ -1,4 +1,6 @@
-"""Readers seek and pause while messages are on their way to them.
+"""A simulated workload whose readers seek and pause while messages are in flight.
+
+`keep` restarts a process after faults, until these end (`is_calm`); `broken` reports a violation.
 
 The rule it protects: a seek or a pause takes effect at once. A reader gets every offset after its
 new position in order, and nothing from a paused partition. A group whose members sometimes seek

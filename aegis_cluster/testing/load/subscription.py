@@ -1,4 +1,7 @@
-"""Consumers of a persistent subscription handle jobs, some for much longer than a lock lasts.
+"""A simulated workload for a queue (a persistent subscription), with some very slow jobs.
+
+A job's lock is its visibility timeout, and a parked job is set aside until a replay. `keep`
+restarts a process after faults, until these end (`is_calm`); `broken` reports a violation.
 
 The rule it protects: an acknowledged job is not delivered again, any other one is delivered until
 it is handled, and no job is parked that no program has seen. Without faults, every job is delivered
@@ -212,17 +215,17 @@ class Subscription(Workload):
         while any((await subscription.lag()).values()):  # noqa: ASYNC110 - consumers settle them
             await asyncio.sleep(0.1)
         while True:
-            aside = [
+            given_up = [
                 parked.message.payload for parked in await subscription.parked() if parked.message
             ]
             if self._rules.dead_letter:
-                aside += [letter.payload for letter in await engine.history(DEAD, 10_000)]
-            settled = {n for n, job in self._jobs.items() if job.is_unsure} | set(aside)
+                given_up += [letter.payload for letter in await engine.history(DEAD, 10_000)]
+            settled = {n for n, job in self._jobs.items() if job.is_unsure} | set(given_up)
             if self._stored <= settled:
                 break
             await asyncio.sleep(0.1)  # a message reaches the dead-letter topic a little later
         for number, job in self._jobs.items():
-            times = aside.count(number)
+            times = given_up.count(number)
             if times > 1:
                 self.broken(f"{job} was put aside {times} times")
             elif job.settled and times != (job.settled == "parked"):

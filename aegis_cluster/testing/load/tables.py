@@ -1,8 +1,11 @@
 """A compacted topic whose keys come and go, in transactions too, while readers begin anew.
 
-The rule it protects: a reader that gets from the start to the end within the tombstones' time has
-no key that was deleted before it began, and no aborted value. `simulator/tables.py` checks that the
-files of each replica give the same table as all that was ever committed.
+The rule it protects: a reader that gets from the start to the end within the tombstone retention
+has no key that was deleted before it began, and no aborted value. `simulator/tables.py` checks that
+the files of each replica give the same table as all that was ever committed.
+
+In this simulated workload, `keep` restarts a process after faults, until these end (`is_calm`).
+`broken` reports a violation, and `knobs` overrides constants of the product.
 """
 
 from __future__ import annotations
@@ -28,12 +31,12 @@ ABORTED: Final = "aborted"
 PADDING: Final = "." * 100
 
 
-class _ChangedItsMindError(Exception):
+class _DeliberateAbortError(Exception):
     """Aborts a transaction."""
 
 
 class Tables(Workload):
-    """A writer, a writer of transactions, and a slow reader."""
+    """A writer, a writer of transactions (the teller), and a slow reader."""
 
     fault_kinds = ("pause", "close")
     longer_us = 2 * SECOND
@@ -59,18 +62,18 @@ class Tables(Workload):
         self.keep("reader", self._read_again)
 
     async def _write(self, engine: StreamingEngine) -> None:
-        passing: list[str] = []
+        to_delete: list[str] = []
         while not self.is_calm:
             number = next(self._numbers)
-            if passing and self.rng.random() < 0.25:
-                key = passing.pop(0)
+            if to_delete and self.rng.random() < 0.25:
+                key = to_delete.pop(0)
                 stored = await engine.publish(TOPIC, None, key=key, timeout=3)
                 self._deleted.add(key)
             else:
                 key = f"once-{number}" if self.rng.random() < 0.3 else f"price-{number % 3}"
                 stored = await engine.publish(TOPIC, f"{number}{PADDING}", key=key, timeout=3)
                 if key.startswith("once"):
-                    passing += [key]
+                    to_delete += [key]
             self._end = max(self._end, stored.offset + 1)
             await asyncio.sleep(self.rng.random() / 25)
 
@@ -79,13 +82,13 @@ class Tables(Workload):
             while not self.is_calm:
                 number = next(self._numbers)
                 aborts = self.rng.random() < 0.4
-                with suppress(_ChangedItsMindError):
+                with suppress(_DeliberateAbortError):
                     async with producer.transaction() as block:
                         for key in (f"account-{number % 2}", f"entry-{number % 20}"):
                             value = ABORTED if aborts else str(number)
                             await (await block.send(TOPIC, Message(key=key, payload=value)))
                         if aborts:
-                            raise _ChangedItsMindError
+                            raise _DeliberateAbortError
                 await asyncio.sleep(self.rng.random() / 10)
 
     async def _read_again(self, engine: StreamingEngine) -> None:

@@ -1,4 +1,7 @@
-"""All transactional clients of one run, and the faults of these clients.
+"""All transactional clients of one simulation, and the faults of these clients.
+
+They model a bank, and move money between accounts: workers do so for orders that they consume, and
+tellers on their own. Both are called movers. An auditor reads the committed records.
 
 The rule it protects: their random decisions come from a generator of their own, so that runs
 without transactions do not change.
@@ -158,9 +161,9 @@ class TransactionRun:
         record.compacted = set(self._partitions(BALANCES))
         record.one_writer_at_a_time = load.inputs == 1 and not load.tellers
         for number in range(load.workers):
-            self._new_life(f"worker-{number}")
+            self._start_process_for(f"worker-{number}")
         for number in range(load.tellers):
-            self._new_life(f"teller-{number}")
+            self._start_process_for(f"teller-{number}")
         rest = {**self._client(), "history": self.orders, "topic": self.topics[ORDERS]}
         self._producer = Producer(deadline_s=3.0, **rest)
         partitions = self._partitions(RESULTS, ACCOUNTS)
@@ -169,7 +172,7 @@ class TransactionRun:
         self._scheduler.after(0, self._send_order)
         self._scheduler.after(SECOND // 2, self._inject_fault)
 
-    def _new_life(self, name: str) -> None:
+    def _start_process_for(self, name: str) -> None:
         self._lives[name] = self._lives.get(name, 0) + 1
         new_client: OrderHandler | Teller
         if name.startswith("worker"):
@@ -204,7 +207,7 @@ class TransactionRun:
         if kind == "crash":
             victim.close()
         if kind not in ("freeze",) and self._lives[name] < LIVES_MAX:
-            self._new_life(name)
+            self._start_process_for(name)
         pause_us = int(self._rng.expovariate(1 / self.load.fault_every_us)) + MS
         self._scheduler.after(pause_us, self._inject_fault)
 
@@ -217,7 +220,7 @@ class TransactionRun:
             if isinstance(mover, Teller):
                 mover.stopping = True
             elif mover.closed:
-                self._new_life(name)
+                self._start_process_for(name)
         for mover in self._movers:
             mover.hurries = True
 

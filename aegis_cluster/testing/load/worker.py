@@ -1,4 +1,7 @@
-"""Workers handle orders exactly once; tellers move money without orders.
+"""The clients of a simulated bank: workers handle orders exactly once, and tellers move money.
+
+Their base class `Mover` runs transactions and records them for the checks. It `hurries`, without
+deliberate aborts or delays, once the faults have ended.
 
 A worker reads orders as a member of a group. In one transaction, it moves the money, writes a
 result and the new balances, and commits the group's positions.
@@ -71,8 +74,10 @@ class OrderHandler(Mover):
             producer, appends, self._orders, transaction=transaction, think_s=think_s
         )
         if transaction.outcome is Outcome.OK:
-            behind = {TopicPartition(ORDERS, order.partition): order.offset + 1 for order in orders}
-            for partition, offset in behind.items():
+            next_offsets = {
+                TopicPartition(ORDERS, order.partition): order.offset + 1 for order in orders
+            }
+            for partition, offset in next_offsets.items():
                 position = Position(partition, offset, -1, transaction.ended_us)
                 self._record.positions.append(position)
 

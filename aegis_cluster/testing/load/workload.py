@@ -150,13 +150,15 @@ class Workload:
     def replaced(self) -> list[str]:
         """The names of the works that a replaced process still does."""
         return [
-            name for name, life in self._replaced if life.program.is_alive and not life.task.done()
+            name
+            for name, process in self._replaced
+            if process.program.is_alive and not process.task.done()
         ]
 
     def is_newest(self, name: str) -> bool:
         """Whether the calling process is the newest of this work, and was not replaced."""
-        life = self._lives.get(name)
-        return life is not None and life.program.loop is asyncio.get_running_loop()
+        process = self._lives.get(name)
+        return process is not None and process.program.loop is asyncio.get_running_loop()
 
     async def _live(self, name: str, program: Program, work: Main) -> None:
         ends: tuple[type[BaseException], ...] = (*self.passing, asyncio.CancelledError)
@@ -167,19 +169,19 @@ class Workload:
             return
         except Exception as error:  # noqa: BLE001 - any error is a finding of this run
             self.broken(f"{name} has ended by {type(error).__name__}: {error}")
-        life = self._lives.get(name)
-        if life is not None and life.program is program:  # else it was replaced
+        process = self._lives.get(name)
+        if process is not None and process.program is program:  # else it was replaced
             del self._lives[name]
 
     def _again(self, name: str, ended: Program) -> None:
         """Start the work of an ended process again, unless it was replaced or the run is over."""
         ended.kill()
-        life = self._lives.get(name)
-        if life is None or life.program is not ended:
+        process = self._lives.get(name)
+        if process is None or process.program is not ended:
             return
         del self._lives[name]
         if not self._is_over:
-            self.keep_running(name, life.work)
+            self.keep_running(name, process.work)
 
     def _failed(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         self.broken(f"nobody hears of: {context['message']} {context.get('exception')!r}")
@@ -199,31 +201,31 @@ class Workload:
 
     def disturb(self, name: str) -> None:
         """Disturb this process: kill, cancel, pause or replace it."""
-        life = self._lives[name]
+        process = self._lives[name]
         kind = self.rng.choice(self.fault_kinds)
-        program = life.program
+        program = process.program
         if name.startswith(self.leave_requests):
 
             def disturb() -> None:
                 if not self.is_calm:  # else the data came after the faults
-                    self._disturb(name, life, kind)
+                    self._disturb(name, process, kind)
 
             program.network.at_next_data[program.port.machine] = disturb
         else:
-            self._disturb(name, life, kind)
+            self._disturb(name, process, kind)
 
-    def _disturb(self, name: str, life: WorkloadProcess, kind: str) -> None:
+    def _disturb(self, name: str, process: WorkloadProcess, kind: str) -> None:
         if kind == "kill":
-            life.program.kill()
-            self._scheduler.after(RESTART_US, self._again, name, life.program)
+            process.program.kill()
+            self._scheduler.after(RESTART_US, self._again, name, process.program)
         elif kind == "close":
-            life.program.loop.call_soon(life.task.cancel)
+            process.program.loop.call_soon(process.task.cancel)
         else:
-            life.program.pause()
-            self._scheduler.after(self.rng.choice(PAUSES_US), life.program.resume)
+            process.program.pause()
+            self._scheduler.after(self.rng.choice(PAUSES_US), process.program.resume)
             if kind == "replace":
-                self._replaced.append((name, life))
-                self.keep_running(name, life.work)
+                self._replaced.append((name, process))
+                self.keep_running(name, process.work)
 
     def calm(self) -> None:
         """Note that all faults have ended."""
@@ -232,8 +234,8 @@ class Workload:
     def leave(self) -> None:
         """Cancel all remaining processes."""
         self._is_over = True
-        for life in self._lives.values():
-            life.program.loop.call_soon(life.task.cancel)
+        for process in self._lives.values():
+            process.program.loop.call_soon(process.task.cancel)
 
     def throw_away(self) -> None:
         """Remove the files of its programs, which have ended."""

@@ -1,4 +1,7 @@
-"""All workloads by name, for `Plan.workloads`."""
+"""The simulator's workloads by name: programs that run under faults and check their results.
+
+A run's plan chooses among them, by `Plan.workloads`.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 A fault begins only when the cluster has recovered from the one before. So a single fault leaves
 every partition with three or more replicas its majority.
+
+`ScratchWorkload` writes and reads a temporary topic meanwhile. `SHARD_S` is the timeout of one
+status request.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
-"""Waits until an application is idle, and skips from one due time to the next.
+"""Waits until an application under test is idle, and skips from one due time to the next.
 
-The idea: all work begins with a record. So the application is idle if two rounds find every part
-idle, and no topic has grown from before the first to after the second.
+The idea: all work begins with a record. So the application is idle if two polls (rounds) find all
+its background work idle, and no topic has grown from before the first to after the second.
+
+The `Observer` knows the application's client sessions, each with its `home` event loop, and its
+failed jobs. A `Ticker` runs a schedule.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LOOKS: Final = Backoff(0.002, 0.03)
+"""The pauses between two polls."""
 DUE_MS: Final = 5
 """Work that is due within this time counts as due, since delays are rounded up."""
 TICKS_MAX: Final = 2_000

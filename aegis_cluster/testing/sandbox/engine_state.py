@@ -1,4 +1,8 @@
-"""Finds out what the background work of one engine has left to do, on that engine's event loop."""
+"""Finds out what the background work of one engine has left to do, on that engine's event loop.
+
+The test sandbox uses it to wait until an application is idle. `session.users` has the client's open
+consumers, each with the name of the background function that opened it, if one did.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ class EngineState:
 
     busy: the names of work that is not done.
     served, polled: the queues that background work consumes, and those that the test itself does.
-    due_ms: the time until the next tick or delay.
+    due_ms: the time until the next scheduled run, or the end of a delay.
     """
 
     busy: list[str] = field(default_factory=list)

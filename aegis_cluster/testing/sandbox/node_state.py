@@ -1,4 +1,8 @@
-"""Reads what a sandbox's node has left to do, and shortens its delays, on the shard's thread.
+"""Reads the pending work of a test sandbox's node, and shortens its delays.
+
+The functions run on the thread of the node's broker loop (its `Shard`). `shard.later` schedules
+delayed messages, and `shard.subscriptions` coordinates queues, each of which has its in-memory
+state in a `LiveSubscription`.
 
 The rule it protects: no clock is set, so retention, sessions, locks and leases notice nothing. And
 no request does this, so it cannot happen to a node in production.

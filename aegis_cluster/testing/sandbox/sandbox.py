@@ -1,4 +1,9 @@
-"""The object behind the fixture `aegis`."""
+"""The pytest fixture `aegis`: a broker in the test's process, which can skip time.
+
+A part is a unit of background work, such as a worker. The `Observer` tracks the application's
+clients, and the `Driver` waits until they are idle. A portal runs a blocking client's calls on its
+event loop.
+"""
 
 from __future__ import annotations
 

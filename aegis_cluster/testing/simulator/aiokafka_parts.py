@@ -66,7 +66,8 @@ FAILED_UPDATE_S: Final = 0.01
 
 async def _update_metadata(*arguments: Any) -> bool:
     """A consumer that knows no leader dials without a pause while no broker is up. That would end
-    the run as a `Runaway`, which no cluster can prevent."""
+    the run for too many events (`Runaway`), which no cluster can prevent.
+    """
     is_updated: bool = await _UPDATE_METADATA(*arguments)
     if not is_updated:
         await asyncio.sleep(FAILED_UPDATE_S)

@@ -205,7 +205,9 @@ class SimulatedDisk:
         self.open_files_max: int | None = None
         """The limit for the open files of each process; None for no limit."""
         self.user: int | None = None
-        """The shard whose process uses the disk now; None for the node's own process."""
+        """The number of the worker process (shard) that uses the disk now; None for the node's own
+        process.
+        """
         self.open_files: defaultdict[int | None, WeakKeyDictionary[SimulatedFile, str]]
         self.open_files = defaultdict(WeakKeyDictionary)
         """The open files of each process, with the paths under which they were opened."""
@@ -311,9 +313,9 @@ class SimulatedDisk:
 
     def copy(self) -> SimulatedDisk:
         """Return a snapshot, which has the unsynced changes too."""
-        twin = SimulatedDisk(capacity=self.capacity)
-        twin._root, twin._pending_names = deepcopy((self._root, self._pending_names))
-        return twin
+        clone = SimulatedDisk(capacity=self.capacity)
+        clone._root, clone._pending_names = deepcopy((self._root, self._pending_names))
+        return clone
 
     # The end of a process
 
@@ -324,14 +326,14 @@ class SimulatedDisk:
     def crash(self, rng: random.Random) -> None:
         """Fail the power: any subset of the unsynced changes is stored, the others are lost."""
         self._end_process()
-        mood = rng.choice(("all", "none", "some", "some"))
+        survival = rng.choice(("all", "none", "some", "some"))
         for change in self._pending_names:
-            if _survives(rng, mood):
+            if _survives(rng, survival):
                 change.store()
         self._pending_names.clear()
         _forget_names(self._root)
         for _, inode in self._walk():
-            _crash_inode(inode, rng, mood)
+            _crash_inode(inode, rng, survival)
 
     def _end_process(self) -> None:
         self.boot += 1
@@ -491,14 +493,14 @@ def _truncate(content: bytearray, size: int) -> None:
         content.extend(bytes(size - len(content)))
 
 
-def _survives(rng: random.Random, mood: str) -> bool:
-    return mood == "all" or (mood == "some" and rng.random() < 0.5)
+def _survives(rng: random.Random, survival: str) -> bool:
+    return survival == "all" or (survival == "some" and rng.random() < 0.5)
 
 
-def _crash_inode(inode: _Inode, rng: random.Random, mood: str) -> None:
+def _crash_inode(inode: _Inode, rng: random.Random, survival: str) -> None:
     for change in inode.pending:
         for part in _sectors(change) if isinstance(change, _Write) else [change]:
-            if _survives(rng, mood):
+            if _survives(rng, survival):
                 _apply(inode.stored, part)
     inode.pending.clear()
     inode.content = bytearray(inode.stored)

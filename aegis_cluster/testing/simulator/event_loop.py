@@ -7,6 +7,8 @@ of its own loop.
 
 The rule it protects: nothing waits for the outside world. Methods that need a real descriptor,
 signal or process raise `Misuse` with a sentence that names the method.
+
+A `Program` is a simulated process, and its `surroundings` supply its clocks.
 """
 
 from __future__ import annotations

@@ -1,10 +1,13 @@
-"""The adversary: causes faults at random moments, of the kinds that the plan allows.
+"""The simulator's fault injector: causes the faults that the run's plan allows, at random moments.
 
 The idea: each kind of fault is a method of the same name, which also plans the end of its fault
 (restart, mend, resume). So the cluster recovers between faults, unless they happen to overlap.
 
 The rule it protects: no fault takes away what a correct cluster needs. Disks lose only unsynced
 data, unless a kind of fault says otherwise.
+
+A shard is a worker process of a node, and its journal is its write-ahead log. Settled data was
+durable at the last checkpoint.
 """
 
 from __future__ import annotations
@@ -218,26 +221,26 @@ class Adversary:
     def _pause_kill(self) -> None:
         """Pause one node while the others continue. Then fail the power of one of those, and leave
         it alone with the paused one: what it had acknowledged must still be there."""
-        sleeper, killed, others = self._three_parts()
+        lagging, killed, others = self._three_parts()
         if killed is None:
             return
-        sleeper.pause()
+        lagging.pause()
 
         def reverse() -> None:
             killed.lose_power()
             for node in others:
                 node.pause()
                 self._scheduler.after(1_500 * MS, node.resume)
-            sleeper.resume()
+            lagging.resume()
 
         self._scheduler.after(self._rng.choice((100, 300, 700)) * MS, reverse)
 
     def _cut_kill(self) -> None:
         """Do as `_pause_kill` does, with network cuts in place of pauses."""
-        sleeper, killed, others = self._three_parts()
+        lagging, killed, others = self._three_parts()
         if killed is None:
             return
-        self._isolate([sleeper.number])
+        self._isolate([lagging.number])
 
         def reverse() -> None:
             killed.lose_power()
@@ -261,7 +264,9 @@ class Adversary:
     # ---- network
 
     def _between(self, some: Collection[int]) -> list[tuple[int, int]]:
-        """The ways between these nodes and the others, in both directions. Clients reach all."""
+        """The (from, to) pairs between these nodes and the others, in both directions. Clients
+        reach all.
+        """
         pairs = [(a, b) for a in self._numbers() for b in self._numbers()]
         return [(a, b) for a, b in pairs if (a in some) != (b in some)]
 

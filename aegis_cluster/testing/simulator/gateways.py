@@ -1,7 +1,8 @@
 """The gateways of a simulated node: the real ones for Kafka's protocol and for HTTP.
 
-The idea: a gateway is a program on its node's machine, so it meets the same cuts. Its process
-begins with its first connection, and a run without such clients pays nothing for it.
+The idea: a gateway is a simulated process (a `Program`) on its node's machine, beside the broker
+processes (shards), so it meets the same network partitions. Its process begins with its first
+connection, and a run without such clients pays nothing for it.
 
 The rule it protects: a gateway ends and pauses with its node, and remembers nothing afterwards.
 """
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
 KAFKA_PORT: Final = 9092
 HTTP_PORT: Final = 8081
 SILENCE_US: Final = 1 * SECOND
-"""The time until clients notice that a machine has died without a word."""
+"""The time until clients notice that a machine has died without resetting its connections."""
 FORMING_US: Final = 5 * SECOND
 """The longest wait for the nodes of a new cluster, of which a test may have killed one."""
 
@@ -121,7 +122,7 @@ class SimulatedGateway:
 
 
 def add_gateways(nodes: Sequence[SimulatedNode], programs: Programs) -> None:
-    """Give each node its gateways, and a supervisor with a cluster view for them."""
+    """Give each node its gateways, and a supervisor that reports the other nodes to them."""
     endpoints = {node: control_endpoint(*node.address) for node in nodes}
     for node in nodes:
         node.supervisor = SimulatedSupervisor(node, nodes)

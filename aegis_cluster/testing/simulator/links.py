@@ -28,8 +28,10 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import Part
 
 LOOK_US: Final = SILENT_MS * MS // 2
+"""The interval at which the other end is checked."""
 NODES_MAX: Final = 40
 SHARDS_MAX: Final = 10
+"""The most worker processes of a node, each of which has its own endpoints."""
 
 ADDRESSES: Final = {
     endpoint(*Machine.address_of(node), shard): (Port(node, shard), listener)

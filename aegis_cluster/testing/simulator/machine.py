@@ -1,4 +1,7 @@
-"""A machine of a simulated cluster: its disk, its clocks, and the parameters of its processes."""
+"""A machine of a simulated cluster: its disk, its clocks, and the parameters of its processes.
+
+A shard is one of the node's worker processes.
+"""
 
 from __future__ import annotations
 
@@ -58,9 +61,9 @@ class Machine:
         self.directory = NODE_DIR
         self.disk = new_disk()
         self.finalized = finalized
-        """The finalized release in its directory; see `node.directory.identity`."""
+        """The release whose formats its directory has; see `node.directory.identity`."""
         self.has_gone_back = False
-        """Whether its directory has become a new member, as an old copy."""
+        """Whether its disk was rolled back to an old copy, so that it became a new member."""
         self.limits = limits
         self.traits = MachineTraits()
         self.shards = shards
@@ -80,6 +83,7 @@ class Machine:
         self.run_job: Callable[[Any, Callable[[], None]], None] = lambda _process, job: job()
         """Runs a job of a process's helper thread; `Interruptions` may pause it."""
         self.keeps_settled = False
+        """Whether faults may corrupt its synced data, for which it tracks `settled`."""
         self.settled: dict[int, dict[str, bytes]] = {}
         """The stored segments at the last checkpoint of each shard. Damage there cannot be a torn
         tail."""

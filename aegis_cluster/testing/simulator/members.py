@@ -35,7 +35,7 @@ class Members:
         """The committed changes, in the order of their indexes."""
 
     def changed(self, index: LogIndex, payload: bytes | memoryview) -> None:
-        """Note a committed MEMBERSHIP frame."""
+        """Note a committed log entry that changes the membership."""
         self._steps.append((index, membership_from_fields(decode_fields(payload))))
 
     @property

@@ -3,6 +3,10 @@
 A node starts like a real one: it prepares its directory for the number of shards, then it starts
 each shard's process. A shard that ends alone is restarted alone, as the supervisor does; a power
 loss ends all of them.
+
+A shard is a worker process that holds partitions, and a turn is one iteration of its loop.
+`settled` and `older` are copies of the synced segments, for faults that corrupt them. A disk has
+"gone back" if it was rolled back to an old copy.
 """
 
 from __future__ import annotations

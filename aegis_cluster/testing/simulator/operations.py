@@ -1,7 +1,7 @@
 """The operator's view of a simulated cluster, and the operator's requests.
 
 The idea: a correct cluster survives the loss of one member's data only while all others have
-theirs, so the adversary asks here before it wipes a disk. Replicas are moved through the
+theirs, so the fault injector asks here before it wipes a disk. Replicas are moved through the
 controller, as an operator does it.
 
 The rule it protects: nothing is decided here. The cluster may refuse a request, or carry it out
@@ -73,7 +73,7 @@ class Operations:
         return max(serving, key=lambda partition: partition.replica.term, default=None)
 
     def controller(self) -> Shard | None:
-        """The shard that leads the metadata log."""
+        """The broker process (shard) that leads the metadata log."""
         leader = self.leader(METADATA_LOG)
         for node in self._nodes:
             for shard in node.running():

@@ -1,4 +1,4 @@
-"""One shard process of a simulated node.
+"""One worker process (shard) of a simulated node.
 
 The idea: it is a real `broker.Shard` over a real `ShardStore`, driven in the order of
 `broker.loop`: finished disk work, peers, links, clients, step, write. The work of helper threads
@@ -7,6 +7,9 @@ anything may happen between them, even a crash.
 
 The rule it protects: nothing of an ended process continues. Every event has the number (`boot`) of
 the start that it belongs to.
+
+A turn is one iteration of the shard's loop, and a round is one group commit to its write-ahead log
+(journal). Settled segments are covered by a checkpoint, so that faults may corrupt them.
 """
 
 from __future__ import annotations

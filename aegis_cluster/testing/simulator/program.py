@@ -5,6 +5,9 @@ clock. If it is killed, which may happen at any moment, nothing of it continues,
 `finally`. It does not notice a pause.
 
 The rule it protects: an ended program has no further effects.
+
+Its `Surroundings` replace clocks and randomness while its code runs. Their `ahead_us` is the time
+for which that code has blocked within the current event.
 """
 
 from __future__ import annotations

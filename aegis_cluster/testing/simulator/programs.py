@@ -1,4 +1,7 @@
-"""All programs of one simulation, and the replacements for what the client library uses."""
+"""Creates the simulated processes (programs), and patches what the client library uses.
+
+`Surroundings` installs the patches while the simulation runs.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Gives a simulated node's gateway the cluster view, in which it finds the others until `finalize`.
+"""A stand-in for a simulated node's supervisor, which serves the cluster view to its gateways.
 
-A simulation runs no supervisors. This one says what the view would: the nodes' addresses, and that
-a node without a majority has no view.
+The cluster view lists the nodes' Kafka addresses, and is down on a node without a majority.
+Gateways need it until an upgrade is finalized, after which the metadata has the addresses. An
+`Exchange` is a request with the means to reply.
 """
 
 from __future__ import annotations

@@ -82,7 +82,7 @@ class Surroundings:
         self.ahead_us = 0
         """How long the running code has slept in the present event; only this code sees the later
         time."""
-        self._looks = 0
+        self._clock_reads = 0
         self._scheduler = scheduler
         self._seed = rng.getrandbits(64)
         self._rngs = {"aegis_cluster": rng}
@@ -108,7 +108,7 @@ class Surroundings:
             self._before = [getattr(owner, name) for owner, name, _ in self._wanted]
             for owner, name, value in self._wanted:
                 setattr(owner, name, value)
-            self._swap_chance()
+            self._swap_random_state()
             self._had_collector = gc.isenabled()
             gc.disable()
             gc.freeze()  # so that collections skip the objects that exist already
@@ -125,12 +125,12 @@ class Surroundings:
             gc.unfreeze()
             if self._had_collector:
                 gc.enable()
-            self._swap_chance()
+            self._swap_random_state()
             for (owner, name, _), value in zip(self._wanted, self._before, strict=True):
                 setattr(owner, name, value)
             self._host.close()
 
-    def _swap_chance(self) -> None:
+    def _swap_random_state(self) -> None:
         before = random.getstate()
         random.setstate(self._chance)
         self._chance = before
@@ -186,14 +186,14 @@ class Surroundings:
     def leave(self) -> None:
         self.process = None
         self.ahead_us = 0
-        self._looks = 0
+        self._clock_reads = 0
 
     # ---- clocks of the running code
 
     def now_us(self) -> int:
         """The monotonic clock. Raises `Runaway` for code that only looks at it and never waits."""
-        self._looks += 1
-        if self._looks > LOOKS_MAX:
+        self._clock_reads += 1
+        if self._clock_reads > LOOKS_MAX:
             raise Runaway(
                 f"{self.process} looks at the clock for ever, at {self._scheduler.now_us}"
             )

@@ -1,7 +1,8 @@
-"""Byte streams between programs, for `asyncio.open_connection` and `start_server`.
+"""TCP between simulated processes (programs), for `asyncio.open_connection` and `start_server`.
 
 The idea: a connection is two transports, each in the loop of its program. Bytes arrive in order,
-after the latency of the network. If a cut delays them, they are sent again until they pass.
+after the latency of the network. If a network partition (a cut) delays them, they are sent again
+until they pass.
 
 The rule it protects: as in the real world, a program that ends resets its connections, and a slow
 reader makes the writer wait.

@@ -99,7 +99,7 @@ class _ThreadJob:
         self._lines_left = line
         self._error: BaseException | None = None
         self._has_ended = False
-        self._is_taken_apart = False
+        self._is_aborted = False
         self._go = Semaphore(0)
         self._rest = Semaphore(0)
         """Semaphores that pass control to the job, and back."""
@@ -122,7 +122,7 @@ class _ThreadJob:
 
     def take_apart(self) -> None:
         """End the job by an exception; its disk refuses all operations meanwhile."""
-        self._is_taken_apart = self._disk.closed_to_jobs = True
+        self._is_aborted = self._disk.closed_to_jobs = True
         self._switch()
         self._disk.closed_to_jobs = False
 
@@ -155,7 +155,7 @@ class _ThreadJob:
                 sys.settrace(None)
                 self._rest.release()
                 self._go.acquire()
-                if self._is_taken_apart:
+                if self._is_aborted:
                     raise _JobAborted
         return self._count
 

@@ -1,4 +1,7 @@
-"""The leases of the cluster view for simulated clients, since a simulation runs no supervisors.
+"""The lease service for simulated clients.
+
+In a real cluster, the nodes' supervisors keep leases in a replicated table, the cluster view. A
+simulation runs no supervisors.
 
 The idea: clients run the real code that asks for, renews and releases leases. Each request reaches
 the real lease table at one simulated moment, and some answers are lost.
@@ -36,8 +39,8 @@ class ViewLeases:
     async def ask(self, leases: Leases, action: str, lease: Lease, timeout: float) -> LeaseState:
         """Replaces `Leases.ask`."""
         cluster = leases._cluster
-        need = Need(Operation.READ, Kind.GROUP, lease.name)
-        await cluster.check_acls([need], cluster.deadline(timeout))
+        permission = Need(Operation.READ, Kind.GROUP, lease.name)
+        await cluster.check_acls([permission], cluster.deadline(timeout))
         await asyncio.sleep(random.random() * WAY_S)
         table = self._table
         now_ms = self._scheduler.now_us // MS

@@ -1,4 +1,7 @@
-"""Checks every replica after each of its turns, and so finds errors before clients can see them.
+"""Checks each simulated replica after every iteration (turn) of its process's loop.
+
+A frame is a log entry, and its `chain` is a hash chained over the log. A node with `keeps_settled`
+is one whose synced data the faults may corrupt, so some checks skip it.
 
 The idea: it checks Raft's guarantees (figure 3 of the paper) over all replicas at once. A term has
 one leader; an applied index has the same bytes everywhere and always; each later leader has it.
@@ -175,7 +178,7 @@ class ReplicaWatch:
             self._check_kept(node, process.boot, log_id, partition)
             self._check_term(node, log_id, partition)
             if partition.leads:
-                self._note_births(log_id, partition)
+                self._note_creation_times(log_id, partition)
                 self._check_leader(node, log_id, partition)
                 self._check_rules_of_leading(node, log_id, partition)
             self._note_kind(process.shard, log_id)
@@ -208,7 +211,7 @@ class ReplicaWatch:
             if located[0].settings.compacts and not located[0].settings.deletes:
                 self.tables.add(log_id)
 
-    def _note_births(self, log_id: LogId, partition: Partition) -> None:
+    def _note_creation_times(self, log_id: LogId, partition: Partition) -> None:
         """Note the creation time of the frames that this leader has created in its last turn."""
         known = self._logs[log_id]
         log = partition.replica.log
@@ -344,7 +347,7 @@ class ReplicaWatch:
             return
         both = known.slice(first, known.last)
         if not (frames.startswith(both) or both.startswith(frames)):
-            if node.keeps_settled and _is_rotten(frames, both):
+            if node.keeps_settled and _differs_only_by_corruption(frames, both):
                 return  # its disk has damaged them since then
             self._violated(log_id, f"node {node.number} applied other bytes from index {first} on")
         elif len(frames) > len(both):
@@ -410,7 +413,7 @@ def _state_of(partition: Partition) -> tuple[object, ...]:
     )
 
 
-def _is_rotten(frames: bytes, known: bytes) -> bool:
+def _differs_only_by_corruption(frames: bytes, known: bytes) -> bool:
     """Whether frames differ only by damage. A frame's own checksum does not cover the link of the
     chain."""
     pairs = zip(iter_frames(frames), iter_frames(known), strict=False)
@@ -453,7 +456,8 @@ def whole_logs(
 def applied_state(partition: Partition) -> tuple[object, ...]:
     """The state that a replica has built from its log: the producers (id, epoch, and first, last
     and offset of each batch), open transactions, aborted ranges, the streams of events, the
-    position of a feed, and the state of an internal topic."""
+    position of a CDC source, and the state of an internal topic.
+    """
     producers = partition.state.producers
     table = [
         (producer, state.epoch, [(b.first, b.last, b.offset) for b in state.batches])
@@ -475,8 +479,9 @@ def content_of(state: PartitionState) -> bytes:
 
 
 def _content(name: str, state_machine: StateMachine) -> list[Any]:
-    """Return the slices of a state machine. Those of streams depend on when a replica has written
-    its runs, so they are joined as a loader would."""
+    """Return the snapshot chunks (slices) of a state machine. Those of streams depend on when a
+    replica has written its sorted files, so they are joined as a loader would.
+    """
     if name != "events":
         return list(state_machine.slices())
     by_name: dict[tuple[str, str], Any] = {}

@@ -225,12 +225,14 @@ def _cycles(graph: Graph, *, through: Graph | None = None) -> Iterator[list[str]
             for target in (through if through is not None else graph).get(source, {})
             if target in part
         ]
-        ways = [_way(graph, part, target, source) for source, target in edges[:EDGES_TRIED]]
-        if ways:
-            yield min(ways, key=len)
+        paths = [
+            _shortest_path(graph, part, target, source) for source, target in edges[:EDGES_TRIED]
+        ]
+        if paths:
+            yield min(paths, key=len)
 
 
-def _way(graph: Graph, part: set[str], start: str, end: str) -> list[str]:
+def _shortest_path(graph: Graph, part: set[str], start: str, end: str) -> list[str]:
     """The shortest path between two transactions of the same strongly connected part."""
     before: dict[str, str] = {start: start}
     queue = deque([start])
@@ -240,10 +242,10 @@ def _way(graph: Graph, part: set[str], start: str, end: str) -> list[str]:
             if target in part and target not in before:
                 before[target] = at
                 queue.append(target)
-    way = [end]
-    while way[-1] != start:
-        way.append(before[way[-1]])
-    return way[::-1]
+    path = [end]
+    while path[-1] != start:
+        path.append(before[path[-1]])
+    return path[::-1]
 
 
 def _strong_parts(graph: Graph) -> Iterator[set[str]]:

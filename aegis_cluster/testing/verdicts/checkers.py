@@ -228,7 +228,7 @@ CHECKS: Final[tuple[Callable[[History], Iterator[str]], ...]] = (
 def check_logs(logs: Mapping[str, Sequence[tuple[int, int, bytes]]]) -> list[str]:
     """Check log matching (Raft §5.3).
 
-    logs: (index, term, bytes of the frame) of all entries, by replica.
+    logs: (index, term, bytes of the entry) of all entries, by replica.
 
     If two logs have an entry with the same index and term, all entries up to there that both have
     are the same bytes.

@@ -3,6 +3,9 @@
 Each promise is a short function over plain data, which returns a sentence for each violation. Like
 Kafka's, the model allows two transactions to write to the same partitions in different orders (G0),
 unless something else orders them.
+
+The clients model a bank: they consume orders, and transfer money between accounts. The history's
+`rounds` are readers' positions at single moments.
 """
 
 from __future__ import annotations
@@ -87,20 +90,20 @@ def torn_transaction(history: TransactionHistory) -> Iterator[str]:
         return
     final = {value for rows in history.final.values() for _, _, value in rows}
     for transaction in history.transactions:
-        mine = [
+        written = [
             append for append in transaction.appends if append.partition not in history.compacted
         ]
-        there = [append for append in mine if append.value in final]
-        if 0 < len(there) < len(mine):
-            yield _torn(transaction, FINAL, there, mine)
+        there = [append for append in written if append.value in final]
+        if 0 < len(there) < len(written):
+            yield _torn(transaction, FINAL, there, written)
 
 
 def _torn(
-    transaction: Transaction, who: str, there: Sequence[Append], mine: Sequence[Append]
+    transaction: Transaction, who: str, there: Sequence[Append], written: Sequence[Append]
 ) -> str:
-    lacking = next(append for append in mine if append not in there)
+    lacking = next(append for append in written if append not in there)
     return (
-        f"{who} has {len(there)} of {len(mine)} records of {_name(transaction)}; not"
+        f"{who} has {len(there)} of {len(written)} records of {_name(transaction)}; not"
         f" {lacking.value!r} at {lacking.partition}@{lacking.offset}"
     )
 
