@@ -77,7 +77,7 @@ class StatusRequests:
             "rules": env.table.acls.mode.value,
             "last_backup_ms": env.table.last_backup_ms,
             "failed_backups": env.table.failed_backups,
-            # Users' topics with fewer replicas than they were created with.
+            # Users' topics that have lost replicas in a recovery from a lost majority.
             "reduced_topics": len(env.table.factors.keys() - env.table.own_topics),
             # The nodes that should vote in the metadata log.
             "keepers": wanted_voters(env),

@@ -1,7 +1,7 @@
 """Decides which writes a replica still takes while disks are full.
 
-The reserve is the space that a shard sets aside for a full disk. A `POSITION` frame (log entry) has
-no records, and changes only state, such as the position of a CDC connector.
+The reserve is the space that a shard sets aside for a full disk. Frames are log entries; a
+`POSITION` frame has no records, and changes only state, such as the position of a CDC connector.
 """
 
 from __future__ import annotations
