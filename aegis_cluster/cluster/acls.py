@@ -1,4 +1,8 @@
-"""The controller's decisions about rules. They are pure functions, as those of `controller`."""
+"""The controller's decisions about ACL rules, as pure functions.
+
+A grant records a preset or ACL as `aegis acl add` has given it to a user. Each feature needs a
+finalized cluster: one that has irreversibly upgraded to a release with that feature.
+"""
 
 from __future__ import annotations
 

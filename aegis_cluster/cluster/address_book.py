@@ -1,7 +1,7 @@
 """Where the nodes of a cluster are, as one of them remembers it between its starts.
 
 The idea: the metadata has the addresses too, but a node needs some to get the metadata. So it keeps
-those that worked last. Its file only names where to begin.
+those that worked last. Its configuration file only has seed addresses.
 
 The rule it protects: a copy of a cluster that was given new addresses dials none of the old ones.
 """
@@ -21,7 +21,8 @@ class AddressBook(msgspec.Struct, frozen=True):
     name: that of the node that keeps it.
     listed: the addresses of other nodes that its file had.
     nodes: all that it has heard of, itself and removed ones too; None: the address is unknown.
-    voters: those that should vote on the cluster view; empty before release 0.3 is finalized.
+    voters: those that should vote on the cluster view (the list of live nodes); empty until the
+        upgrade to release 0.3 is finalized.
     """
 
     name: str

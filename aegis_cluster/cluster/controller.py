@@ -1,7 +1,8 @@
 """The controller's decisions: each request becomes a command or is refused.
 
-These are pure functions. The leader of `__cluster/0` calls them on its *ahead* table, which also
-contains commands that are not yet committed, so requests need not wait for earlier ones.
+These are pure functions. The leader of the metadata log, `__cluster/0`, calls them on its *ahead*
+table, which also contains commands that are not yet committed, so requests need not wait for
+earlier ones.
 """
 
 from __future__ import annotations
@@ -112,7 +113,8 @@ def create_topic(
     initial_size: int = 0,
     down: Container[NodeId] = (),
 ) -> CreateTopic:
-    """Choose logs and replicas for a new topic. `None` means the default.
+    """Choose logs and replicas for a new topic. `None` means the default. The token is the client's
+    idempotency key.
 
     initial_size: number of nodes that the cluster began with. They count for the default even
         before they register; a topic created during the first start would otherwise keep too few
@@ -171,12 +173,12 @@ def alter_topic(
 
     changes: fields of `TopicSettings`.
     down: as in `create_topic`.
-    must_keep: raise `Forbidden` if the topic would keep less.
+    must_keep: raise `Forbidden` if the topic would retain fewer records.
 
     Raises `TopicNotFound`, `InvalidTopic`, `NotEnoughReplicas`; `PeerViolation` for an unknown
     setting.
     """
-    info = _users(table, name)
+    info = _user_topic(table, name)
     settings = settings_with(info.settings, changes)
     if must_keep and settings.keeps_less_than(info.settings):
         raise Forbidden(
@@ -258,7 +260,7 @@ def _check_configs(settings: TopicSettings, release: int) -> None:
         raise versions.not_finalized("Kafka's configs", release)
 
 
-def _users(table: MetadataTable, name: str) -> TopicInfo:
+def _user_topic(table: MetadataTable, name: str) -> TopicInfo:
     """Return a topic that a user may change. Raises `TopicNotFound`, `InvalidTopic`."""
     if name in INTERNAL_TOPICS:
         raise InvalidTopic(f"{name} is the cluster's own: it is neither altered nor deleted.")
@@ -306,12 +308,13 @@ def delete_topic(table: MetadataTable, name: str, seen_term: int = 0) -> DeleteT
 
     seen_term: the highest known term of its partitions.
     """
-    info = _users(table, name)
+    info = _user_topic(table, name)
     if name == SCHEMAS_TOPIC:
         raise InvalidTopic(
             f"{name} is the topic of the schema registry, and cannot be deleted: messages carry the"
             " ids of its schemas. Delete subjects through the registry."
         )
+    # A later topic of this name needs higher leader epochs, so the base of these rises.
     has_bases = versions.may_write(versions.EPOCH_BASES, table.release)
     return DeleteTopic(name, base_after(table, info, seen_term) if has_bases else 0)
 

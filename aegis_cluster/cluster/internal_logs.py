@@ -1,7 +1,8 @@
 """How many nodes hold the cluster's own state, and which, as pure functions.
 
-The idea: users' topics depend on `__cluster`, on the coordinators' topics, and on the topics that
-the registry, connectors and processors keep for themselves. So these follow the size of the
+The idea: users' topics depend on the metadata log `__cluster`, on the coordinators' topics, and on
+the topics that the schema registry, connectors and stream processors keep for themselves. So these
+follow the size of the
 cluster: three replicas on three or four nodes, and five on more; seven if a user's topic has as
 many. An even number would bear no more failures than one less.
 
@@ -47,8 +48,8 @@ def _widest(table: MetadataTable) -> int:
 
 
 def replica_nodes(table: MetadataTable, first: Iterable[NodeId] = ()) -> list[NodeId]:
-    """Return the nodes that should vote on `__cluster` and on the cluster view: the oldest of each
-    rack in turn.
+    """Return the nodes that should vote on `__cluster` and on the cluster view (the list of live
+    nodes): the oldest of each rack in turn.
 
     first: nodes that count even if they have not registered yet.
     """

@@ -1,8 +1,8 @@
 """The controller's decision about a node that wants to join, as a pure function.
 
-The idea: a node is known by its name, and a successor also by its address. A new name gets an id
-that no node has ever had, and is registered at once, without a boot id until its first start. So a
-command that was cut off can be repeated, and gets the same id.
+The idea: a node is known by its name, and a successor (its replacement) also by its address. A new
+name gets an id that no node has ever had, and is registered at once, without a boot id until its
+first start. So a command that was cut off can be repeated, and gets the same id.
 
 The rule it protects: no node takes the id of another, unless the operator says that it replaces it.
 """
@@ -39,6 +39,7 @@ def admitted(
     reserved: ids of nodes that may not have registered yet.
     unstarted: the initial members that never have.
     """
+    # Nodes can join only once the cluster has irreversibly upgraded ("finalized").
     if not versions.may_write(versions.MOVES, table.release):
         raise versions.not_finalized("New nodes", table.release)
     nodes = [*table.nodes.values(), *unstarted]

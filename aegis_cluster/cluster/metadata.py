@@ -68,7 +68,8 @@ class AlterTopic(Command, frozen=True, tag="alter_topic"):
 class DeleteTopic(Command, frozen=True, tag="delete_topic"):
     """Deletes a topic.
 
-    epoch_base: for later ones, see `leader_epochs`; 0 leaves it as it is.
+    epoch_base: added to the terms of later topics to make their leader epochs; 0 leaves it as it
+        is.
     """
 
     name: str
@@ -182,7 +183,7 @@ class Recovery(NamedTuple):
     """A log goes on from the replica of `member`, in `term`, and from `next_offset` at least.
 
     lost_ms, first_producer: the time and the next producer id when the log may last have lost
-        frames; 0 if it never has.
+        entries; 0 if it never has.
     """
 
     log_id: LogId
@@ -194,7 +195,7 @@ class Recovery(NamedTuple):
 
 
 class Recover(Command, frozen=True, tag="recover"):
-    """Logs go on without their majorities.
+    """Forces logs that have lost their majority to continue from one replica.
 
     moved: partitions that get other members for it.
     """
@@ -215,6 +216,7 @@ class SetMode(Command, frozen=True, tag="set_mode"):
     version = versions.ACLS.since
 
 
+# A grant records a preset or ACL as `aegis acl add` has given it to a user.
 class ChangeGrants(Command, frozen=True, tag="change_grants"):
     added: tuple[Grant, ...]
     removed: tuple[Grant, ...]
@@ -241,7 +243,7 @@ class SetQuotas(Command, frozen=True, tag="set_quotas"):
 
 
 class SetLastBackup(Command, frozen=True, tag="set_last_backup"):
-    """Records the time of the cut of a backup that has finished."""
+    """Records the point in time that a finished backup has captured."""
 
     time_ms: int
     version = versions.LAST_BACKUP.since

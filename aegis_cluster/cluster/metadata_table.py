@@ -82,7 +82,8 @@ from aegis_cluster.wire.protocol import convert
 K = TypeVar("K")
 
 SLICE_ENTRIES = 500
-"""The most partitions, users, or logs with other initial members, in one slice of a snapshot."""
+"""The most partitions, users, or logs with other initial members, in one slice (chunk) of a
+snapshot."""
 
 _NODES = keyed("node", node_to_fields, node_from_fields)._replace(is_few=True)
 _STATES = pairs(NodeState)._replace(is_few=True)
@@ -112,9 +113,10 @@ class MetadataTable:
     )
     """The first voters of logs whose members have changed since."""
     release: int = stored(versions.FIRST, "release", is_restored=False)
-    """The release at which the cluster is finalized; see `versions`."""
+    """The release that the cluster has irreversibly upgraded to (finalized); see `versions`."""
     users: dict[str, User] = stored({}, "users", _USERS, is_restored=True)
     acls: Acls = stored(Acls(), "rights", is_restored=True)
+    # The presets and ACLs as `aegis acl add` has given them to users.
     grants: dict[Grant, None] = stored({}, "grants", _GRANTS, is_restored=True)
     revoked_keys: dict[str, str] = stored({}, "revoked_keys", pairs(str), is_restored=True)
     """The public keys of removed users, each with its user."""

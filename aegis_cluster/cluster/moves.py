@@ -203,21 +203,21 @@ def set_rate(table: MetadataTable, rate: int) -> SetMoveRate | None:
 
 
 def take_back(table: MetadataTable, away_from: NodeId | None = None) -> MoveReplicas | None:
-    """Send running moves back, as far as their nodes stay.
+    """Cancel running moves, unless their original nodes are leaving.
 
     away_from: only those off this node.
     """
     back = []
     for log_id, origin in sorted(table.moves.items()):
         now = replicas_of(table, log_id)
-        members = _way_back(table, log_id)
+        members = _original_members(table, log_id)
         leaves = {member.node for member in origin} - {member.node for member in now}
         if members not in ((), now) and (away_from is None or away_from in leaves):
             back.append(Placement(log_id, members))
     return MoveReplicas(tuple(back)) if back else None
 
 
-def _way_back(table: MetadataTable, log_id: LogId) -> tuple[Member, ...]:
+def _original_members(table: MetadataTable, log_id: LogId) -> tuple[Member, ...]:
     """Return the members that a moving log came from; none if one of their nodes leaves."""
     origin = table.moves[log_id]
     if any(
@@ -230,7 +230,7 @@ def _way_back(table: MetadataTable, log_id: LogId) -> tuple[Member, ...]:
 class Reassignment(NamedTuple):
     """The decision about a reassignment.
 
-    results: as in `Reassigned`.
+    results: for each assignment, the kind and text of its refusal; empty if it is accepted.
     """
 
     command: MoveReplicas | None
@@ -261,7 +261,9 @@ def reassign(
         if refusal:
             continue
         nodes = wanted.nodes or ()
-        members = tuple(table.nodes[node].member for node in nodes) or _way_back(table, log_id)
+        members = tuple(table.nodes[node].member for node in nodes) or _original_members(
+            table, log_id
+        )
         if members != now:
             begun[log_id] = members
     placements = tuple(Placement(*placement) for placement in begun.items())
@@ -271,7 +273,7 @@ def reassign(
 def _why_not_back(table: MetadataTable, log_id: LogId) -> list[str]:
     if set(table.moves.get(log_id, ())) in (set(), set(replicas_of(table, log_id))):
         return [Refusal.NOT_MOVING, "The partition does not move."]
-    if not _way_back(table, log_id):
+    if not _original_members(table, log_id):
         return [Refusal.WRONG_NODES, "The partition leaves a node that is being decommissioned."]
     return []
 

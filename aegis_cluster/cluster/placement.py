@@ -2,7 +2,8 @@
 
 The idea: load comes by topic, so each topic is spread on its own: first its leaders, which have the
 most work, then its followers. Each goes to the node that has the fewest of this topic, then to such
-a rack and such a shard. What the nodes have of other topics only breaks ties.
+a rack and such a shard (worker process of a node). What the nodes have of other topics only breaks
+ties.
 
 The rule it protects: nodes that are down, which includes those with a full disk, are chosen only if
 there are too few others, because a partition with few replicas would take no writes until they are
@@ -78,7 +79,7 @@ def resize(
 
 
 def rack_of(table: MetadataTable, node: NodeId) -> str | NodeId:
-    """Return what fails together with a node. Without a rack, that is only itself."""
+    """Return a node's failure domain: its rack, or without one the node itself."""
     info = table.nodes.get(node)
     return info.rack if info is not None and info.rack else node
 

@@ -1,6 +1,6 @@
 """Plans which replicas move where, as a pure function of the metadata and the nodes' reports.
 
-The idea: nodes that leave are emptied first. A rebalance then parts replicas that share a rack,
+The idea: nodes that leave are emptied first. A rebalance then separates replicas that share a rack,
 spreads each topic over the nodes, evens out bytes, then the number of the partitions that are
 almost empty, and at last the preferred leaders, which moves no data: those of each topic, then all.
 No stage undoes an earlier one, and totals count as even within a tenth of the mean, so a second
@@ -79,7 +79,7 @@ def plan(table: MetadataTable, usage: DiskUsage) -> MovePlan:
     steps: list[MoveStep] = []
     blocked: dict[LogId, str] = {}
     free_bytes = dict(usage.free_bytes)
-    # Apart, or a node could get its share from the cluster's own partitions alone.
+    # Internal topics are planned separately, or a node's share could consist only of them.
     for are_own in (False, True):
         topics = [t for t in table.topics.values() if (t.role.replicas != "user") == are_own]
         logs = {p.log_id: p.replicas for topic in topics for p in topic.partitions}
@@ -281,7 +281,7 @@ class _Layout:
     def rebalance(self) -> None:
         if len(self._even) < 2:
             return
-        self._part_racks()
+        self._separate_racks()
         moves = -1
         while moves < (moves := self._moved.total()):  # one move may allow another
             for topic in self._topics:
@@ -297,7 +297,7 @@ class _Layout:
         while path := self._path_for_totals(logs):
             self._pass_on(path)
 
-    def _part_racks(self) -> None:
+    def _separate_racks(self) -> None:
         for node in sorted(self._even, key=lambda node: -self._bytes[node]):
             for log_id in self._movable(node):
                 rack_count = self._rack_count(log_id, node, node)

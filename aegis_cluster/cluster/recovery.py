@@ -4,7 +4,8 @@ The idea: a recovery is one decision, which is stored before any replica acts on
 a controller, it is a command. Otherwise a survivor makes a new table, with the same decision in it.
 
 The rule it protects: whatever the lost nodes may have handed out is never handed out again. The
-index of the table, the ids of logs and those of producers all leap.
+index of the table, the ids of logs and those of producers all leap (jump far ahead), and so do
+terms. A `Choice` names the replica from which one log continues.
 """
 
 from __future__ import annotations
@@ -104,7 +105,7 @@ def new_start(
         if command is not None:
             table.apply(LogIndex(table.index + 1), command)
 
-    apply(Finalize(versions.RECOVERIES.since))
+    apply(Finalize(versions.RECOVERIES.since))  # rules out a downgrade to before recoveries
     for node in sorted(table.nodes.keys() & given_up):
         apply(RemoveNode(node))
     if given_up:  # what was planned for the larger cluster could not end, nor be taken back

@@ -1,10 +1,13 @@
 """Finds the logs that have lost their majority, and the replicas that they can go on from.
 
 The idea: the most complete replica is the one that Raft would elect, by last term and then by
-length, unless a disk has gone back in time. Nothing is lost if the voters that are left share one
-with every majority.
+length, unless a disk has gone back in time (was restored from an old copy). Nothing is lost if the
+voters that are left share one with every majority.
 
 The rule it protects: a log that has a leader, or could elect one, is never in a plan.
+
+A recovery raises a log's term by a leap, far more than elections do. A replica is *contradicted* if
+a leader lacks its committed entries, and *outdated* if it is on such an old copy.
 """
 
 from __future__ import annotations
@@ -145,7 +148,7 @@ class RecoveryStep(NamedTuple):
     """How one partition goes on.
 
     end_offset, time_ms: of the chosen replica; see `ReplicaInventory`.
-    is_empty: no replica with a frame is left.
+    is_empty: no replica with an entry is left.
     missing: the members that have no intact replica that answers.
     """
 

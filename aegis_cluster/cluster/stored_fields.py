@@ -1,7 +1,8 @@
 """Declares how each field of the metadata is saved in snapshots, and restored from backups.
 
-A slice of a snapshot is a list: its name, its plain fields, and then some rows of its dictionary. A
-slice whose fields all have their defaults is left out, since earlier releases may not know it.
+A slice (chunk) of a snapshot is a list: its name, its plain fields, and then some rows of its
+dictionary. A slice whose fields all have their defaults is left out, since earlier releases may not
+know it.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ def slice_fields(table: Any) -> dict[str, dict[str, Declaration]]:
 def write_slices(table: Any, rows_max: int, **custom: Iterator[list[Any]]) -> Iterator[list[Any]]:
     """Yield the slices in the order of the fields.
 
-    own: those that have another form.
+    custom: the slices that have another form.
     """
     for kind, members in slice_fields(table.__class__).items():
         if kind in custom:

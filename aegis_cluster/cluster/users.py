@@ -1,4 +1,7 @@
-"""The controller's decisions about users and their tokens. They are pure functions."""
+"""The controller's decisions about users and their tokens. They are pure functions.
+
+Each feature needs a finalized cluster: one that has irreversibly upgraded to a release with it.
+"""
 
 from __future__ import annotations
 
