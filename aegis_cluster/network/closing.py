@@ -1,4 +1,7 @@
-"""Ends the connections of a ZeroMQ socket before the socket is closed; `zeromq` says why."""
+"""Ends the connections of a ZeroMQ socket before the socket is closed.
+
+Otherwise a bug of libzmq 4.3.5 can abort the process; see `zeromq`.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +27,7 @@ def follow(connections: dict[int, TcpConnection], event: int, descriptor: int) -
     """Apply an event of a monitor to the open connections of its socket."""
     if event == zmq.EVENT_DISCONNECTED:
         connections.pop(descriptor, None)
+    # `IS_KNOWN`: this system has TCP statistics.
     elif IS_KNOWN and event in (zmq.EVENT_CONNECTED, zmq.EVENT_ACCEPTED):
         with suppress(OSError):  # it is closed already
             connections[descriptor] = TcpConnection(descriptor)

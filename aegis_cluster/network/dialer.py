@@ -1,8 +1,8 @@
-"""Outgoing links, which connect again after every failure: of shards, clients and cluster views.
+"""Outgoing connections (links) of nodes and clients, which reconnect after every failure.
 
 The idea: a `LinkSocket` or `PlainLink` serves one connection, and a `Dialer` opens one after the
-other, with the next key or IP address where the last one did not fit. Their owner has its own loop.
-It sends and receives on the socket itself, so that messages pass through no other layer.
+other, with the next CURVE key or IP address where the last one did not fit. Their owner has its own
+loop. It sends and receives on the socket itself, so that messages pass through no other layer.
 
 The rule it protects: nothing that was queued for one connection is sent on the next, because each
 connection has a new socket. With `IMMEDIATE`, nothing is queued before it is connected.
@@ -51,8 +51,8 @@ class Dialer(Generic[S]):
     pause after a failed handshake.
 
     open_socket: opens a socket to an address.
-    who: see `Handshakes`.
-    on_resolved: see `HostName`.
+    who: names this end in error messages.
+    on_resolved: called after each successful DNS look-up, in its thread.
 
     The owner calls `changes`, or reports events itself: `connected`, `refused`, and `dial`
     after a lost connection.

@@ -114,7 +114,7 @@ class ReadAhead:
         self.serves: Callable[[], bool] = lambda: True
         """Whether a new connection may stay."""
         self.memory_share = 1.0
-        """See `sizing`."""
+        """The factor by which a node with little memory scales the total limit."""
         self.surplus: dict[int, float] = {}
         """The descriptors of those that may not, with the time at which they are closed."""
         self._now_s = now_s
@@ -262,7 +262,9 @@ class ReadAhead:
         total_max = READ_AHEAD_BYTES_TOTAL_MAX * max(self.memory_share, READ_AHEAD_SHARE_MIN)
         if not flooding and total > total_max:
             flooding = [max(self._connections.values(), key=lambda c: c.ahead)]
-        return [said for connection in flooding if (said := self._shut(connection)) is not None]
+        return [
+            message for connection in flooding if (message := self._shut(connection)) is not None
+        ]
 
     def _measure(self, connection: _GuardedConnection, now_s: float) -> bool:
         """Update the figures of a connection. Returns False if it is closed."""

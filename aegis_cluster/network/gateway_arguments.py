@@ -1,4 +1,8 @@
-"""The settings that a gateway's process gets from its parent, as its only argument."""
+"""The settings that a gateway's process gets from its parent, as its only argument.
+
+A gateway serves Kafka or HTTP clients, and passes their requests to the shards, which are the
+nodes' worker processes.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,7 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     shards: tuple[str, ...] = ()
     """Control endpoints of the shards of its own node."""
     board: int = 0
-    """The descriptor of that node's `ShardBoard`; 0: it has none."""
+    """The descriptor of the shared memory with its shards' heartbeats; 0: it has none."""
     listener: int = 0
     """The descriptor of the listening socket. The parent keeps it, so clients wait while the
     gateway starts again, and no other program can take the port meanwhile."""
@@ -83,7 +87,7 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     client_authorities: str = ""
     """The issuers of the certificates that clients must have, a PEM file; "": they need none."""
     memory_share: float = 1.0
-    """The factor for its buffers; see `sizing`."""
+    """The factor by which a node with little memory scales its buffers."""
 
     def written(self) -> str:
         """The argument for the command line."""

@@ -1,4 +1,4 @@
-"""The limits that all links have, with or without libzmq."""
+"""The limits that all links (connections) have, with or without libzmq."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ STALL_MS: Final = 10_000
 """The kernel breaks a connection whose other end accepts no data for this time, even if its machine
 answers (TCP_USER_TIMEOUT). The data that waited for it is released."""
 PART_BYTES_MAX: Final = FRAME_BYTES_MAX + FETCH_BYTES_MAX
-"""The most bytes of one received part."""
+"""The most bytes of one received part of a multipart message."""
 MESSAGES_PER_TURN: Final = 64
 """A client's link delivers so many before the others get their turn."""
 SILENT_MS: Final = 1_000

@@ -1,4 +1,4 @@
-"""One outgoing connection through libzmq, as links with keys and those within a process need."""
+"""One outgoing connection through libzmq, for encrypted (CURVE) and in-process links."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ class LinkSocket:
         self.due = 0.0
         """The time at which `events` checks the pulse."""
         self._connections: dict[int, TcpConnection] = {}
-        self._shaking_since = 0.0
+        self._handshake_since = 0.0
         """When the handshake has begun."""
         self.socket.connect(address)
 
@@ -86,7 +86,7 @@ class LinkSocket:
             closing.follow(self._connections, news["event"], news["value"])
             if news["event"] == zmq.EVENT_CONNECTED:
                 self.pulse = Pulse(news["value"])
-                self._shaking_since = now
+                self._handshake_since = now
                 self.due = now + HANDSHAKE_MS / 1_000
                 continue
             if news["event"] == CONNECTED:
@@ -95,9 +95,9 @@ class LinkSocket:
                 news["event"] == zmq.EVENT_HANDSHAKE_FAILED_AUTH
                 and news["value"] == UNDECIDED_STATUS
             ):
-                yield UNDECIDED
+                yield UNDECIDED  # the server cannot check the key yet
                 continue
-            is_late = self.pulse is not None and now >= self._shaking_since + UNANSWERED_S
+            is_late = self.pulse is not None and now >= self._handshake_since + UNANSWERED_S
             yield UNANSWERED if is_late and news["event"] == _FAILED else news["event"]
         if self.pulse is not None and now >= self.due:
             left_ms = self.pulse.left_ms(self.silent_ms)

@@ -1,9 +1,9 @@
-"""Keeps the bytes of many processes within shared rates, without a clock or a socket.
+"""A distributed rate limiter for the byte quotas (budgets) of many processes, without I/O.
 
 The idea: one `RateTracker` for the whole cluster knows until when each rate is spent. A process
-books bytes there, learns how long to wait, and then has them as credit. It has one booking at a
-time for each rate, so processes take turns, and one that is alone gets all. A small overdraft lets
-those who stay below their rate pass without waiting for the rate tracker.
+books (reserves) bytes there, learns how long to wait, and then has them as credit. It has one
+booking at a time for each rate, so processes take turns, and one that is alone gets all. A small
+overdraft lets those who stay below their rate pass without waiting for the rate tracker.
 
 The rule it protects: in any time, no more passes than the rate gives in that time and `BURST_MS`,
 and in each process two `SHARE_MS` and what was waiting when the time began.

@@ -44,7 +44,7 @@ class PacketChannel:
         return bool(self._unsent)
 
     def send(self, packet: bytes | bytearray | memoryview) -> None:
-        """Send a packet. Raises `OSError` if the line is full or closed."""
+        """Send a packet. Raises `OSError` if the channel is full or closed."""
         self.flush()
         if self._unsent:
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))

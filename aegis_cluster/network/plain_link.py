@@ -1,4 +1,4 @@
-"""A TCP connection without keys, which speaks ZMTP itself instead of through libzmq.
+"""An unencrypted TCP connection that speaks ZeroMQ's protocol (ZMTP) without libzmq.
 
 The idea: libzmq has a thread of its own for all connections, so each message costs two wake-ups and
 many system calls. Here the owner's loop reads and writes the connection itself: usually one call
@@ -50,7 +50,7 @@ messages with many parts would use up the queue."""
 FRAMES_PER_CALL: Final = 1_000
 """The kernel takes at most 1,024 buffers at once."""
 BEATS_PER_SILENCE: Final = 4
-"""The other end is silent after so many beats without a byte from it."""
+"""The other end is silent after so many beats (heartbeat intervals) without a byte from it."""
 REVIVAL_BEATS: Final = 7
 """After a network failure, delayed bytes may arrive shortly before the connection closes. Such a
 connection still counts as silent."""
@@ -85,7 +85,7 @@ class PlainConnection:
     silent_ms: int = 0
     """The connection counts as lost after this time without any received byte; 0: it never does."""
     trusts_sizes: ClassVar[bool] = False
-    """See `Zmtp`."""
+    """Whether a large part's memory is allocated as soon as its size is announced."""
 
     def __init__(
         self,
@@ -125,7 +125,7 @@ class PlainConnection:
         self._sending = threading.Lock()
         """Held while anything is sent, because of `ping_aside`."""
         self._news: list[int] = []
-        self._has_met = False
+        self._has_connected = False
         self._has_ended = False
         self._has_sent = False
         """Whether anything was sent since the last beat."""
@@ -223,8 +223,8 @@ class PlainConnection:
             self._write([answer], len(answer))
         if zmtp.failure is not None:
             self._end(LOST if zmtp.is_ready else REFUSED)
-        elif zmtp.is_ready and not self._has_met:
-            self._has_met = self.is_up = True
+        elif zmtp.is_ready and not self._has_connected:
+            self._has_connected = self.is_up = True
             self.due = 0.0
             self._notify(CONNECTED)
 
@@ -248,7 +248,7 @@ class PlainConnection:
                     return True
             self.wants_to_write = True
         except OSError:
-            return self._fall_silent()
+            return self._stop_sending()
         finally:
             self._sending.release()
         if size < len(frames) * QUEUED_BYTES_MIN:
@@ -282,7 +282,7 @@ class PlainConnection:
             except BlockingIOError:
                 return
             except OSError:
-                self._fall_silent()
+                self._stop_sending()
                 if self._is_connecting:
                     self._end(ENDED)
                 return
@@ -301,7 +301,7 @@ class PlainConnection:
         if size:
             queue[0] = memoryview(queue[0])[size:]
 
-    def _fall_silent(self) -> bool:
+    def _stop_sending(self) -> bool:
         """Send nothing more. The end is only reported once everything that came before it is
         read."""
         self.is_up = self.wants_to_write = False
@@ -377,7 +377,7 @@ class PlainConnection:
     def _end(self, event: int) -> None:
         if not self._has_ended:
             self._has_ended = True
-            self._fall_silent()
+            self._stop_sending()
             self._notify(UNREACHABLE if self._is_connecting else event)
 
     def _notify(self, event: int) -> None:
@@ -387,7 +387,7 @@ class PlainConnection:
     def close(self) -> None:
         """Close the connection, and drop what waits in it."""
         self.closed = self._has_ended = True
-        self._fall_silent()
+        self._stop_sending()
         with self._sending:  # the descriptor may be another connection's at once
             self._handle.close()
 

@@ -1,4 +1,6 @@
-"""Which processes run the shards of a node, and when each shard's loop has last turned.
+"""A shared-memory table (board) of a node's worker processes (shards) and their heartbeats.
+
+A shard notes here when its event loop has last turned (run an iteration).
 
 The idea: this is memory that all processes of a node share. So a shard shows that it works without
 a system call, and nobody has to ask a shard whether it is stuck.

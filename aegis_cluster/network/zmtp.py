@@ -323,12 +323,12 @@ class Zmtp:
         if self.is_ready:
             self._follow(name, body)
         elif name == b"READY":
-            self._meet(body)
+            self._take_ready(body)
         else:
             self._fail(f"the command {name!r} instead of READY")
         return at if self.failure is not None else begin + size
 
-    def _meet(self, body: bytes) -> None:
+    def _take_ready(self, body: bytes) -> None:
         """Take the properties of the other end."""
         at = 0
         while at < len(body):
