@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.link import Link
 
 LOOK_S: Final = 0.25
-"""Time is counted in looks, so that a blocked event loop is not held against the shard."""
+"""Time is counted in looks (timer ticks), so a blocked event loop is not blamed on the shard."""
 POLL_LOOKS: Final = 5
 """A poll may wait for a second if there is nothing new, so its shard is greeted only then."""
 
