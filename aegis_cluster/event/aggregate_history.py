@@ -1,4 +1,9 @@
-"""Encodes and finds the snapshots of aggregates, and the versions that a history lacks."""
+"""Encodes and finds the snapshots of aggregates, and the versions that a history lacks.
+
+A snapshot is kept in the *settings stream* that accompanies each stream. Its fingerprint is a hash
+of the code that made it. If it has personal data, it is encrypted with the key of its *subject*,
+the person whom it is about.
+"""
 
 from __future__ import annotations
 

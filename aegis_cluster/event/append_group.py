@@ -2,6 +2,9 @@
 
 Consecutive appends to one stream become one, if the later ones cannot fail where the first
 succeeds.
+
+An append with `marks` holds no ordinary events: it records settings of a stream, such as its
+deletion or retention.
 """
 
 from __future__ import annotations
@@ -74,7 +77,7 @@ class AppendCall:
 class PartitionBatch:
     """The batch of one partition.
 
-    ranks: see `Annotation`.
+    ranks: the position of each stream with events among all such streams of the group.
     """
 
     streams: list[StreamAppend] = field(default_factory=list)

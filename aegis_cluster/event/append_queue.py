@@ -6,6 +6,9 @@ caused it are sent alone, so one append never fails because of another.
 
 The rule it protects: an append is sent only with or after the end of all earlier ones to its
 streams, including their retries.
+
+A rejection names those appends' streams as its *obstacles*. A stream is *held* while an open
+transaction locks it. A *stamp* is a logical timestamp that orders appends across partitions.
 """
 
 from __future__ import annotations

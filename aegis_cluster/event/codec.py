@@ -1,9 +1,10 @@
 """Events as records of a topic, so that every reader of topics can read them too.
 
 The key is the name of the stream. The value is the data, encoded as a payload, and encrypted if the
-event has a subject. The headers are `event-type`, `event-id` (16 bytes), and optionally
-`event-metadata` (JSON) and `event-subject`. The leader assigns the version, so it is not in the
-batch but in the annotation of its frame.
+event has a subject (a person whose key can be destroyed). The headers are `event-type`, `event-id`
+(16 bytes), and optionally `event-metadata` (JSON) and `event-subject`. The leader assigns the
+version, so it is not in the batch but in the metadata (*annotation*) of the log entry (*frame*)
+that holds the batch.
 """
 
 from __future__ import annotations
@@ -173,7 +174,7 @@ def _made(
 
 def _take_headers(event: Event, headers: dict[str, bytes | None]) -> None:
     event.event_type = headers[TYPE_HEADER].decode()  # type: ignore[union-attr]
-    event._id = _sixteen(headers[ID_HEADER])
+    event._id = _checked_id(headers[ID_HEADER])
     metadata = headers.get(METADATA_HEADER)
     event.metadata = {} if metadata is None else _json(metadata)
     if metadata is not None and (types := headers.get(METADATA_TYPES_HEADER)):
@@ -182,7 +183,7 @@ def _take_headers(event: Event, headers: dict[str, bytes | None]) -> None:
     event.subject = None if subject is None else subject.decode()
 
 
-def _sixteen(event_id: bytes | None) -> bytes:
+def _checked_id(event_id: bytes | None) -> bytes:
     if event_id is None or len(event_id) != EVENT_ID_BYTES:
         raise ValueError(event_id)
     return event_id

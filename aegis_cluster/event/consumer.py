@@ -1,8 +1,9 @@
 """Persistent subscriptions: consumers share the events, and the server keeps their progress.
 
 The server delivers messages of the topic. The consumer then reads the events and their versions at
-the same offsets of the log. The key of a message is its stream, so with ordered delivery the events
-of one stream come one after the other, and streams do not wait for each other.
+the same offsets of the log; the versions are in the metadata (*annotation*) of each log entry. The
+key of a message is its stream, so with ordered delivery the events of one stream come one after the
+other, and streams do not wait for each other.
 
 An event is not delivered again once `ack()` has returned. A consumer acknowledges the events that
 its subscription does not want, and never returns them.

@@ -1,4 +1,4 @@
-"""Fixes the events and messages of an append at the moment of the call; see `fixes`."""
+"""Copies ("fixes") an append's events and messages at the call, so later edits are not stored."""
 
 from __future__ import annotations
 

@@ -5,6 +5,10 @@ deadline. Each append names the highest stamp that this client has seen, and get
 
 The rule it protects: an append succeeds, or is refused and certainly not stored, or ends as unknown
 if the deadline passes after it was sent.
+
+A *stamp* is a logical timestamp that orders appends across partitions. To *seal* a partition at a
+stamp makes its leader give only higher ones from then on. A *group* is several appends that are
+sent together, a *frame* is a log entry with one batch, and a *shard* is a broker process.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """The log of an event store: a topic whose records are events, read by stream or by partition.
 
 The murmur2 hash of a stream's name chooses its partition. The topic is created on first use.
+
+`link` sends the requests to the partitions' leaders. *Subject keys* encrypt the events about one
+person, so that destroying a key erases them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Pages of streams and batches of partitions, from the frames in a leader's reply."""
+"""Pages of streams and batches of partitions, from the frames in a leader's reply.
+
+A *frame* is a log entry with one batch. Its *annotation* is metadata with the streams and versions
+of the events. Its *fingerprint* is a checksum by which a reader notices a replaced log.
+"""
 
 from __future__ import annotations
 

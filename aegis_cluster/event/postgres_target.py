@@ -1,10 +1,14 @@
-"""PostgreSQL as the target of projections.
+"""PostgreSQL as the target of projections: the database that holds their tables.
 
 A rebuild creates the new tables in a *staging schema*, which comes first in its search path and has
 a position of its own. One transaction then gives the old tables the new rows, or replaces them.
 
 The rules it protects: tables and position change in one transaction, which a projection cannot end.
 And a rebuild writes nothing outside its schema, or events would be applied twice there.
+
+*Notes* are extra rows in the table of positions. The note "layout" describes the tables as the
+projection has created them, and "decoding" the upcasters and keys in use. `Lost` is raised if a
+rebuild would destroy something that others have added to the tables.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Shared requests carry what several partitions of one shard are asked at the same moment."""
+"""Combines simultaneous requests to partitions of one shard (a broker process) into one."""
 
 from __future__ import annotations
 

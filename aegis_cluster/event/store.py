@@ -2,6 +2,9 @@
 
 The leader of a stream's partition assigns the versions. So all appends to a stream have one order,
 and streams do not wait for each other.
+
+Deletions and retention limits are stored as events (*decisions*, whose values are *marks*) in a
+stream's companion settings stream. A *fingerprint* is a hash of an aggregate's code.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@ Events are records of a log, so a subscription reads partitions and skips the ev
 excludes. Its *position* is one offset for each partition; a subscription that starts there misses
 no event and repeats none. A subscription to one stream from the beginning first loads its visible
 events.
+
+A *checkpoint* has a `Point` for each partition: the offset, and a checksum (*fingerprint*) of what
+precedes it. *Stamps* are logical timestamps that order events across partitions; after a *seal*, a
+leader gives only higher ones.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 The results and the position of a projection are committed together or not at all. So projections
 get a connection on which they cannot end the transaction.
+
+`Lost` is raised if a rebuild would destroy something that others have added to the tables. The
+*layout* describes the tables as the projection's last `create` has made them.
 """
 
 from __future__ import annotations

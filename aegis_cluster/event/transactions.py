@@ -2,11 +2,14 @@
 
 The idea: each partition appends its part if its streams have the expected versions, and *holds*
 these streams until the transaction ends, so that the versions are still right at the commit.
-An append to several partitions first reserves its place in the global order. Leaders decide in that
-order, so no two such transactions wait for each other.
+An append to several partitions first reserves its place in the global order, a logical timestamp
+(*stamp*). Leaders decide in that order, so no two such transactions wait for each other.
 
 The rule it protects: the outcome is unknown only if the reply to the commit is lost. After any
 earlier failure the transaction is aborted, by us or by its timeout, and nothing is appended.
+
+An *identity* is a producer id with its epoch. *Obstacles* are the streams for which a leader has
+rejected an append.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Support for a projection's runner: rebuilds, and its records in the target."""
+"""Support for a projection's runner: rebuilds, and its bookkeeping in the database."""

@@ -1,4 +1,7 @@
-"""The base classes of projections, which an application derives from."""
+"""The base classes of projections, which an application derives from.
+
+A projection builds tables or states from events. Its *target* is the database that holds them.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """The dead letters of a projection.
 
-The target stores which events have failed in the transaction that skips them. The runner that has
-committed it then publishes them and clears the note, so only a crash in between repeats one.
+The projection's database (*target*) stores which events have failed as a metadata row (*note*), in
+the transaction that skips them. The runner that has committed it then publishes them and clears the
+note, so only a crash in between repeats one.
 """
 
 from __future__ import annotations

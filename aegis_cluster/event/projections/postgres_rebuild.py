@@ -1,11 +1,12 @@
 """Puts the result of a rebuild in the place of a projection's tables in PostgreSQL.
 
-Three descriptions decide: what the last `create` has made (the *layout*, which the target stores),
-what the new `create` makes, and what is there now. If the tables have all that the revision has
-changed, they stay, and only their rows change. Otherwise they are replaced, and get back what
-others have attached to them or changed.
+Three descriptions decide: what the last `create` has made (the *layout*, which the database
+stores), what the new `create` makes, and what is there now. If the tables have all that the
+revision has changed, they stay, and only their rows change. Otherwise they are replaced, and get
+back what others have attached to them or changed.
 
-The rule it protects: a rebuild changes only rows, and what the revision itself has changed.
+The rule it protects: a rebuild changes only rows, and what the revision (the new version of the
+projection) itself has changed. If that is impossible, it raises `Lost`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The events that a projection passes over although it stops at others, as a note in its target."""
+"""The events that an operator lets a projection skip, although it stops at other failures.
+
+They are stored as a metadata row (*note*) in the projection's database (*target*).
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Rebuilds a projection's tables in SQLite, and keeps what others have attached to them.
 
 Views and foreign keys name their table, and so survive it. Indexes, triggers and added columns do
-not. The *layout*, which the target stores, distinguishes those of others from those of the last
-`create`.
+not. The *layout*, a stored description of what the projection's last `create` has made,
+distinguishes its own from those of others. `Lost` is raised if one of theirs cannot be kept.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Calls the database of a projection from the event loop, and waits through its outages."""
+"""Calls a projection's database (*target*) from the event loop, and waits through its outages."""
 
 from __future__ import annotations
 

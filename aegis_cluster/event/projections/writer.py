@@ -1,6 +1,9 @@
 """Writes a projection's results and position to its target database, in one transaction.
 
 All calls block. `ProjectionRunner` reads the events, and decides when to call.
+
+The built-in targets, SQLite and PostgreSQL (`OwnTarget`), also keep metadata rows (*notes*). The
+note "decoding" records the upcasters and keys with which the applied events were read.
 """
 
 from __future__ import annotations
