@@ -136,11 +136,11 @@ class EmbeddedNode:
         """Do nothing: a node that has failed is only replaced together with its engine."""
 
     def needs_successor(self) -> bool:
-        """Whether another engine would find data at the path."""
+        """Whether a new engine, opened to replace this one, would find data at the path."""
         return has_data(self.path)
 
     async def close(self) -> None:
-        """Close the node's files, after the client's own links."""
+        """Close the node's files, after the client's own connections."""
         if self._cluster is not None and not self._asyncio.is_closed():
             await self._cluster.close()
         self._cluster = None
@@ -160,7 +160,7 @@ class EmbeddedNode:
             gateway.close()
 
     def _report_failure(self, error: BaseException) -> None:
-        """End all waiting calls, because the node has failed. The shard's thread calls this."""
+        """End all waiting calls, because the node has failed. The broker's thread calls this."""
         with suppress(RuntimeError):  # the event loop is closed
             self._asyncio.call_soon_threadsafe(self._failed, error)
 

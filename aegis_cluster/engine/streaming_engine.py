@@ -6,6 +6,9 @@ engine's `request_timeout`. It covers the whole call, with its retries. The call
 
 The connection, producers and readers are imported on first use, so that importing the engine takes
 little time.
+
+The engine's *session* holds its connections, its event loop (`home`), and the objects that must be
+closed with it (`users`).
 """
 
 from __future__ import annotations
@@ -132,10 +135,10 @@ class StreamingEngine(EngineCalls, LegacyMethods):
 
     def _unopened(self) -> Self:
         """A new engine with the same arguments, for a forked process."""
-        twin: Self = copy.copy(self)
-        twin.session = Session(self.settings, self.request_timeout)
-        twin._node = twin._publisher = twin._delayed_publisher = twin._task_publisher = None
-        return twin
+        fresh: Self = copy.copy(self)
+        fresh.session = Session(self.settings, self.request_timeout)
+        fresh._node = fresh._publisher = fresh._delayed_publisher = fresh._task_publisher = None
+        return fresh
 
     def __repr__(self) -> str:
         where = (
@@ -283,13 +286,13 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         from aegis_cluster.engine.embedded import EmbeddedNode  # a client never loads a broker
         from aegis_cluster.engine.shared_directory import SharedDirectory
 
-        obstacle = None
+        sharing_error = None
         if self._is_shared:
             shared = SharedDirectory(directory)
             try:
                 cluster = await shared.start()
             except OSError as error:  # some file systems have no sockets
-                obstacle = error
+                sharing_error = error
             else:
                 self._directory = Path(shared.path)
                 self._node = shared
@@ -302,9 +305,9 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         cluster = await node.start()
         self._node = node
         self._is_shared = False
-        if obstacle is not None:
+        if sharing_error is not None:
             log.warning(
-                "%s cannot be shared, so only this process uses it: %s", directory, obstacle
+                "%s cannot be shared, so only this process uses it: %s", directory, sharing_error
             )
         return cluster, node.another_client
 
@@ -344,7 +347,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
             notice.cancel()
 
     def _client(self) -> ClusterClient:
-        """New links to the cluster, for the event loop that calls this."""
+        """New connections to the cluster, for the event loop that calls this."""
         from aegis_cluster.client.connection.cluster import ClusterClient
 
         known = self.cluster.metadata.cluster_id if self.session.is_open else ""
