@@ -1,4 +1,9 @@
-"""Change data capture for code that blocks."""
+"""Change data capture for code that blocks.
+
+Each class wraps its asyncio namesake (`_inner`). `blocking`, `probing` (health checks) and
+`closing` make methods that run on the engine's event loop thread, through its *portal*, and wait.
+`_again` recreates an object in a forked process.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Engines and channels for code that blocks. What their calls return is imported on first use."""
+"""Engines and channels for code that blocks. What their calls return is imported on first use.
+
+A *portal* runs coroutines on the engine's event loop thread, and waits for them. `blocking` and
+`reads` wrap a method or property of the asyncio object (`_inner`) in that way; `returning` also
+wraps the result. `_present` is the current portal, and `_again` recreates an object after a fork.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +67,7 @@ def _receipt(portal: Portal, inner: message.Receipt) -> Receipt:
     return Receipt._of(portal, inner)
 
 
-def _of_history(portal: Portal, inner: message.ReceivedMessage) -> ReceivedMessage:
+def _history_message(portal: Portal, inner: message.ReceivedMessage) -> ReceivedMessage:
     from aegis_cluster.sync.messages import ReceivedMessage
 
     return ReceivedMessage(portal.loose, inner)
@@ -186,8 +191,8 @@ class Channel(Blocking[engine.Channel], Generic[PayloadT]):
         def history_after(self, *args: Any, **options: Any) -> Any: ...
 
     else:
-        history = returning_list(_of_history, engine.Channel.history)
-        history_after = returning_list(_of_history, engine.Channel.history_after)
+        history = returning_list(_history_message, engine.Channel.history)
+        history_after = returning_list(_history_message, engine.Channel.history_after)
         subscribe = returning_fork_safe(_subscriber, engine.Channel.subscribe)
         persistent_subscription = returning_fork_safe(
             _queue, engine.Channel.persistent_subscription
@@ -285,8 +290,8 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
         persistent_subscription = returning_fork_safe(
             _queue, engine.StreamingEngine.persistent_subscription
         )
-        history = returning_list(_of_history, engine.StreamingEngine.history)
-        history_after = returning_list(_of_history, engine.StreamingEngine.history_after)
+        history = returning_list(_history_message, engine.StreamingEngine.history)
+        history_after = returning_list(_history_message, engine.StreamingEngine.history_after)
         channel = returning_fork_safe(Channel, engine.StreamingEngine.channel)
 
     def __init__(self, inner: engine.StreamingEngine) -> None:

@@ -1,4 +1,10 @@
-"""Event stores and projections for code that blocks."""
+"""Event stores and projections for code that blocks.
+
+Each class wraps its asyncio namesake (`_inner`), which it calls on the engine's event loop thread
+through a *portal*. `blocking` wraps a coroutine method, `plain` an ordinary one, `reads` a
+property, `stepping` an async iterator and `probing` a health check. `_again` recreates an object
+after a fork.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Leases for code that blocks."""
+"""Leases for code that blocks.
+
+The asyncio lease (`inner`) lives on the engine's event loop thread. The *portal* runs calls there.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Stream processors for code that blocks."""
+"""Stream processors for code that blocks.
+
+The asyncio objects (`inner`) live on the engine's event loop thread. A *portal* runs calls there
+and waits; `blocking`, `plain`, `probing` and `closing` make such methods. A *branch* is the portal
+of one object, and `keep` holds the engine open for it.
+"""
 
 from __future__ import annotations
 

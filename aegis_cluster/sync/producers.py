@@ -1,4 +1,9 @@
-"""Producers and transactions for code that blocks."""
+"""Producers and transactions for code that blocks.
+
+A *portal* runs calls of the asyncio object (`_inner`) on the engine's event loop thread, and waits.
+To avoid that cost, `post` (a send without a receipt) and most sends only append to an in-memory
+queue, which the event loop drains.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Periodic jobs for code that blocks."""
+"""Periodic jobs for code that blocks.
+
+The asyncio scheduler runs on the engine's event loop thread. The *portal* runs calls there.
+"""
 
 from __future__ import annotations
 

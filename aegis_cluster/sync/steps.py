@@ -1,8 +1,11 @@
 """The iterator of `for` over a blocking subscriber.
 
-The idea: a call of the event loop's thread takes a hundred times as long as decoding a message. So
-after the first message of a block, the reading thread takes the others by itself, as a run. The
-event loop ends the run whenever it needs the positions.
+The idea: a call of the event loop's thread, through the *portal*, takes a hundred times as long as
+decoding a message. So after the first message of a fetched batch, the reading thread takes the
+others by itself, as a *run*. The event loop ends the run whenever it needs the positions.
+
+`Loop` watches the application's `for` statement, so that `Delivery` does not count a message as
+handled if the loop's body has raised.
 """
 
 from __future__ import annotations

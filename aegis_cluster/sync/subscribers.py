@@ -1,4 +1,10 @@
-"""Subscribers and consumer groups for code that blocks."""
+"""Subscribers and consumer groups for code that blocks.
+
+A *portal* runs calls of the asyncio object (`_inner`) on the engine's event loop thread, and waits;
+`blocking`, `plain`, `probing` and `reads` make such methods and properties. A *run* is the rest of
+a fetched batch, which the reading thread takes without such calls. After a fork, an object takes
+the state of a newly made *twin*.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +75,7 @@ class Subscriber(BlockingReader[subscriber.Subscriber], Generic[ModelT]):
         inner_of(twin).on_revoked = _in_thread(self._on_revoked)
         super()._become(twin)
 
-    def _succeed_dropped(self) -> None:
+    def _close_abandoned_members(self) -> None:
         """Close the members of its group that only a message refers to, as after a notebook's cell
         has failed in its loop. With manual acknowledgements, that message may still be in use."""
         group = self._inner.consumer.config.group_id
@@ -120,14 +126,14 @@ class Subscriber(BlockingReader[subscriber.Subscriber], Generic[ModelT]):
         self, max_records: int | None = None, timeout: Timeout = None
     ) -> list[ReceivedMessage[ModelT]]:
         """See `aegis_cluster.Subscriber.poll`."""
-        self._succeed_dropped()
+        self._close_abandoned_members()
         polled = self._read(lambda: self._inner.poll(max_records, timeout))
         portal = self._portal
         return self._delivery.tracked([ReceivedMessage(portal, read) for read in polled])
 
     def poll_batch(self, timeout: Timeout = None) -> MessageBatch[ModelT] | None:
         """See `aegis_cluster.Subscriber.poll_batch`."""
-        self._succeed_dropped()
+        self._close_abandoned_members()
         return self._read(lambda: self._inner.poll_batch(timeout))
 
     def commit(self, *, timeout: Timeout = None) -> None:
@@ -148,19 +154,19 @@ class Subscriber(BlockingReader[subscriber.Subscriber], Generic[ModelT]):
 
     def batches(self) -> Iterator[MessageBatch[ModelT]]:
         """See `aegis_cluster.Subscriber.batches`."""
-        self._succeed_dropped()
+        self._close_abandoned_members()
         return self._stepped(self._own.batches())
 
     def __iter__(self) -> Iterator[ReceivedMessage[ModelT]]:
         return Steps(self._own.consumer.delivery, self._step_with_run)
 
     def __next__(self) -> ReceivedMessage[ModelT]:
-        self._succeed_dropped()
+        self._close_abandoned_members()
         inner = self._step(lambda: self._inner)
         return ReceivedMessage(self._portal, inner)
 
     def _step_with_run(self, run: MessageRun | None) -> ReceivedMessage[ModelT]:
-        """Read the next message, and give a run the rest of its block if that is possible."""
+        """Read the next message, and give a run the rest of its batch if that is possible."""
 
         async def step() -> Any:
             read = await next_of(self._inner)
@@ -169,7 +175,7 @@ class Subscriber(BlockingReader[subscriber.Subscriber], Generic[ModelT]):
                 consumer.buffer.begin_run(run)
             return read
 
-        self._succeed_dropped()
+        self._close_abandoned_members()
         read = self._read(step)
         if read is None:
             raise StopIteration
