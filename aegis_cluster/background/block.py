@@ -1,7 +1,8 @@
 """One block that starts, watches and stops all background work of an application.
 
-Parts coordinate with their twins in other processes by themselves, through groups, queues and
-leases. So every process of a web server may run the same block.
+A *part* is one item of that work, such as a worker or a schedule. Parts coordinate with their
+instances in other processes by themselves, through groups, queues and leases. So every process of a
+web server may run the same block.
 """
 
 from __future__ import annotations

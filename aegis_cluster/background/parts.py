@@ -1,4 +1,7 @@
-"""The kinds of work that a `Background` accepts, and how it runs an application's own functions."""
+"""The kinds of work that a `Background` accepts, and how it runs an application's own functions.
+
+Each item of work is a *part*. A `Service` is the running form of one.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Runs one service, and starts it again after a failure. No other loop restarts failed work."""
+"""Runs one service, and starts it again after a failure. No other loop restarts failed work.
+
+A *service* is one running item (*part*) of an application's background work, such as a worker. As
+`Work`, the supervisor lets tests wait until the service is idle.
+"""
 
 from __future__ import annotations
 

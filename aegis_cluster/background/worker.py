@@ -1,4 +1,9 @@
-"""Declares a worker without an engine, so that `aegis worker` can run it."""
+"""Declares a worker without an engine, so that `aegis worker` can run it.
+
+An engine is the client of the cluster. A *queue* is a persistent subscription: the server delivers
+each message to one consumer. A `Service` is the running form of a worker, which a `Background`
+starts, watches and stops.
+"""
 
 from __future__ import annotations
 

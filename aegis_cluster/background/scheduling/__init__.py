@@ -5,5 +5,5 @@
 
 There is no leader. Every process tries to append the next state of a schedule to an event stream,
 with the version that it has read, in one transaction with the messages. Only one can succeed, so no
-tick is ever published twice.
+tick (scheduled time) is ever published twice.
 """

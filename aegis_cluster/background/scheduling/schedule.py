@@ -1,4 +1,9 @@
-"""A periodic job, and the loop with which each process publishes its ticks."""
+"""A periodic job, and the loop with which each process publishes its ticks.
+
+A *tick* is one time at which the job is due. During a deployment, two *versions* of the application
+may give it different timings; the one that was started later wins. A `Ticker` sends status reports
+for monitoring under its `Subject`, and is `Work` for which a test can wait.
+"""
 
 from __future__ import annotations
 

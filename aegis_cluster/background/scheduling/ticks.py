@@ -1,4 +1,9 @@
-"""The ticks of a schedule, and which of them are due. Times are milliseconds since 1970."""
+"""The ticks of a schedule, and which of them are due. Times are milliseconds since 1970.
+
+A *tick* is one time at which a periodic job should run. A *version* is one deployment of the
+application. An older version *probes* a newer one by setting `probed_ms` in the shared state, which
+the newer one clears if it still runs.
+"""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ T = TypeVar("T")
 class TaskConnection(NamedTuple):
     """An asyncio engine or transaction.
 
-    portal: that of its blocking form, if it has one.
+    portal: runs coroutines on its event loop thread, if it has a blocking wrapper.
     """
 
     sender: Any
@@ -30,7 +30,7 @@ class TaskConnection(NamedTuple):
 
     @classmethod
     def of(cls, sender: Any) -> TaskConnection:
-        """Take an engine or a transaction of either form. A `LazyEngine` connects, which blocks."""
+        """Take an engine or transaction, asyncio or blocking. A `LazyEngine` blocks to connect."""
         if not isinstance(sender, Blocking):
             return cls(sender)
         portal = portal_of(sender)

@@ -1,4 +1,8 @@
-"""A queue of decorated functions, which is also the worker that runs them."""
+"""A queue of decorated functions, which is also the worker that runs them.
+
+An engine is the client of the cluster, in its asyncio or its blocking *form*. A *job* is the
+message of one call. To *provide* a topic or queue is to create it unless it exists.
+"""
 
 from __future__ import annotations
 

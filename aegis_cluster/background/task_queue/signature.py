@@ -25,7 +25,7 @@ class _Fields:
     """Named values with types, which are stored as a JSON object."""
 
     def __init__(self, name: str, types: Mapping[str, Any]) -> None:
-        # A class of this package would not count as a model.
+        # A class of this package would not count as a model (an application's payload type).
         self._struct = msgspec.defstruct(
             name, list(types.items()), module="tasks", forbid_unknown_fields=True
         )
