@@ -75,7 +75,7 @@ class Deaths:
             )
 
     def was_cut_short(self) -> None:
-        """Note that the last run of the whole node did not end in order."""
+        """Note that the last run of the whole node did not end cleanly."""
         why = "was killed, by a command or for lack of memory, or its machine stopped"
         self._add(Death("the whole node", _now_ms(), why))
 

@@ -43,6 +43,7 @@ def node_diagnostics(config: NodeConfig, *, is_embedded: bool = False) -> dict[s
             "limit_bytes": config.memory_limit,
             "least_bytes": sizing.least_bytes(config.shards, config.gateway_count),
         },
+        # The node's listeners.
         "doors": [
             listener
             for listener in _listeners(config)
@@ -52,7 +53,7 @@ def node_diagnostics(config: NodeConfig, *, is_embedded: bool = False) -> dict[s
 
 
 def machine_diagnostics(directory: Path, warning_bytes: int | None = None) -> dict[str, Any]:
-    """Return the diagnostics that need no node's file. The directory need not exist yet."""
+    """Return the diagnostics that need no configuration file. The directory need not exist yet."""
     wall_ms = time.time_ns() // 1_000_000
     diagnostics: dict[str, Any] = {
         "wall_ms": wall_ms,

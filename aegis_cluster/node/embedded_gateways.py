@@ -1,4 +1,4 @@
-"""The gateways of a node that runs in a thread, and so has no ports.
+"""The Kafka and HTTP gateway processes of an embedded node, which has no TCP ports itself.
 
 They reach it through sockets in a directory that only this user may enter.
 """
@@ -56,7 +56,7 @@ class EmbeddedGateways:
         """Start one, and return its address. It may start before the node. Raises `ConfigError` if
         its port is taken.
 
-        directory: see `GatewayArguments`.
+        directory: the node's files, if the node is to run in the gateway's process.
         """
         arguments = GatewayArguments(
             node=ONLY_NODE,

@@ -2,7 +2,7 @@
 
 The idea: this process opens the listening sockets and passes them on. So a port that is taken is
 found before anything starts, and clients that connect while a gateway starts again only wait. Each
-is a `SideProcess`.
+is a `SideProcess`: a child that is restarted when it ends.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ def arguments_of(config: NodeConfig, cluster_id: str = "", board: int = 0) -> Ga
         nodes=(config.endpoint, *others),
         cluster_id=cluster_id,
         shards=tuple(config.control_endpoint(ShardId(shard)) for shard in range(config.shards)),
-        board=board,
+        board=board,  # the descriptor of the shared memory with the shards' heartbeats
         insecure=config.insecure,
         serves_data=config.serves_data,
         serves_ui=config.http_ui,

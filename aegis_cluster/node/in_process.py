@@ -120,6 +120,7 @@ class InProcessNode:
         belongs to a node of a larger cluster; `Corruption`; `StorageFailed`.
         """
         try:
+            # Root in another user's directory leaves the files to that user.
             gives_files = is_guest(str(self._directory))
             config, identity = self._take_directory(gives_files=gives_files)
             prepare_node_dir(RealDisk(), str(config.data), config.shards)
@@ -208,7 +209,7 @@ class InProcessNode:
             identity.initial_members[0].host, identity.initial_members[0].base_port
         )
         config = NodeConfig(NODE_NAME, address.base_port, self._directory, (address,), address.host)
-        settle(config, None, log.info)
+        settle(config, None, log.info)  # a copied directory gets a new cluster id
         return replace(config, durability=self._durability), load_identity(disk, config)
 
     # ---- the thread
@@ -278,7 +279,7 @@ def absolute(directory: Path) -> Path:
 
 
 def new_identity() -> Identity:
-    """The identity of a new cluster of one node, finalized at the newest release."""
+    """The identity of a new cluster of one node, which uses the newest release's formats."""
     initial_member = InitialMember(ONLY_NODE, uuid.uuid4().hex, *FIRST_ADDRESS)
     return Identity(uuid.uuid4().hex, *initial_member.member, (initial_member,), versions.NEWEST)
 

@@ -1,7 +1,7 @@
 """The leases of a directory, in a file from which the next serving process continues.
 
-All holders run on one machine, so its steady clock is the table's. The file needs no sync, because
-no holder survives a power cut.
+All holders run on one machine, so its monotonic clock times all leases. The file needs no sync,
+because no holder survives a power cut.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class LeaseFile:
-    """Answers lease requests in the place of the cluster view."""
+    """Answers lease requests in place of the cluster view, a cluster's membership service."""
 
     def __init__(self, path: Path, *, holders_remain: bool) -> None:
         self._path = path
@@ -63,6 +63,7 @@ class LeaseFile:
         leases = [
             [name, lease.holder, lease.token, lease.expires_ms - now_ms] for name, lease in held
         ]
+        # "reign" is the leader's epoch.
         return {"state": "up", "why": None, "leader": 1, "reign": 0, "nodes": [], "leases": leases}
 
     def _save(self) -> None:

@@ -29,7 +29,8 @@ async def ask_all(
     is_roll_call: bool = False,
     deadline: float = math.inf,
 ) -> Answers:
-    """Ask each node once, all at the same time."""
+    """Ask each node once, all at the same time. A roll call precedes the creation of a cluster, and
+    makes empty nodes ignore the answers to their own earlier requests."""
     until = min(deadline, client.deadline(ANSWER_S))
 
     async def ask(endpoint: str) -> BootstrapStatus | AegisError:

@@ -1,8 +1,8 @@
 """`aegis cluster init`: creates a cluster if all peers have empty disks.
 
-The idea: two roll calls in a row must find the same empty disks at all peers. Only the first peer
-is then asked to create the cluster, so two commands at once cannot create two. The others hear it
-from that one; see `empty_node`.
+The idea: two roll calls (status requests to all peers) in a row must find the same empty disks at
+all peers. Only the first peer is then asked to create the cluster, so two commands at once cannot
+create two. The others hear it from that one; see `empty_node`.
 
 The rule it protects: once any node was seen with a cluster, this call creates none.
 """
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from aegis_cluster.node.bootstrap.asking import Answers
     from aegis_cluster.wire.descriptions import NodeInfo
 
-_FOR_EVER = (ConfigError, Forbidden, Unauthorized, WrongPort)
+_PERMANENT_ERRORS = (ConfigError, Forbidden, Unauthorized, WrongPort)
 
 
 class Initialized(NamedTuple):
@@ -102,7 +102,7 @@ async def initialize(
 def _peers_in(answers: Answers) -> list[NodeAddress]:
     """Return the peers of the nodes that answer, in one order. Raises if waiting would not help."""
     errors = [answer for answer in answers.values() if isinstance(answer, AegisError)]
-    if refusals := [error for error in errors if isinstance(error, _FOR_EVER)]:
+    if refusals := [error for error in errors if isinstance(error, _PERMANENT_ERRORS)]:
         raise refusals[0]
     lists = {
         tuple(sorted(NodeAddress(*peer) for peer in answer.peers)): at

@@ -72,6 +72,7 @@ class Seeker:
     async def _look(self, client: ClusterClient) -> str:
         """Try once. Returns the reason to wait, if there is one."""
         empty_node = self._empty_node
+        # A roll call (the status request of `cluster init`) invalidates earlier answers.
         roll_calls = empty_node.roll_calls
         answers = await ask_all(client, self._endpoints)
         members = members_in(answers)
@@ -94,7 +95,8 @@ class Seeker:
     async def _join(self, endpoints: Sequence[str], cluster_id: str) -> None:
         """Have the controller admit this node, in the place of its earlier disk if there is one."""
         empty_node = self._empty_node
-        # The stored incarnation may be in a copy of this disk, which would be the same member.
+        # The stored incarnation may be in a copy of this disk, which would be the same member. So
+        # draw a new random one.
         me = replace(empty_node.me, incarnation=empty_node.draw())
         client = self._client(endpoints, cluster_id)
         try:
@@ -108,7 +110,7 @@ class Seeker:
         )
 
     async def _admitted(self, client: ClusterClient, me: NodeInfo) -> Added:
-        """Ask as a successor, and then as a new node. Raises the errors of `add_node`."""
+        """Ask to replace a node, or else to be a new one. Raises the errors of `add_node`."""
         if not self._empty_node.is_duplicate:
             with suppress(ConfigError):
                 return await add_node(client, me, client.deadline(ADMIT_S), replaces=True)

@@ -64,12 +64,13 @@ async def _wait(config: NodeConfig, notify: Callable[[str], None]) -> bool:
         end_waiting(disk, config.data)
         notify(f"{config.name} starts from a restored backup")
 
-    me = replace(described(config), incarnation=own_incarnation(disk, directory, _draw))
+    me = replace(described(config), incarnation=own_incarnation(disk, directory, _random_id))
     empty_node = EmptyNode(
         me,
         config.peers,
-        draw=_draw,
+        draw=_random_id,
         store=store,
+        # Whether it was once refused because another node with its name was running.
         is_duplicate=is_duplicate(disk, directory, config.name),
         store_refusal=partial(mark_duplicate, disk, directory, config.name),
         is_restoring=is_restoring,
@@ -107,6 +108,7 @@ async def _listen(empty_node: EmptyNode, sockets: ZeroMQSockets) -> None:
     while True:
         sockets.poll(0)
         for origin, message in iter(partial(sockets.receive, Listener.CONTROL), None):
+            # The proof is the authenticated identity of the client's key; empty without keys.
             is_admin = not sockets.proof or KeyOwner.read(sockets.proof).is_operator
             if (reply := answer(empty_node, message, is_admin=is_admin)) is not None:
                 sockets.reply(Listener.CONTROL, origin, reply)
@@ -114,5 +116,5 @@ async def _listen(empty_node: EmptyNode, sockets: ZeroMQSockets) -> None:
         await asyncio.sleep(POLL_S)
 
 
-def _draw() -> str:
+def _random_id() -> str:
     return uuid.uuid4().hex

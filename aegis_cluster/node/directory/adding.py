@@ -50,7 +50,7 @@ def ids_in(nodes: Iterable[NodeConfig]) -> set[int]:
     """Return the ids of these nodes, and of all that they have heard of."""
     ids: set[int] = {0}
     for config in nodes:
-        book = read_book(config.data)
+        book = read_book(config.data)  # its stored address book
         ids |= {config.node_id, *((*book.nodes, *book.removed) if book else ())}
     return ids
 

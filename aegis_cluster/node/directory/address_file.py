@@ -1,4 +1,7 @@
-"""Reads and writes the file `addresses` of a data directory; see `cluster.address_book`."""
+"""Reads and writes a node's address book: the last known addresses of all nodes.
+
+The book is the file `addresses` in the data directory; see `cluster.address_book`.
+"""
 
 from __future__ import annotations
 

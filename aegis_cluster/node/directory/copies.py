@@ -49,7 +49,7 @@ class Home(NamedTuple):
 
     data: bytes
     file: bytes
-    """The node's file; empty for an embedded engine."""
+    """The node's configuration file; empty for an embedded engine."""
 
 
 def settle(config: NodeConfig, file: Path | None, notify: Callable[[str], None]) -> None:

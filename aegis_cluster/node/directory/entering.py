@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
 
 def own_incarnation(disk: Disk, directory: str, draw: Callable[[], str]) -> str:
-    """Return the incarnation of an empty directory. It is durable, so that a restart during the
-    bootstrap does not look like a lost disk."""
+    """Return the incarnation (a random id from `draw`) of an empty directory. It is durable, so
+    that a restart during the bootstrap does not look like a lost disk."""
     path = f"{directory}/{CANDIDATE_NAME}"
     version = versions.BOOTSTRAP.since
     with suppress(FileNotFoundError, CorruptLog):

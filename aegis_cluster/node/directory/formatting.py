@@ -1,4 +1,4 @@
-"""`aegis node format`: creates the identities of the nodes whose files are given.
+"""`aegis node format`: creates the identities of the nodes whose configuration files are given.
 
 The rule it protects: one call of `format_nodes` creates a new cluster with all of its nodes. A node
 whose peers are on other machines can only join an existing cluster, by its id.
@@ -44,8 +44,9 @@ def format_files(files: Sequence[Path], join: str | None) -> list[tuple[NodeConf
             f"{join[:80]!r} is not a cluster's id, which has 32 hexadecimal digits; `aegis cluster"
             " status --json` shows it as `cluster_id`"
         )
-    with alone_in(folder):
+    with alone_in(folder):  # a lock against other commands
         if join is None:
+            # The plan file lets an interrupted formatting be completed.
             identities = format_nodes(RealDisk(), configs, str(folder / PLAN_NAME))
         else:
             identities = join_cluster(RealDisk(), configs, join)

@@ -113,7 +113,7 @@ class Identity(NamedTuple):
     initial_members: tuple[InitialMember, ...]
     """All initial members, including this node; empty if this node joined a cluster."""
     release: int = versions.FIRST
-    """The release at which the cluster is finalized, as far as this node knows; see `versions`."""
+    """The release that the cluster is known to have irreversibly upgraded to (finalized)."""
     names: tuple[str, ...] = ()
     """The names of the initial members; releases before 0.5 store none."""
     is_unnumbered: bool = False
@@ -336,7 +336,7 @@ def note_release(disk: Disk, directory: str, release: int) -> None:
 
 
 def renew_incarnation(disk: Disk, directory: str, incarnation: str = "") -> None:
-    """Make a directory that has gone back in time a new member. Its logs stay, without a vote."""
+    """Make a directory restored from an old copy a new member. Its logs stay, without a vote."""
     identity = read_identity(disk, directory)
     assert identity is not None, "its shards have run"
     renewed = identity._replace(incarnation=incarnation or uuid.uuid4().hex, has_gone_back=True)

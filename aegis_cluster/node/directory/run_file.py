@@ -32,9 +32,9 @@ class RunFile(msgspec.Struct, frozen=True, kw_only=True):
     pid: int
     created: float
     ticks: int | None = None
-    """Release 0.1.0 does not write this field."""
+    """The start time in clock ticks since boot. Release 0.1.0 does not write this field."""
     group: int
-    marker: str = msgspec.field(name="config")
+    marker: str = msgspec.field(name="config")  # the path of the node's configuration file
     boot_id: str
     """Identifies the supervisor's start; empty until it has written the file itself."""
     started: str
@@ -42,7 +42,7 @@ class RunFile(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def mark(self) -> ProcessMark:
-        """The mark of the process that the file describes."""
+        """The values that identify the process, even if its pid is reused."""
         return ProcessMark(self.pid, self.created, self.group, self.marker, self.ticks)
 
 

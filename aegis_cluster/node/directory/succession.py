@@ -1,7 +1,8 @@
 """Which of the processes that share a directory should serve it.
 
-Each engine locks a file `standby-RANK-…` in the shared folder, and counts the seconds in it. So the
-others see who lives, who is suspended, and who has been there for a while. A lower rank is better.
+Each engine (an embedded client) locks a file `standby-RANK-…` in the shared folder, and writes a
+heartbeat counter (beats) to it. So the others see who lives, who is suspended, and who has been
+there for a while. A lower rank is better.
 
 The rule it protects: this only advises. The lock `server` alone decides who writes.
 """

@@ -1,8 +1,8 @@
 """Checks that an application's directory can become the first node of a local cluster.
 
-The idea: the directory is a cluster of one node already. It stays where it is, node-1's file names
-it, and the other nodes join it. So no step leaves data half moved, and an application that still
-opens the old path gets an error instead of a new, empty directory.
+The idea: the directory is a cluster of one node already. It stays where it is, node-1's
+configuration file names it, and the other nodes join it. So no step leaves data half moved, and an
+application that still opens the old path gets an error instead of a new, empty directory.
 """
 
 from __future__ import annotations
