@@ -155,7 +155,7 @@ def unused(node_dir: Path | None) -> Iterator[None]:
 def inspect(target: Target, *, frames: bool = False) -> dict[str, Any]:
     """Return a report as plain values.
 
-    frames: also list every frame.
+    frames: also list every frame (log entry).
 
     Raises `CorruptLog`, `OSError`.
     """

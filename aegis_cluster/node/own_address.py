@@ -1,4 +1,4 @@
-"""Checks a node's address at its start: waits for the network, and refuses a second original."""
+"""Checks a starting node's address: waits for the network, and refuses a running node's copy."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def _require_address(config: NodeConfig) -> None:
 
 
 def _last_address(config: NodeConfig) -> NodeAddress | None:
-    book = read_book(config.data)
+    book = read_book(config.data)  # the addresses stored by the last run
     return None if book is None else book.nodes.get(identified(config).node_id)
 
 

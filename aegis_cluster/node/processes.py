@@ -1,8 +1,8 @@
 """Recognises processes that we started, and ends them with all their children.
 
 The idea: process ids are reused, so an id alone does not identify a process. It is ours if its id,
-its start time and its command line agree with its run file. The start time is measured in clock
-ticks since boot, because seconds since 1970 change when the clock is set.
+its start time and its command line agree with its run (pid) file. The start time is measured in
+clock ticks since boot, because seconds since 1970 change when the clock is set.
 
 The rule it protects: no signal is ever sent to a process that we did not start.
 """

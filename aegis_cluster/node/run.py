@@ -147,7 +147,7 @@ def run_node(
                 return True
             config = identified(written)
             _require_ports(config)
-        settle(written, config_file, say)
+        settle(written, config_file, say)  # a copied directory gets a new cluster id
         identity = load_identity(disk, config)
         if node_at is not None:
             is_named = config.name == written.name or written.id is not None
@@ -155,6 +155,7 @@ def run_node(
         operator = new_operator(config)
         links = operator_links(config)
         prepare_node_dir(disk, directory, config.shards)
+        # Shared memory with the heartbeats of the shards, the node's worker processes.
         board = ShardBoard.create(config.shards)
         stack.callback(board.close)
         for warning in warnings_of(config):
@@ -165,6 +166,7 @@ def run_node(
             GatewayProcess(gateway, arguments, notify=partial(log.relay, gateway.name))
             for gateway in gateways_of(config)
         ]
+        # The cluster view is the process that keeps leases and the list of live nodes.
         command = view_command(config_file, identity, boot_id, board)
         supervisor = Supervisor(
             shards=config.shards,
@@ -239,7 +241,7 @@ def _was_cut_short(directory: Path) -> bool:
 
 @dataclass(slots=True)
 class _Announcer:
-    """Writes the run file. On a disk without any reserve, that has to wait for a shard's start."""
+    """Writes the run file. On a completely full disk, that has to wait for a shard's start."""
 
     config: NodeConfig
     mark: ProcessMark
@@ -278,7 +280,7 @@ def _config_option(config_file: Path | None) -> list[str]:
 def view_command(
     config_file: Path | None, identity: Identity, boot_id: str, board: ShardBoard
 ) -> list[str]:
-    """Return the command line of the view's process, without the descriptor of its line."""
+    """Return the command line of the view's process, without the descriptor of its socket."""
     return [
         *children.python_command(VIEW_MODULE),
         *_config_option(config_file),

@@ -110,11 +110,11 @@ def open_shard(
         initial_members=tuple(initial_member.member for initial_member in identity.initial_members),
         peers=config.numbered_peers,
         join=config.others,
-        book=read_book(config.data),
+        book=read_book(config.data),  # the stored addresses of the nodes
         in_memory=config.durability == "memory",
         event_index=str(config.data / "index" / f"streams-{shard}.sqlite"),
         scratch_directory=str(config.data),
-        finalized=identity.release,
+        finalized=identity.release,  # the release that it has irreversibly upgraded to
         embedded=not clients_remain,
         leases=leases,
         listeners=listeners_of(config),
@@ -123,7 +123,7 @@ def open_shard(
         machine=partial(node_diagnostics, config, is_embedded=embedded),
         gateway_keys=gateway_keys(config),
         has_secret=config.has_secret,
-        has_gone_back=identity.has_gone_back,
+        has_gone_back=identity.has_gone_back,  # the disk was restored from an old copy
         first_nodes=identity.first_nodes,
         client_keys=sockets.client_keys,
         timeouts=Timeouts.of(config.election_timeout_ms, config.link_timeout_ms),
@@ -226,6 +226,7 @@ def run(
         f"with the public key {keys.own.public}" if keys else "without keys",
     )  # fmt: skip
     if supervisor is not None and board is not None:
+        # The board is shared memory, in which the supervisor sees this heartbeat.
         supervisor.show_life = partial(board.turned, shard)
     loop.run()
     stack.close()

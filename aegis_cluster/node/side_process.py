@@ -1,5 +1,8 @@
 """A process that runs beside the shards of a node: a gateway, or the cluster view.
 
+Shards are the node's worker processes, gateways serve Kafka and HTTP clients, and the view keeps
+leases and the list of live nodes.
+
 The idea: one thread starts it, copies its output to the log, and starts it again when it ends.
 
 The rules it protects:
@@ -32,7 +35,7 @@ class SideProcess(ABC):
         self._name = name
         self._notify = notify
         self.failure: str | None = None
-        """How it has last ended by itself, with its last words."""
+        """How it has last ended by itself, with its last line of output."""
         self.on_death: Callable[[str, int], None] = lambda _name, _code: None
         """Is called with its name and exit code whenever it ends by itself."""
         self._last_line = ""

@@ -1,4 +1,4 @@
-"""Decides when to start, restart, stop and kill the shards of a node.
+"""Decides when to start, restart, stop and kill the shards (worker processes) of a node.
 
 The idea: a plain object gets the time in milliseconds and reports about processes, and calls the
 supervisor's methods for every action. So every case of a crash or a stop can be tested without a

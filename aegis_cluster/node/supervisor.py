@@ -49,12 +49,12 @@ class Supervisor:
         start.
     step_aside: asks a shard to hand over its leaderships within some seconds; it is called in its
         own thread and raises `AegisError` on failure.
-    board: shows the shards' processes.
-    view, gateways: run beside the shards.
+    board: shared memory with the shards' pids and heartbeats.
+    view, gateways: the processes for leases and live nodes, and for Kafka and HTTP clients.
     holds_files: whether this node still has the lock on its directory; if not, the node stops.
     look: is called about once a second while it runs.
     deaths: notes the processes that end by themselves.
-    renew: see `Actions`.
+    renew: gives a directory that was restored from an old copy a new member identity.
     """
 
     def __init__(

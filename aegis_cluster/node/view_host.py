@@ -68,9 +68,9 @@ class HostedNode(NamedTuple):
 
 
 class ViewHost:
-    """Hosts the view for the node.
+    """Hosts the node's copy of the view: the replicated table of live nodes and leases.
 
-    line: to the supervisor.
+    line: the channel to the supervisor.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class ViewHost:
         self._node = who.node
         self._cluster_id = who.cluster_id
         self._line = line
-        self._board = board
+        self._board = board  # shared memory with the shards' pids and heartbeats
         self._log = log
         self._who: dict[str, Any] = {
             "name": config.name,
@@ -167,7 +167,7 @@ class ViewHost:
         return view
 
     def _follow_book(self, view: View) -> None:
-        """Pass to the view what the first shard has found out about the other nodes."""
+        """Pass to the view the address book, which the node's first shard keeps up to date."""
         config = self._config
         book = at_start(
             read_book(config.data),

@@ -1,6 +1,9 @@
 """The messages between the supervisor and the view's process: requests of shards, and answers.
 
-Each packet begins with the number of the line on which the request came from its shard.
+The view keeps leases and the list of live nodes, and shards are the node's worker processes.
+
+Each packet begins with the number of the line (socket pair) on which the request came from its
+shard.
 """
 
 from __future__ import annotations

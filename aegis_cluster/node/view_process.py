@@ -1,5 +1,7 @@
 """Runs the process of the cluster view (`view_host`), and connects the node's shards to it.
 
+The view keeps leases and the list of live nodes. A line is a socket pair to a shard or to the view.
+
 The idea: clients cannot connect to the view itself, whose socket is for nodes. They ask any shard,
 and the shard asks over a pair of local sockets that it inherited (`open_line`). A thread of the
 supervisor passes whole packets on, so that either end may die in the middle of one.

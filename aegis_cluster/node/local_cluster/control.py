@@ -1,7 +1,7 @@
 """Starts, stops, kills and restarts the nodes that a directory's `./nodes` describes.
 
-The idea: the node files say what should run. Run files, processes and replies of the nodes show
-what does run, and each command changes only the difference. So a failed `up` can simply be
+The idea: the node files say what should run. Run (pid) files, processes and replies of the nodes
+show what does run, and each command changes only the difference. So a failed `up` can simply be
 repeated: it formats empty directories and starts nodes that do not run. A node's file is changed
 only while the node is down, so a node that runs does what its file says.
 
@@ -260,7 +260,7 @@ class LocalCluster:
     def _require_ports(self, config: NodeConfig, *, needs_view: bool = True) -> None:
         """Raise an error if a port of a node that does not run is taken.
 
-        needs_view: False lets another program have the view's port, without which a node serves.
+        needs_view: False lets another program have the port of the optional lease service (view).
         """
         port = self._taken_port(config.address._replace(host=config.listens_at), config.shards)
         if port is None:
@@ -433,7 +433,7 @@ class LocalCluster:
                 _wait_for_gateway(node, http, partial(is_served, http), deadline)
 
     def _wait_for_voters(self, nodes: list[LocalNode], deadline: float) -> None:
-        """Return when the metadata of a new cluster has all its voters; three found it."""
+        """Return when the metadata of a new cluster has all its voters; it begins with three."""
         if len(nodes) >= USUAL_MAX:
             for _ in tries_until(deadline):
                 with contextlib.suppress(AegisError):

@@ -58,6 +58,7 @@ def embedded_engines(directory: Path) -> list[Path]:
 def runs_here(data: Path) -> bool | None:
     """Whether a process uses this directory, perhaps in a container. None if none ever has, or
     if we may not look."""
+    # The directory's pid file names a live process.
     if running_mark(data) is not None:
         return True
     try:

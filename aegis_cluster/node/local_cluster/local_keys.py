@@ -1,4 +1,4 @@
-"""The keys that `up` creates for the nodes of a directory, their gateways and their clients.
+"""The CURVE keys that `aegis cluster up` creates for local nodes, gateways and clients.
 
 The rule it protects: keys are written before the node files that refer to them, and never replaced.
 """

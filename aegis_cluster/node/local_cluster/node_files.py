@@ -175,6 +175,7 @@ def load_nodes(directory: Path, *, with_removed: bool = False) -> list[LocalNode
         )
     nodes = [LocalNode(file, identified(load_node_config(file))) for file in files]
     nodes.sort(key=lambda node: node.config.node_id)
+    # Each node's address book also lists the nodes that were removed.
     books = list(filter(None, (read_book(node.config.data) for node in nodes)))
     removed = {node for book in books for node in book.removed}
     removed |= {config.node_id for _, config in nodes if is_removed(config.data)}

@@ -1,4 +1,7 @@
-"""Gives the stopped nodes of a directory other ports, as a copy needs beside its original."""
+"""Changes the ports of a stopped local cluster, so that a copy can run beside its original.
+
+`Wanted` has the options of the command.
+"""
 
 from __future__ import annotations
 

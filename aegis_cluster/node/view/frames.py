@@ -1,5 +1,7 @@
 """The messages between the views of two nodes, and the checks before the library gets them.
 
+The view is the table of live nodes and leases, which the library PySyncObj replicates.
+
     frame: [version, cluster id, sender, incarnation, sender's term, message or None (a ping)]
 
 The idea: the library trusts its input, so it gets only messages that it can handle: those of the

@@ -121,8 +121,8 @@ class LeaseTable:
     def _token(self, epoch: int) -> int:
         """Return a token higher than all earlier ones.
 
-        This holds even if the view has lost its state, because epochs then start from the time of
-        day (`replica`).
+        This holds even if all replicas have lost their state, because epochs (leaders' terms) then
+        start from the time of day (`replica`).
         """
         self.last_token = max(self.last_token + 1, epoch << TOKEN_EPOCH_BITS)
         return self.last_token

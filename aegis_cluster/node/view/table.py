@@ -93,7 +93,7 @@ class ViewTable:
             match msgpack.unpackb(blob, use_list=False):
                 case ("node", int(node), dict(announcement)):
                     return self._node(node, announcement)
-                case ("reign", int(term)):
+                case ("reign", int(term)):  # a leader begins its epoch
                     return self._begin_epoch(term)
                 case ("voters", tuple(voters)):
                     return self._voters(voters)

@@ -1,5 +1,7 @@
 """PySyncObj's transport over ZeroMQ: the links between nodes, and the checks on messages.
 
+PySyncObj replicates the cluster view: the table of live nodes and leases.
+
 The idea: each node binds one ROUTER and sends to each voter through a DEALER, so each direction is
 one ordered stream. Any other node gets replies by its routing id; it may be a voter of which this
 one has not heard yet. A link is up while frames arrive, and each side sends at least pings.
@@ -145,6 +147,7 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
         self._keep_at = 0.0
         self._endpoints = dict(setup.voters)
         self._router: zmq.Socket[bytes] | None = None
+        # Limits what libzmq buffers, and closes ("cuts") connections above the limit.
         self._ahead: ReadAhead | None = None
         if endpoint := setup.listen or setup.voters.get(setup.me):
             keys = setup.keys

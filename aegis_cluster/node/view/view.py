@@ -1,5 +1,8 @@
 """One node's part of the cluster view, which announces the node and replaces a failed replica.
 
+The view is the table of live nodes and leases, which the library PySyncObj replicates. In commands
+and replies, "reign" is a leader's epoch.
+
 The idea: one thread calls `turn` repeatedly. Each turn runs the replica, advances the clock if this
 node leads, announces the node from time to time and ends requests that have timed out. If the
 replica has diverged or the library keeps raising exceptions, the replica is discarded. The next one

@@ -1,4 +1,4 @@
-"""The steps by which the view gets other voters, as a pure function.
+"""Changes the Raft voters of the cluster view (live nodes and leases), as a pure function.
 
 The idea: the voters are part of the view's table, and a replica counts with those that it has
 applied. The leader writes one change at a time, of one voter, so that any majority before it and
