@@ -1,8 +1,7 @@
 """`aegis node format` and `aegis node run`: one node, for service managers and containers.
 
-A shard is a worker process of a node, an incarnation is the id of a formatted data directory, and a
-"founder" is an initial member of the cluster. `identified` completes a node's settings from the
-identity in its directory.
+A shard is a worker process of a node, and an incarnation is the id of a formatted data directory.
+`identified` completes a node's settings from the identity in its directory.
 """
 
 from __future__ import annotations
