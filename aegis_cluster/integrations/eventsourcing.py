@@ -10,7 +10,7 @@ Without the second one, the files are in `./eventsourcing-data`. An application'
 topic of kind `eventstore` (`<application>_events`, or `stored_events` without a name).
 `AEGIS_TOPIC_PREFIX` is put before such names, to separate several systems on one cluster. The topic
 has one partition, so all events have one order: the id of a notification is the offset of its event
-plus one. Aggregates that are saved together are written in one frame.
+plus one. Aggregates that are saved together are written in one atomic append.
 
 Each version of an aggregate is recorded only once, also with concurrent writers, and tracking ids
 are recorded in the same step as the events that resulted from them.
@@ -124,7 +124,7 @@ class _Datastore:
         try:
             return self._engine.run(work)
         except AegisError as error:
-            raise _their_error(error) from error
+            raise _library_error(error) from error
 
     def submit(self, work: Any) -> Future[Any]:
         return self._engine.submit(work)
@@ -162,7 +162,7 @@ class _Datastore:
         except AegisError as error:
             for stream in events:
                 self._tips.pop(stream, None)
-            raise _their_error(error) from error
+            raise _library_error(error) from error
         for stream, rows in events.items():
             old = tips[stream]
             highest = max(old.highest, *(version for version, _ in rows))
@@ -261,7 +261,7 @@ def _mark(rows: Sequence[tuple[int, Event]], tip: _Tip) -> None:
             event.metadata[_UNORDERED] = True
 
 
-def _their_error(error: AegisError) -> PersistenceError:
+def _library_error(error: AegisError) -> PersistenceError:
     if isinstance(error, WrongExpectedVersion):
         return IntegrityError(str(error))
     if isinstance(error, MessageTooLarge | UnsupportedPayload):
@@ -444,7 +444,7 @@ class AegisSubscription(Subscription[AegisApplicationRecorder]):
             try:
                 self._fetched, self._next = self._waiting.result()
             except AegisError as error:
-                raise _their_error(error) from error
+                raise _library_error(error) from error
             except BaseException:
                 if self._has_been_stopped:
                     break

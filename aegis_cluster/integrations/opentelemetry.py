@@ -2,6 +2,8 @@
 
 The context travels in the headers of the configured propagators, by default `traceparent`, as with
 instrumented Kafka clients. Spans follow the semantic conventions for messaging.
+
+A job is a worker's handling of one message; the context variable `JOB` has the current one.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A library may create many objects, and each engine costs threads and connections. So they share
 an engine, which is closed with the last of them. A process may also end without closing it, since
 all acknowledged data is on disk.
+
+An engine is the Aegis client, with an embedded node if it opens a directory. A `Portal` runs its
+event loop in another thread.
 """
 
 from __future__ import annotations

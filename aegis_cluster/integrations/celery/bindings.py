@@ -1,5 +1,9 @@
 """Which queues get the messages of an exchange, and their `x-max-priority`. All processes share
-this table, in one stream."""
+this table, in one stream.
+
+The stream is in an event store, with one event for each change. A mailbox is a temporary queue in
+its consumer's memory; its own bindings are not stored here.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""AMQP's exchanges, bindings and queues, for all channels of a process."""
+"""AMQP's exchanges, bindings and queues, for all channels of a process.
+
+A durable queue is a topic (`TopicQueue`). A temporary one is a `Mailbox` in its consumer's memory;
+the pseudo queue `MAILBOXES` stands for those of all processes. An `Envelope` is a kombu message,
+and a *notice* is a transient event or reply.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,9 @@ A member takes a slot, stores its value there, and is then counted. Each step ma
 The rule it protects: one member starts the callback, the one that is counted last. A member that
 runs again keeps its number. If it is the last one, it starts the callback unless the chord is
 finished, so no death of a worker leaves a chord hanging.
+
+A chord is a group of Celery tasks with a callback. Its state is in the cluster's key-value store,
+where `count` gives each distinct member the next number, and a sealed value cannot be replaced.
 """
 
 from __future__ import annotations

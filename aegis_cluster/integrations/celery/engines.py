@@ -1,4 +1,7 @@
-"""The engines of this process, with what the transport and the backend keep on each."""
+"""The engines of this process, with what the transport and the backend keep on each.
+
+An engine is the Aegis client. Its `Portal` lets blocking code run coroutines on its event loop.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 A short *reference* then takes the data's place. It is stored last and deleted first, so whoever has
 it finds whole data or none.
+
+`Values` is the key-value store that belongs to a topic. A *final* value ends a `wait`, and a
+*sealed* one cannot be replaced.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 On Redis, a task with an `eta` waits for the tasks that were sent before it, and then in a worker,
 so it passes all that were sent later. Here it waits *in line* in the same way, unless nothing is
 before it. Then it becomes a delayed message of high priority.
+
+The body of a message that is too large is stored in chunks (`LargeValues`), and the message carries
+a reference to them.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 The rule it protects: a message stays locked until Celery settles it, however long its task waits
 or runs, and also while the worker shuts down. So the work is done on the engine's event loop, which
 no task blocks.
+
+To settle is to acknowledge or requeue. A *rank* is a priority, lowest first, by which a channel
+chooses among its queues. To *open* a message is to do what needs further requests: load a large
+body, check for a revocation, or delay it until its `eta`.
 """
 
 from __future__ import annotations
@@ -117,6 +121,7 @@ class QueueConsumer:
         return self._unfetched_rank
 
     def find_out(self) -> None:
+        """Have the channel woken once a message has arrived, or it is known that none waits."""
         self.notify_capacity()
         if not self._is_finding_out:
             self._is_finding_out = True
@@ -242,6 +247,7 @@ class QueueConsumer:
             self._catch_up()
 
     def _catch_up(self) -> None:
+        """Wake the fetch loop, and send the pending acknowledgements and requeues."""
         self._caught_up_at = self._loop.time()
         self._is_notified = False
         self._notified.set()

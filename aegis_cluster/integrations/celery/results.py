@@ -1,4 +1,8 @@
-"""The states and results of Celery's tasks, as values of one topic."""
+"""The states and results of Celery's tasks, as values of one topic.
+
+The values are in the topic's key-value store, not in its messages. A *final* value ends the wait
+for a result, and a *sealed* one cannot be replaced.
+"""
 
 from __future__ import annotations
 

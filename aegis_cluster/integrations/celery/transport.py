@@ -1,4 +1,8 @@
-"""kombu's transport: a connection, whose channels use the engine of their process."""
+"""kombu's transport: a connection, whose channels use the engine of their process.
+
+The engine is the Aegis client, and its `Portal` lets blocking code run coroutines on its event
+loop. It is opened late, since `FirstTask` can send a new process's first task without it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Calls the function of a task, in the thread of a job."""
+"""Calls the function of a task, in the thread of a job.
+
+A job is a worker's handling of one message; the context variable `JOB` has the current one.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 The rule it protects: `task_finished` is sent after the outcome is stored. An attempt that has died
 or was interrupted cannot do that, so a worker of the dead letters does.
+
+A `TaskRecord` is a task's call with its state. Messages without a task id go to `LegacyAttempts`:
+they are from release 0.4, or from a cluster whose upgrade to 0.5 was not finalized yet.
 """
 
 from __future__ import annotations
@@ -129,6 +132,7 @@ class Executor:
         self._without_ttl.discard(topic)
 
     def _begun(self, job: Any) -> TaskRecord:
+        """Return the record of a task whose attempt begins now."""
         if job.delivery_count > 1:
             status = self._backend.engine.task(job.task_id).status()
             _trace_if_lost(job, job.topic, job.payload.task, status.history[-2:-1])
@@ -144,6 +148,7 @@ class Executor:
         )
 
     def _sent(self, payload: TaskRecord, task_id: str, at: datetime | None) -> TaskRecord:
+        """Complete the record in a message with its id, queue and time of enqueuing."""
         queue = task_id.partition(":")[0].removeprefix(f"{self._backend.prefix}.")
         return replace(payload, id=task_id, queue=queue, enqueued_at=payload.enqueued_at or at)
 

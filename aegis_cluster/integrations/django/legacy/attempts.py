@@ -2,6 +2,8 @@
 
 The rule it protects: a task is acknowledged only after its result is stored. An attempt that is
 killed records nothing, so the next one does that for it, or else a worker of the dead letters.
+
+Release 0.4 has enqueued tasks in this way. Their states are `TaskRecord`s in an event store.
 """
 
 from __future__ import annotations
@@ -102,6 +104,7 @@ class LegacyAttempts:
     def _completed(
         self, sent: TaskRecord, at: datetime | None, topic: str, *place: object
     ) -> TaskRecord:
+        """Fill in a record's id, queue and time. `place` is the message's partition and offset."""
         return replace(
             sent,
             id=sent.id or id_for(" ".join(map(str, (at, topic, *place)))),
