@@ -1,7 +1,8 @@
 """Describes the tables of a captured database: their partitions, keys and column types.
 
-A connector stores this *catalog* for its feed, and `feed_catalog` reads it. It has the tables of
-now, also those that the feed lacks, and their columns as the feed's rows have them.
+A change data capture connector writes a database's changes to a topic, its *feed*. It also stores
+this *catalog*, which `feed_catalog` reads. The catalog has the current tables, also those that are
+not captured, and their columns as the feed's rows have them.
 """
 
 from __future__ import annotations
@@ -115,7 +116,8 @@ class Catalog(Struct, frozen=True, dict=True):
 
     def parts(self, table: CatalogTable) -> list[CatalogTable]:
         """Return the tables under whose names the feed has the rows that a query of this one
-        returns: itself, its partitions and its heirs."""
+        returns: itself, its partitions and the tables that inherit from it.
+        """
         found: dict[str, CatalogTable] = {}
         waiting = [table]
         while waiting:
@@ -150,7 +152,8 @@ class Catalog(Struct, frozen=True, dict=True):
     @cached_property
     def indirect(self) -> str:
         """A Bloom filter of the tables that cannot be read without the catalog, since they have
-        partitions, heirs or a replica identity. It is for those who may read only the feed."""
+        partitions, child tables or a replica identity. It is for those who may read only the feed.
+        """
         bits = 0
         for table in self.tables:
             if not table.parents and self.is_indirect(table):

@@ -2,6 +2,10 @@
 
 These functions are pure: they get the state and return the records to store. Two nodes never decide
 on the same state (`store`), so an id is given once, and a schema gets one id.
+
+They do not parse schemas themselves: `ask` takes a list of `SchemaJob`s (normalize, validate,
+compare) and returns their answers. Subjects, contexts, modes and error codes are those of
+Confluent's registry.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The types that a schema, a header or a feed declares for the parts of a JSON value."""
+"""The types that a schema, a header or a feed declares for the parts of a JSON value.
+
+A declaration has the shape of its value: a type name for a scalar, a dict for an object, a list for
+an array, and None if nothing is declared. A feed is the topic with a database's captured changes,
+and an envelope is one such change, with the row before and after.
+"""
 
 from __future__ import annotations
 

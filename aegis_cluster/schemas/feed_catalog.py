@@ -1,8 +1,9 @@
-"""Reads the catalog of a feed.
+"""Reads the catalog of a feed: the description of the tables whose changes a topic captures.
 
-Catalogs are messages in the feed's control topic, by their digests. The name of the feed's writer
-says which one holds. So one small request shows whether it has changed, and a connector of an
-earlier release, which would not renew it, leaves the feed without one.
+Catalogs are messages in the connector's control topic, keyed by their digests. The connector's
+writer name, which each partition of the feed stores, includes a `CatalogNote` with the digest of
+the current one. So one small request shows whether it has changed, and a connector of an earlier
+release, which would not renew it, leaves the feed without one.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A reader decodes without waiting. So it first shows its records to `note`, and calls `load` if they
 name a schema that is not known yet.
+
+A `Model` converts payloads to the class that was given as `type=`.
 """
 
 from __future__ import annotations
@@ -99,6 +101,7 @@ def _value(codec: Codec, data: bytes) -> Any:
 
 
 def _with_branches(value: Any, declared: Declared, name: str = "") -> Any:
+    """Copy a value, with a `Branch` for each record that has the name of its type."""
     if isinstance(value, list):
         return [_with_branches(item, inside(declared)) for item in value]
     if not isinstance(value, dict):

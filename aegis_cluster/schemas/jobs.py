@@ -1,4 +1,7 @@
-"""The questions of `decisions` about the texts of schemas, as plain data. `formats` answers."""
+"""Requests to parse or compare schemas, and their answers, as plain data for worker processes.
+
+The registry's logic in `decisions` makes the requests, and `formats` answers them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Decodes a client's messages by the cluster's registry, which it reads when one needs it."""
+"""Decodes a client's messages by the cluster's registry, which it reads when one needs it.
+
+A key or payload "names a schema" if it begins with a zero byte and a schema id, as in Confluent's
+wire format. A feed is a topic of captured database changes, which carry their own column types.
+"""
 
 from __future__ import annotations
 

@@ -74,8 +74,10 @@ def removal(version: Version) -> Record:
 
 
 def last_id_record(last_id: int, forgotten: int) -> Record:
-    """The record before removals, with these two of `Registry`. Release 0.2 compacts the topic,
-    and would lose the highest id otherwise."""
+    """The record that precedes removals. It has the highest id ever given, and the id up to which
+    records may have been lost. Release 0.2 compacts the topic, and would lose the highest id
+    otherwise.
+    """
     value = {"id": last_id, "forgotten": forgotten}
     return Record(write_json({"keytype": "LAST_ID", "magic": 0}), write_json(value))
 

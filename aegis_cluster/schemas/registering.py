@@ -1,8 +1,8 @@
 """Registers the schema of a program's type, for `engine.register_schema`.
 
-Without an address, the program decides and writes as a gateway does, so it needs no server, and all
-permissions on the registry's topic. A gateway that it asks by HTTP checks the permissions on one
-subject.
+Without an address, the program decides and writes as a gateway (a node's HTTP server) does, so it
+needs no server, and all permissions on the registry's topic. A gateway that it asks by HTTP checks
+the permissions on one subject.
 """
 
 from __future__ import annotations

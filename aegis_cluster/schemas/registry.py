@@ -1,11 +1,12 @@
 """The state of the registry, computed from all records that its topic ever had.
 
 The idea: anybody can write to the topic, for example to copy that of another registry. So each
-record is checked against those before it, and every gateway ignores the same ones.
+record is checked against those before it, and every gateway (a node's HTTP server) ignores the same
+ones.
 
 The rule it protects: an id keeps its first meaning, which is its schema and the schemas that this
-refers to. It keeps it also after it was removed for good. Each context has its own meanings, but
-only imports make use of that: a new id is new in all of them.
+refers to. It keeps it also after it was removed for good. Each context (a namespace of subjects)
+has its own meanings, but only imports make use of that: a new id is new in all of them.
 """
 
 from __future__ import annotations

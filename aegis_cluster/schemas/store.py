@@ -1,4 +1,4 @@
-"""Keeps the registry in a topic of the cluster, for the gateways of all nodes.
+"""Keeps the schema registry in a topic, which the gateways (HTTP servers) of all nodes share.
 
 The idea: each gateway applies the records of the topic to its own `Registry`. Before it answers, it
 asks the partition's leader for the end of the log and reads up to there. So it knows every change
@@ -157,10 +157,10 @@ class SchemaStore(TopicFollower):
         now = self._session.cluster.now
         # By chance, so that gateways that were refused together do not take over together again.
         longest_wait = Backoff(2 * WAIT_FACTOR * attempt_s, math.inf, jitter=1 / 2)
-        looks = Pauses(Backoff(1.5 * attempt_s / WAIT_FACTOR, math.inf, factor=1, jitter=2 / 3))
+        polls = Pauses(Backoff(1.5 * attempt_s / WAIT_FACTOR, math.inf, factor=1, jitter=2 / 3))
         until = min(deadline, now() + longest_wait.pause_s(0))
         while self._records == self._seen_as_owner and now() < until:
-            await looks.wait()
+            await polls.wait()
             await self.current(deadline)
 
     async def _commit(

@@ -1,4 +1,6 @@
-"""Processes that parse and compare schemas for a gateway. Each gets one line of JSON at a time.
+"""Processes that parse and compare schemas for a gateway (a node's HTTP server).
+
+Each gets one job at a time, as a line of JSON.
 
 The rule it protects: whatever a schema does to a parser, it costs one worker for a limited time. A
 worker that takes too long is killed, and its schema is refused.

@@ -1,10 +1,13 @@
 """Decodes Avro to JSON values from which the same record can be written again.
 
-A record beside other records in a union names its branch. So does any value that `avro_writer`
+A record beside other records in a union names its branch. So does any value that `AvroWriter`
 would take for another branch.
 
 The rule it protects: the size of a record limits the work. Null takes no byte, and an array can
 claim 2**62 of them; a type that contains itself could overflow the stack.
+
+A branch is named in the JSON field `BRANCH` ("@type"). With `is_bare`, only records name theirs.
+`Declared` is a tree of type names with the shape of the decoded value.
 """
 
 from __future__ import annotations
@@ -158,6 +161,9 @@ class ByteCursor:
         return self.take(self.count()).decode()
 
     def spend(self, values: int) -> None:
+        """Count values against the record's budget. Raises `ValueError` beyond it, or if they are
+        nested too deeply.
+        """
         self.values_left -= values
         if self.values_left < 0 or self.depth > DEPTH_MAX:
             raise ValueError("It has far more values than bytes, or is nested too deeply.")
@@ -234,6 +240,7 @@ class _ReaderFactory:
 
 
 def _stored(kind: Type) -> Read:
+    """Return the function that reads a scalar type, without regard to its logical type."""
     if form := FLOATS.get(kind.kind):
         return lambda cursor: _float(form.unpack(cursor.take(form.size))[0])
     reads: dict[str, Read] = {

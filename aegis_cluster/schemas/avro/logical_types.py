@@ -57,6 +57,7 @@ def logical_of(kind: Type) -> Logical | None:
 
 
 def _counted(nanos: int, unit_ns: int) -> int:
+    """Convert nanoseconds to whole units. Raises `ValueError` if that would round."""
     if nanos % unit_ns:
         raise ValueError("the time has more digits than its type")
     return nanos // unit_ns
@@ -97,8 +98,8 @@ def _decimal_text(scale: int, data: bytes) -> str:
 def _decimal_bytes(precision: int, scale: int, size: int, value: Any) -> bytes:
     number = number_in(value)
     if number.is_finite() and (not number or -scale <= number.adjusted() < precision - scale):
-        above, below = number.as_integer_ratio()
-        unscaled, rest = divmod(above * 10**scale, below)
+        numerator, denominator = number.as_integer_ratio()
+        unscaled, rest = divmod(numerator * 10**scale, denominator)
         if not rest:
             return int(unscaled).to_bytes(size or unscaled.bit_length() // 8 + 1, signed=True)
     raise ValueError(f"{number!s:.60} is no decimal({precision},{scale})")

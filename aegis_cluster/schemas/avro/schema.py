@@ -5,6 +5,9 @@ are kept as one object each, so a type may contain itself.
 
 Two rules are stricter than Avro's own checker, because readers are: a logical type does not change,
 and a reader takes one branch of its union without looking whether that can read the data.
+
+A *fault* is a violation of the specification that does not keep data from being read. The
+comparison yields the reasons for an incompatibility; `compared.inner` compares two nested types.
 """
 
 from __future__ import annotations
@@ -188,7 +191,7 @@ class _Parser:
     def _known(self, name: str, namespace: str) -> Type:
         if name in PRIMITIVES:
             return Type(name)
-        known = self._names.get(_full(name, namespace)) or self._names.get(name)
+        known = self._names.get(_full_name(name, namespace)) or self._names.get(name)
         if known is None:
             raise InvalidSchema(f"The type {name!r} is not defined.")
         return known
@@ -204,11 +207,11 @@ class _Parser:
         given = namespace if schema.get("namespace") is None else schema["namespace"]
         if not isinstance(given, str):
             raise InvalidSchema(f"The namespace {_short(given)} is not a text.")
-        name = _full(self._name(schema, dots=True), given)
+        name = _full_name(self._name(schema, dots=True), given)
         space = name.rpartition(".")[0]
         if name in self._names or name in PRIMITIVES:
             raise InvalidSchema(f"The type {name!r} is defined twice.")
-        aliases = frozenset(_full(alias, space) for alias in self._aliases(schema))
+        aliases = frozenset(_full_name(alias, space) for alias in self._aliases(schema))
         named = Type("record" if kind == "error" else kind, name, aliases)
         self._names[name] = named
         if kind == "fixed":
@@ -276,7 +279,7 @@ def _logical(schema: dict[str, Any]) -> str:
     return name if isinstance(name, str) and LOGICAL_TYPES.fullmatch(name) else ""
 
 
-def _full(name: str, namespace: str) -> str:
+def _full_name(name: str, namespace: str) -> str:
     return name if "." in name or not namespace else f"{namespace}.{name}"
 
 

@@ -1,6 +1,8 @@
 """Encodes JSON values in Avro: the way back from `codec`.
 
 The rule it protects: a value that two records of a union could take has to name its branch.
+
+A value names its branch in the JSON field `BRANCH` ("@type").
 """
 
 from __future__ import annotations
@@ -59,6 +61,7 @@ def _may_hold(kind: Type, value: dict[str, Any] | list[Any]) -> bool:
 
 
 def _chosen(union: Type, value: Any) -> tuple[Type, Any]:
+    """Return the union's branch for a value, and the value without the branch's name."""
     if not has_choice(union):
         fitting = (part for part in union.parts if (part.kind == "null") == (value is None))
         return next(fitting, None) or branch_for(union, value), value
@@ -140,6 +143,7 @@ def _scalar(kind: Type, value: Any) -> bytes:
 
 
 def _stored(kind: Type, value: Any) -> bytes:
+    """Encode a scalar that is already converted from its logical type. Raises `ValueError`."""
     match kind.kind, value:
         case "null", None:
             return b""

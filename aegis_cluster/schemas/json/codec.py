@@ -1,4 +1,7 @@
-"""JSON under a JSON Schema: its text stays as it is, and the schema declares its types."""
+"""JSON under a JSON Schema: its text stays as it is, and the schema declares its types.
+
+`Declared` is a tree of type names with the shape of the value; `merged` combines two of them.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,10 @@ alternatives, types or values, and each case is tried alone.
 
 The rule it protects: a reader is never taken for wider than it is, nor a writer for narrower. What
 cannot be proved is a problem. `format` and `default` say nothing about what is valid.
+
+The reader is the schema that has to accept, and the writer the one that documents were written
+with. A `Node` is a subschema with normalized keywords. *Kinds* are the JSON types, with 1, 1.0 and
+1.5 as three kinds of numbers.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A schema without a known `$schema` is draft 7 for some readers and draft 2020-12 for others, so it
 has to be compatible in both.
+
+A `Linker` resolves a schema's references under one draft. Its `faults` say why the schema is
+invalid in that draft.
 """
 
 from __future__ import annotations

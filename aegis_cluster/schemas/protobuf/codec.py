@@ -1,4 +1,8 @@
-"""Converts Protobuf messages to their standard JSON form, and back."""
+"""Converts Protobuf messages to their standard JSON form, and back.
+
+The data begins with Confluent's message indexes, which select a message type in the `.proto` file.
+`Declared` is a tree of type names with the shape of the JSON value.
+"""
 
 from __future__ import annotations
 
@@ -121,6 +125,7 @@ def _pairs(field: Any, old: Any, new: Any) -> list[tuple[Any, Any]]:
 
 
 def _known(message: Any) -> bytes:
+    """Serialize a message without its unknown fields."""
     known = deepcopy(message)
     known.DiscardUnknownFields()
     return bytes(known.SerializePartialToString(deterministic=True))

@@ -82,7 +82,7 @@ def compiled(text: str, imported: Mapping[str, Any]) -> Any:
     starts = [start for start, _ in imports_in(text)]
     fragments = (text[start:end] for start, end in zip([0, *starts], [*starts, None], strict=True))
     with TemporaryDirectory(prefix="aegis-") as temporary:
-        source, given, compiled, said = (
+        source, given, compiled, error_file = (
             Path(temporary, name) for name in (_NAME, "in", "out", "said")
         )
         source.write_bytes(f'"{_FOLDER}" '.join(fragments).encode())
@@ -92,10 +92,10 @@ def compiled(text: str, imported: Mapping[str, Any]) -> Any:
             f"--descriptor_set_out={compiled}",
             "--retain_options",
         )
-        with _errors_to(said):
+        with _errors_to(error_file):
             code = protoc.main(["protoc", f"-I{_NAME}={source}", *options, _NAME])
         if code:
-            lines = said.read_text(errors="replace").replace(_FOLDER, "").splitlines()
+            lines = error_file.read_text(errors="replace").replace(_FOLDER, "").splitlines()
             errors = [row.replace(str(source), "line") for row in lines if "warning: " not in row]
             raise InvalidSchema(f"protoc rejects the schema: {' '.join(errors[:3])}")
         (file,) = descriptor_pb2.FileDescriptorSet.FromString(compiled.read_bytes()).file

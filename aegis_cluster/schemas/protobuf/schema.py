@@ -64,9 +64,9 @@ class ProtobufSchema:
             written = write_proto(file)
             again, faults = self._read(written)
             is_as_good = not faults or self.faults()
-            if is_as_good and _essence(self._interpreted(again)) == _essence(file):
+            if is_as_good and _canonical_bytes(self._interpreted(again)) == _canonical_bytes(file):
                 return written
-        return b64encode(_essence(file)).decode()
+        return b64encode(_canonical_bytes(file)).decode()
 
     def serialized(self) -> str:
         """The descriptor in base64, for clients that do not read `.proto` files."""
@@ -214,7 +214,7 @@ def _forget_defaults(file: Any) -> None:
             part.ClearField("options")
 
 
-def _essence(file: Any) -> bytes:
+def _canonical_bytes(file: Any) -> bytes:
     """The descriptor without what has no meaning for messages."""
     plain = _copy(file)
     for key in ("name", "source_code_info", *["syntax"] * (plain.syntax == "proto2")):

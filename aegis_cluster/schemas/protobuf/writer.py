@@ -172,6 +172,7 @@ def _reserved_lines(ranges: list[str], names: Any) -> Iterator[str]:
 
 
 def _range(span: Any, beyond: int, most: int) -> str:
+    """Format a range of numbers. `beyond` is 1 if its end is exclusive; `most` is written "max"."""
     start = span.start
     end = span.end - beyond
     if start == end:
