@@ -86,7 +86,7 @@ async def create_backup(
     cutter = Cutter(cluster)
     await cluster.refresh([], cluster.deadline_in(timeout_s))
     async with Presence(archive, CREATING).kept() as presence:
-        await presence.retry_transient(REMOVING)
+        await presence.wait_for_others(REMOVING)
         chunks = await asyncio.to_thread(Chunks, archive)
         copies = {}
         if not full:

@@ -117,7 +117,7 @@ class Presence:
             self._archive.delete(*dead)
         return living
 
-    async def retry_transient(self, kind: str) -> None:
+    async def wait_for_others(self, kind: str) -> None:
         """Wait until no command of a kind is at work."""
         if await asyncio.to_thread(self.others, kind):
             log.warning("Waiting for a removal from %s, which runs or was killed.", self._archive)

@@ -15,7 +15,7 @@ from aegis_cluster.errors import invariant
 _DIGEST_BYTES: Final = 8
 
 
-def made(beginning: str, ending: str = "", *, bytes_max: int) -> str:
+def bounded_name(beginning: str, ending: str = "", *, bytes_max: int) -> str:
     """Join two parts to a name of at most `bytes_max` bytes in UTF-8. The ending is never
     shortened."""
     whole = beginning + ending
@@ -30,3 +30,6 @@ def made(beginning: str, ending: str = "", *, bytes_max: int) -> str:
 def is_pattern(text: str) -> bool:
     """Whether an entry in a subscriber's topics is a pattern, and not a name."""
     return "*" in text or "?" in text or "[" in text
+
+
+made = bounded_name  # the name up to release 0.5

@@ -169,9 +169,9 @@ def in_checkout(
 
     async def measure(stage: Stage, seconds: float) -> Sample:
         try:
-            found = importlib.import_module(f"peers.{module}")
+            found = importlib.import_module(f"tools.benchmarks.{module}")
         except ModuleNotFoundError as error:
-            if error.name != "peers":
+            if error.name not in ("tools", "tools.benchmarks"):
                 raise
             raise ConfigError(
                 f"The scenario {scenario} is not installed with the package. Run `./tools/bench"

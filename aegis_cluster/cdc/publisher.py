@@ -18,7 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.concurrency.backoff import Backoff
-from aegis_cluster.basics.names import made
+from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.cdc.feed_follower import LOOK_S, FeedFollower
 from aegis_cluster.cdc.source_order import SourceOrder
 from aegis_cluster.client.connection.acl_advice import advising
@@ -91,7 +91,7 @@ class FeedPublisher(FeedFollower):
         """The feed's subscriber, unless it holds records back."""
         self._read: dict[int, int] = {}
         """The offsets after the records that `_prepare` has got."""
-        self._name = made(name, bytes_max=GROUP_NAME_CHARS_MAX)
+        self._name = bounded_name(name, bytes_max=GROUP_NAME_CHARS_MAX)
         self._subject = Subject("outbox" if self._changes_keys else "debezium", feed, self._name)
 
     def _as_report(self) -> Report:
@@ -126,7 +126,9 @@ class FeedPublisher(FeedFollower):
             group_id=self._name, start=Offset.EARLIEST, delivery_mode=DeliveryMode.EXACTLY_ONCE
         )
         # The group fences members that lost a partition, so each producer may have its own id.
-        name = made(self._name, f"/{uuid.uuid4().hex}", bytes_max=TRANSACTIONAL_ID_CHARS_MAX)
+        name = bounded_name(
+            self._name, f"/{uuid.uuid4().hex}", bytes_max=TRANSACTIONAL_ID_CHARS_MAX
+        )
         timeout = f"{TIMEOUTS.pause_s(self._timeouts):.0f}s"
         writing = ProducerConfig(transactional_id=name, transaction_timeout=timeout)
         try:

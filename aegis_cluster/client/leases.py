@@ -28,7 +28,7 @@ from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.basics.concurrency.failure import Failure, end_block
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.basics.concurrency.waiting import is_set_within
-from aegis_cluster.basics.names import made
+from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.client.connection.cluster import NODE_REPLY_S
 from aegis_cluster.client.connection.failures import is_undecided
 from aegis_cluster.client.connection.retries import RETRY, Failures, ask_until
@@ -192,8 +192,12 @@ class Leases:
             allowed = f"{LEASE_TTL_MS_MIN / 1000:g} to {LEASE_TTL_MS_MAX / 1000:g} seconds"
             raise Misuse(f"A lease lasts {allowed}, not {ttl:g}.")
         mark = uuid.uuid4().hex
-        name = made(arguments.name(name, "name"), bytes_max=LEASE_NAME_CHARS_MAX)
-        who = made(holder, f"#{mark[:12]}", bytes_max=LEASE_NAME_CHARS_MAX) if holder else mark
+        name = bounded_name(arguments.name(name, "name"), bytes_max=LEASE_NAME_CHARS_MAX)
+        who = (
+            bounded_name(holder, f"#{mark[:12]}", bytes_max=LEASE_NAME_CHARS_MAX)
+            if holder
+            else mark
+        )
         deadline = self._cluster.deadline_in(arguments.seconds(timeout))
         pauses = Pauses(RETRY, deadline)
         while True:

@@ -7,7 +7,7 @@ events.
 
 A *checkpoint* has a `Point` for each partition: the offset, and a checksum (*fingerprint*) of what
 precedes it. *Stamps* are logical timestamps that order events across partitions; after a *seal*, a
-leader gives only higher ones.
+leader gives only higher ones. A `Present` is the end of a partition when the subscription starts.
 """
 
 from __future__ import annotations
@@ -361,7 +361,7 @@ class EventSubscription(Work):
         return f"A subscription to {self._store.topic}"
 
     async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
-        """See `Work`."""
+        """Whether nothing is left to read below these end offsets, for tests that wait."""
         return self._is_waiting and await is_at_end(self._store, self._filter, self.checkpoint)
 
     # ---- reading

@@ -82,7 +82,11 @@ def plan_writer(
         named = (table_of(key, partition) for key, partition in rows if is_key(key))
         dropped = []
         for table in (t for t in dict.fromkeys(named) if t and target.key_of(t) is not None):
-            why = keeps(table) if _has_created(target, table) else "it was not created by Aegis"
+            why = (
+                keeps(table)
+                if _has_created(target, table)
+                else "nothing shows that Aegis has created it"
+            )
             if why is None:
                 dropped.append(table)
             else:

@@ -1,8 +1,8 @@
 """Registers the schema of a program's type, for `engine.register_schema`.
 
-Without an address, the program decides and writes as a gateway (a node's HTTP server) does, so it
-needs no server, and all permissions on the registry's topic. A gateway that it asks by HTTP checks
-the permissions on one subject.
+Without an address, the client itself checks compatibility (by an `Examiner`), assigns the version,
+and writes to the registry's topic. That needs no HTTP server, but all permissions on the topic.
+With an address, a node's HTTP gateway does this work, and checks the permissions on one subject.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ async def _in_topic(session: Session, subject: str, text: str, deadline: float) 
         )
     store = SchemaStore(session)
     posted = decisions.Posted(Schema(text, JSON))
-    until = session.cluster.delays.moving(deadline)
+    until = session.cluster.delays.moving(deadline)  # extended by the throttling of quotas
     try:
         async with advising(session.cluster, "registry"):
             version = await Examiner(in_this_process).run(

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from aegis_cluster.basics.names import made
+from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.client.fixed_arguments import fixes
 from aegis_cluster.client.service import Service
 from aegis_cluster.host import system
@@ -130,7 +130,7 @@ def state_directory(
     engine: StreamingEngine, application_id: str, state_dir: str | Path | None = None
 ) -> Path:
     """Return the directory with the state files of an application's workers on this machine."""
-    folder = made(application_id, bytes_max=STREAM_FILE_NAME_BYTES_MAX)
+    folder = bounded_name(application_id, bytes_max=STREAM_FILE_NAME_BYTES_MAX)
     if not state_dir and engine._node is not None:  # it is copied and deleted with the logs
         return Path(engine._node.path, "streams", folder)
     return Path(state_dir or _default_dir(), engine.cluster.metadata.cluster_id, folder)

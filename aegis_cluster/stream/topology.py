@@ -11,7 +11,7 @@ partition. Where keys were changed, or several topics meet, a repartition topic 
 A live table is an incrementally maintained table, and a rebuild computes it again from the current
 rows. Nodes "behind" another one are downstream of it.
 
-`made` joins the parts of a topic's name, and shortens a long one with a hash.
+`bounded_name` joins the parts of a topic's name, and shortens a long one with a hash.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.basics.names import made
+from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.limits import STREAM_REPARTITIONS_MAX, TOPIC_NAME_CHARS_MAX
 from aegis_cluster.stream.aggregates import Aggregator
 from aegis_cluster.stream.event_time import PROCESSING_TIME
@@ -144,7 +144,7 @@ def _until(ttl_ms: int | None) -> str:
 
 def own_topic(beginning: str, ending: str) -> str:
     """Return the name of an application's internal topic, shortened if it is too long."""
-    return made(beginning, ending, bytes_max=TOPIC_NAME_CHARS_MAX)
+    return bounded_name(beginning, ending, bytes_max=TOPIC_NAME_CHARS_MAX)
 
 
 @dataclass(frozen=True)

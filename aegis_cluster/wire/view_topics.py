@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from aegis_cluster.basics.names import made
+from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.errors import Misuse
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
 
@@ -39,7 +39,7 @@ def view_topic(application_id: str, view: str) -> str:
     that ends."""
     dots = application_id.count(".")
     ending = f".view-{dots}" if dots else ".view"
-    return made(f"{application_id}.{view}", ending, bytes_max=TOPIC_NAME_CHARS_MAX)
+    return bounded_name(f"{application_id}.{view}", ending, bytes_max=TOPIC_NAME_CHARS_MAX)
 
 
 def view_in(topic: str) -> tuple[str, str] | None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from aegis_cluster.basics.names import made
+from aegis_cluster.basics.names import bounded_name
 
 
 def test_a_short_derived_name_is_not_changed() -> None:
-    assert made("orders", "-0-g7", bytes_max=255) == "orders-0-g7"
-    assert made("x" * 10, bytes_max=10) == "x" * 10
+    assert bounded_name("orders", "-0-g7", bytes_max=255) == "orders-0-g7"
+    assert bounded_name("x" * 10, bytes_max=10) == "x" * 10
 
 
 @pytest.mark.parametrize("sign", ["x", "é", "\N{SNOWMAN}"])
@@ -17,10 +17,10 @@ def test_a_short_derived_name_is_not_changed() -> None:
 def test_a_long_derived_name_is_shortened_and_stays_unique(sign: str, bytes_max: int) -> None:
     ending = ".changelog"
     beginnings = [sign * 250 + last for last in "abc"]
-    found = [made(beginning, ending, bytes_max=bytes_max) for beginning in beginnings]
+    found = [bounded_name(beginning, ending, bytes_max=bytes_max) for beginning in beginnings]
     assert len(set(found)) == len(beginnings)
     for name in found:
         assert bytes_max - 4 < len(name.encode()) <= bytes_max
         assert name.startswith(sign)
         assert name.endswith(ending)
-        assert made(name, bytes_max=bytes_max) == name
+        assert bounded_name(name, bytes_max=bytes_max) == name

@@ -20,7 +20,7 @@ from datetime import datetime, time
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.basics.names import made
+from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.cdc.debezium.types import field_of, former_field, natural_field, written
 from aegis_cluster.cdc.debezium.values import Field, empty, named, schema_of, struct
 from aegis_cluster.cdc.events import Delete, halves
@@ -227,7 +227,7 @@ def topic_of(form: Form, source: ChangeSource) -> str:
     in Debezium."""
     parts = (form.prefix, source.schema or form.database, source.table)
     name = ".".join(part for part in parts if part)
-    return made(re.sub(r"[^A-Za-z0-9._-]", "_", name), bytes_max=TOPIC_NAME_CHARS_MAX)
+    return bounded_name(re.sub(r"[^A-Za-z0-9._-]", "_", name), bytes_max=TOPIC_NAME_CHARS_MAX)
 
 
 def _times(ts_ms: int) -> dict[str, int]:

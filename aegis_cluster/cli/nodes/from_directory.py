@@ -1,4 +1,4 @@
-"""`up --from`: an application's directory becomes a cluster; see `local_cluster.adoption`."""
+"""`up --from`: an embedded node's directory becomes a cluster; see `local_cluster.adoption`."""
 
 from __future__ import annotations
 

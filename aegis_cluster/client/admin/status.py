@@ -59,7 +59,7 @@ ViewAnswer = dict[str, Any]
 
 
 class Access(TypedDict, total=False):
-    """How to reach a cluster: arguments of `ClusterClient`, or the open `client` of a directory."""
+    """How to reach a cluster: arguments of `ClusterClient`, or an embedded node's `client`."""
 
     keys: LinkKeys | None
     insecure: bool
@@ -103,7 +103,7 @@ async def cluster_status(
         waiting = {info.node: why for info, why in zip(infos, reasons, strict=True) if why}
         status = status_json(cluster, StatusSnapshot(nodes, cluster.metadata.topics, waiting))
         _add_view(status, {info.node: view for info, view in zip(infos, views, strict=True)})
-        if "client" in access:  # nothing listens at the address that a directory's node registers
+        if "client" in access:  # nothing listens at the address that an embedded node registers
             status["nodes"][0]["endpoint"] = bootstrap
         return status
 
@@ -260,10 +260,12 @@ def status_json(cluster: ClusterClient, snapshot: StatusSnapshot) -> dict[str, A
         "release": _release(cluster.metadata.release, snapshot),
         "nodes": [node_json(snapshot, info) for info in snapshot.nodes],
         "topics": _topics(snapshot),
+        # Partitions whose names the user is not authorized to see.
         "hidden": [_replication(snapshot, row) for row in snapshot.hidden],
         "unknown": snapshot.unknown,
         "last_backup": last_backup(snapshot),
         "failed_backups": snapshot.identity.get("failed_backups", 0),
+        # Topics that have lost replicas in a recovery from a lost majority.
         "reduced_topics": snapshot.identity.get("reduced_topics", 0),
         "unstarted": snapshot.unstarted,
         "not_ready": not_ready(snapshot),

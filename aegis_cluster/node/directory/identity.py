@@ -55,9 +55,10 @@ if TYPE_CHECKING:
 
 IDENTITY_NAME: Final = "identity"
 HOME_NAME: Final = "home"
+"""The file that records where the directory was last used, so that a copy is noticed."""
 LOCK_NAME: Final = "lock"
 CANDIDATE_NAME: Final = "candidate"
-"""The incarnation of a directory that waits for a cluster; see `entering`."""
+"""The incarnation of a directory that has not joined a cluster yet."""
 PLAN_NAME: Final = "format-plan"
 RESTORE_NAME: Final = "unfinished-restore"
 """The folder in which a backup is restored; see `backup.restore.staging`."""
@@ -141,7 +142,7 @@ class Identity(NamedTuple):
 
     @property
     def is_only_initial_member(self) -> bool:
-        """Whether the cluster began with this node alone, as an application's directory does."""
+        """Whether the cluster began with this node alone, as an embedded node does."""
         return [initial_member.member for initial_member in self.initial_members] == [self.member]
 
 

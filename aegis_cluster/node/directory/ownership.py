@@ -1,4 +1,4 @@
-"""Who may use an application's directory: its owner, and root, whose files the owner gets."""
+"""Who may use an embedded node's directory: its owner, and root, whose files the owner gets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks that an application's directory can become the first node of a local cluster.
+"""Checks that an embedded node's directory can become the first node of a local cluster.
 
 The idea: the directory is a cluster of one node already. It stays where it is, node-1's
 configuration file names it, and the other nodes join it. So no step leaves data half moved, and an

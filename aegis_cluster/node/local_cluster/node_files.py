@@ -101,7 +101,7 @@ class Wanted(NamedTuple):
     kafka_partitions: int | None = None
     http_ui: bool | None = None
     source: Path | None = None
-    """The real path of an application's directory that is to be the first node; see `adoption`."""
+    """The real path of an embedded node's directory that becomes the first node; see `adoption`."""
 
 
 _CHANGEABLE: Final = ("kafka_create_topics", "kafka_partitions", "http_ui")

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
-from aegis_cluster.basics.names import made
+from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.errors import CorruptLog
 from aegis_cluster.ids import LogId, Member
 from aegis_cluster.limits import FILE_NAME_BYTES_MAX
@@ -46,9 +46,9 @@ class ManifestEntry(NamedTuple):
 
     @property
     def directory_name(self) -> str:
-        """The name of the log's directory in `partitions/`. `made` shortens a long topic."""
+        """The name of the log's directory in `partitions/`. `bounded_name` shortens a long topic."""
         ending = f"-{self.partition}-g{self.log_id}"
-        return made(self.topic, ending, bytes_max=FILE_NAME_BYTES_MAX)
+        return bounded_name(self.topic, ending, bytes_max=FILE_NAME_BYTES_MAX)
 
 
 def manifest_path(node_dir: str, log_id: LogId) -> str:

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.names import made
+from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.client.connection.coordinators import commit_positions
 from aegis_cluster.client.message import Message, Offset, now_ms
 from aegis_cluster.client.read.consumer_group import resolved
@@ -290,7 +290,7 @@ class _Stopped(Application):
         return {}
 
     async def _delete_keys(self, partition: TopicPartition, left: range) -> None:
-        name = made(self.id, f"{WORKER_IDS}reset", bytes_max=TRANSACTIONAL_ID_CHARS_MAX)
+        name = bounded_name(self.id, f"{WORKER_IDS}reset", bytes_max=TRANSACTIONAL_ID_CHARS_MAX)
         async with self.engine.producer(transactional_id=name) as producer:
             while left:
                 batches, left = await read_some(self.engine, partition, left)

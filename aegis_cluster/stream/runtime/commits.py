@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.names import made
+from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.publish.transaction import Transaction, TransactionOutcome
 from aegis_cluster.errors import AegisError, MemberFenced, OutcomeUnknown, TransactionAborted
@@ -80,7 +80,7 @@ class Committer:
         self._transaction_s = self._next_transaction_s
         self._connected_at = asyncio.get_running_loop().time()
         self._producer = self._engine.producer(
-            transactional_id=made(*name, bytes_max=TRANSACTIONAL_ID_CHARS_MAX),
+            transactional_id=bounded_name(*name, bytes_max=TRANSACTIONAL_ID_CHARS_MAX),
             transaction_timeout=f"{self._transaction_s}s",
             request_timeout=f"{max(self._transaction_s, self._engine.request_timeout):.0f}s",
         )

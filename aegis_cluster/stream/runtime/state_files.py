@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.names import made
+from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.client.user_functions import as_nothing, call
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
@@ -71,7 +71,7 @@ class StateFiles:
             raise keys_have_moved(topology, partition.topic, kept, partition.partition + 1)
         identity = f"{cluster.metadata.cluster_id} {info.partitions[partition.partition].log_id}"
         ending = f"-{partition.partition}{kind}.sqlite"
-        path = self.folder.path / made(
+        path = self.folder.path / bounded_name(
             partition.topic, ending, bytes_max=STREAM_FILE_NAME_BYTES_MAX
         )
         store = SqliteStore(path, identity, STREAM_VIEW_BEHIND_BYTES if topology.views else 0)

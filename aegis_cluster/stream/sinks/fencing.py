@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from aegis_cluster.basics.names import made
+from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.databases import positions
 from aegis_cluster.databases.drivers import Connector
 from aegis_cluster.databases.errors import described, is_unavailable
@@ -299,7 +299,7 @@ class FencedWriter:
         self._sinks = sinks
         self._member = member
         self._source = source
-        self._task = made(
+        self._task = bounded_name(
             re.sub(r"[^\w./-]", "_", f"{sinks.application_id}/{source}"), bytes_max=190
         )
         self.written = {name: count for name, count in written.items() if name in sinks.by_name}
@@ -314,7 +314,7 @@ class FencedWriter:
 
     def key_of(self, name: str) -> str:
         """Return the key of the row that counts this task's rows for a sink."""
-        return made(self._task, f"/{name}", bytes_max=190)
+        return bounded_name(self._task, f"/{name}", bytes_max=190)
 
     async def write(self, sink: DatabaseSink, rows: list[Any]) -> dict[int, Exception]:
         """Do what `DatabaseSink.write` does, and wait while the database is unavailable. Raises

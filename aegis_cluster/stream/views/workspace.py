@@ -6,7 +6,7 @@ import shutil
 from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.basics.names import made
+from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.basics.options import plain_value, refusal
 from aegis_cluster.limits import MIB, STREAM_FILE_NAME_BYTES_MAX, STREAM_VIEW_BYTES_MIN
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
@@ -53,7 +53,7 @@ class Workspace(NamedTuple):
         is_copy: for a backfill, which runs copies of them.
         """
         ending = ".copy" * is_copy + ".duckdb"
-        return self.folder / made(topic, ending, bytes_max=STREAM_FILE_NAME_BYTES_MAX)
+        return self.folder / bounded_name(topic, ending, bytes_max=STREAM_FILE_NAME_BYTES_MAX)
 
     def scratch(self) -> ScratchStore:
         return ScratchStore(self.folder / f"scratch-{next(_NUMBERS)}.sqlite", "")
