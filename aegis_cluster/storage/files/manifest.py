@@ -46,7 +46,7 @@ class ManifestEntry(NamedTuple):
 
     @property
     def directory_name(self) -> str:
-        """The name of the log's directory in `partitions/`. `bounded_name` shortens a long topic."""
+        """The name of the log's directory in `partitions/`. A long topic name is shortened."""
         ending = f"-{self.partition}-g{self.log_id}"
         return bounded_name(self.topic, ending, bytes_max=FILE_NAME_BYTES_MAX)
 
