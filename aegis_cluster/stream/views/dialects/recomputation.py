@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakValueDictionary
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 LOG = logging.getLogger(__name__)
 DUTY: Final = 0.2
+PAUSE_PART_S: Final = 1.0
 QUERIES_MAX: Final = 3
 """So many queries run on one source at the same time."""
 LOOK_S = 1.0
@@ -48,6 +49,16 @@ class SourceLoad:
         self.busy: set[object] = set()
         self._lock = threading.Lock()
         self._session: SourceSession | None = None
+
+    def pauses_after(self, query_s: float) -> Iterator[float]:
+        """Yield the parts of a view's pause. The busy views share each part equally, so a slow view
+        does not go on pausing for others that have long finished."""
+        left_s = query_s / DUTY - query_s / len(self.busy)
+        while left_s > 0:
+            views = len(self.busy)
+            share_s = min(left_s, PAUSE_PART_S / views)
+            left_s -= share_s
+            yield share_s * views
 
     def look(self, ask: Callable[[SourceSession], Any]) -> Any:
         """Use the one connection that stays open. Raises `SourceError`, `SourceUnavailable`."""
@@ -172,7 +183,9 @@ class Recomputation:
             try:
                 self._run(begun_ms)
                 self._version = version
-                self._closed.wait(self._took_s * (len(self._load.busy) / DUTY - 1))
+                for pause_s in self._load.pauses_after(self._took_s):
+                    if self._closed.wait(pause_s):
+                        break
             finally:
                 self._load.busy.discard(self)
 

@@ -149,8 +149,18 @@ def test_a_view_pauses_for_four_times_as_long_as_its_query_took(shop, monkeypatc
     with closing(recomputation.Recomputation("v", app.builder.nodes[-1].spec.origin, None)) as work:
         monkeypatch.setattr(work._closed, "wait", pauses.append)
         work.request(1)
-        asyncio.run(until(lambda: pauses))
-        assert (work.take().request, pauses) == (1, [12])
+        asyncio.run(until(lambda: pauses and not work._load.busy))
+        assert (work.take().request, sum(pauses)) == (1, 12)
+
+
+def test_a_view_pauses_for_other_views_only_while_they_are_busy():
+    load = recomputation.SourceLoad("sqlite:shop.db")
+    load.busy = {*range(10)}
+    assert sum(load.pauses_after(1)) == pytest.approx(49)
+    pauses = load.pauses_after(1)
+    first = next(pauses)
+    load.busy = {0}
+    assert first + sum(pauses) == pytest.approx(5.8)
 
 
 @needs_postgres()
