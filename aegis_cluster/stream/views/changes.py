@@ -8,10 +8,8 @@ values, which an update may leave out. Tags name the types that JSON lacks.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
-from itertools import compress
-from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
@@ -51,31 +49,21 @@ def changes_in(records: Any) -> tuple[Any, list[tuple[int, Exception]]]:
     """Return the changes of all tables, with `op` in the place of `origin`; and the offset and the
     error of each record that is no change."""
     values = RawChanges.of(records).values
-    is_change = [*map(RawEnvelope.__instancecheck__, values)]
-    envelopes = [*compress(values, is_change)]
+    keys = records.columns.keys
+    envelopes = [value for value in values if type(value) is RawEnvelope]
     failures = []
-    if len(envelopes) + values.count(None) < len(values):
+    if len(envelopes) < len(values):
+        keys = [key for key, value in zip(keys, values, strict=True) if type(value) is RawEnvelope]
         pairs = zip(records.offsets, values, strict=True)
         failures = [(offset, value) for offset, value in pairs if isinstance(value, Exception)]
-
-    def texts(field: str, convert: Callable[[Any], Any] = str) -> Any:
-        items = [*map(attrgetter(field), envelopes)]
-        if items and items.count(items[0]) == len(items):  # as most fields are, in most batches
-            return pa.repeat(pa.scalar(items[0] and convert(items[0]), pa.string()), len(items))
-        return pa.array(items if convert is str else [*map(convert, items)], pa.string())
-
-    def documents(field: str) -> Any:
-        return _without(texts(field, bytes), "null")
-
-    schemas = _without(texts("source.schema"), "")
+    schemas = _texts([change.source.schema or None for change in envelopes])
+    tables = _texts([change.source.table for change in envelopes])
     columns = {
-        "part": pc.binary_join_element_wise(
-            schemas, texts("source.table"), ".", null_handling="skip"
-        ),
-        "key": pa.array([*compress(records.columns.keys, is_change)], pa.string()),
-        "row": documents("after"),
-        "types": documents("types.after"),
-        "op": texts("op"),
+        "part": pc.binary_join_element_wise(schemas, tables, ".", null_handling="skip"),
+        "key": pa.array(keys, pa.string()),
+        "row": _documents([change.after for change in envelopes]),
+        "types": _documents([change.types.after for change in envelopes]),
+        "op": _texts([change.op for change in envelopes]),
     }
     changes = pa.table(columns)
     if changes["key"].null_count:  # a table without a key has no rows in a view
@@ -83,8 +71,17 @@ def changes_in(records: Any) -> tuple[Any, list[tuple[int, Exception]]]:
     return changes, failures
 
 
-def _without(texts: Any, absent: str) -> Any:
-    return pc.if_else(pc.equal(texts, absent), _NO_TEXT, texts)
+def _texts(items: Sequence[str | None]) -> Any:
+    if items and items.count(items[0]) == len(items):  # as most fields are, in most batches
+        return pa.repeat(pa.scalar(items[0], pa.string()), len(items))
+    return pa.array(items, pa.string())
+
+
+def _documents(items: Sequence[msgspec.Raw]) -> Any:
+    """Return JSON as texts. Splitting at a byte that no JSON has saves an object for each."""
+    joined = pa.array([b"\0".join(items)] if items else [], pa.string())
+    texts = pc.split_pattern(joined, "\0").flatten()
+    return pc.if_else(pc.equal(texts, "null"), _NO_TEXT, texts)
 
 
 def with_origins(changes: Any, deleted: str | None) -> Any:

@@ -49,7 +49,9 @@ _SLOW_OPTIMIZERS: Final = "compressed_materialization,common_subplan"
 """Optimizers that cost a small change more time than they save."""
 _FREED_BYTES_KEPT: Final = "32MiB"
 """DuckDB gives larger amounts back to the system, so that a sort leaves no peak behind."""
-_WRITER: Final = f"aegis-cluster {versions.PROGRAM}, DuckDB {duckdb.__version__}"
+_LAYOUT: Final = 2
+"""Raise this number when stored values change their meaning. A file with another is rebuilt."""
+_WRITER: Final = f"aegis-cluster {versions.PROGRAM}, layout {_LAYOUT}, DuckDB {duckdb.__version__}"
 _BY_PATH: Final[WeakValueDictionary[Path, ViewDatabase]] = WeakValueDictionary()
 """A process can open a file only once. Since a worker locks its folder, an earlier database of the
 same path belongs to one that was abandoned."""
@@ -227,6 +229,15 @@ class ViewDatabase:
         ]
 
     @property
+    def is_written(self) -> bool:
+        return all(relation.is_written for relation in self._relations())
+
+    def write(self) -> None:
+        """Apply the deltas that no result has had to wait for."""
+        for relation in self._relations():
+            relation.write()
+
+    @property
     def needs_sorting(self) -> bool:
         return any(relation.needs_sorting for relation in self._relations())
 
@@ -236,6 +247,7 @@ class ViewDatabase:
         positions: for each table, that of its last change, which has to be committed.
         """
         with explained():
+            self.write()
             if self.needs_sorting:
                 self._note_state(positions, examples)  # sorting takes checkpoints, too
                 for relation in self._relations():

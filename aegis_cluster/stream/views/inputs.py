@@ -8,9 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import lru_cache
+from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from aegis_cluster.stream.views.values import JSON_STRING, Incoming, digest_of, literal
+import pyarrow as pa
+
+from aegis_cluster.stream.views.values import JSON_STRING, Incoming, literal
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Catalog
@@ -55,7 +58,7 @@ class TableInput(NamedTuple):
         return TableInput(needed or (Incoming("", "BIGINT"),))
 
     def converted(self, changes: Any) -> tuple[Any, str]:
-        return changes, _conversion(self.columns)
+        return with_part_numbers(changes), _conversion(self.columns)
 
 
 @lru_cache(maxsize=256)
@@ -79,6 +82,18 @@ def _conversion(columns: tuple[Incoming, ...]) -> str:
     )
 
 
+def part_number(part: str) -> int:
+    """Return the number that stands for the name of a table's part."""
+    return int.from_bytes(blake2b(part.encode(), digest_size=8).digest())
+
+
+def with_part_numbers(changes: Any) -> Any:
+    """Replace the name of each change's part by its number."""
+    parts = changes["part"].combine_chunks().dictionary_encode()
+    numbers = pa.array(map(part_number, parts.dictionary.to_pylist()), pa.uint64())
+    return changes.drop_columns("part").append_column("part", numbers.take(parts.indices))
+
+
 def identified(*more: str) -> str:
     """Return a query for what identifies the rows of `changes`, and for further expressions.
 
@@ -88,5 +103,4 @@ def identified(*more: str) -> str:
     """
     first = ", ".join([f"{_WHOLE_KEY} AS whole, key, part, row IS NULL AS is_deleted", *more])
     named = f"SELECT * EXCLUDE (key), {_NAME} AS name FROM (SELECT {first} FROM changes)"
-    part = digest_of("part")
-    return f"SELECT * EXCLUDE (part), {part} AS part, {_NUMBER} AS number FROM ({named})"
+    return f"SELECT *, {_NUMBER} AS number FROM ({named})"

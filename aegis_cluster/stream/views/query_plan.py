@@ -26,7 +26,7 @@ from aegis_cluster.stream.views.failures import OF_THE_MACHINE, QueryFailed, Vie
 from aegis_cluster.stream.views.relations import Relation, Tables, in_order
 from aegis_cluster.stream.views.scopes import NamedRelation
 from aegis_cluster.stream.views.sources import ClockRow, SourceRows
-from aegis_cluster.stream.views.values import Outgoing, digest_of
+from aegis_cluster.stream.views.values import Outgoing
 from aegis_cluster.wire.view_topics import ANY_DECIMAL, header_of
 
 if TYPE_CHECKING:
@@ -246,6 +246,7 @@ class QueryPlan:
         """As `refresh`, but raise DuckDB's first error."""
         self.previous = self.checksum if self.can_follow else None
         self.checksum = None
+        self._result.write()
         if self.previous is None:
             for relation in (*self.sources, *self.relations):
                 relation.fill()
@@ -257,13 +258,14 @@ class QueryPlan:
             may_change = relation is self._clock or not changed.isdisjoint(relation.inputs)
             if may_change and relation.refresh(changed):
                 changed.add(relation)
+                if relation is not self._result:  # no other one reads it, so it can wait
+                    relation.write()
         added = self._sum_of(self._result.delta) if self._result in changed else 0
         self.checksum = (self.previous + added) % _MODULUS
 
     def _sum_of(self, rows: str) -> int:
-        return self.tables.run(
-            f"SELECT coalesce(sum(w * {digest_of(self._texts)}::HUGEINT), 0) FROM {rows}"
-        )
+        digest = f"md5_number_lower({self._texts})"  # similar texts often have the same `hash`
+        return self.tables.run(f"SELECT coalesce(sum(w * {digest}::HUGEINT), 0) FROM {rows}")
 
     # ---- results
 
@@ -271,6 +273,7 @@ class QueryPlan:
         """Let `changes` yield all rows of the result."""
         self.previous = None
         with explained():
+            self._result.write()
             self.tables.store(self._result.delta, f"SELECT *, 1 AS w FROM {self._result.rows()}")
 
     def changes(self) -> Iterator[Page]:

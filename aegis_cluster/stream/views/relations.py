@@ -13,10 +13,14 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Sequence
+from functools import lru_cache
 from itertools import count
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.stream.views.syntax import quoted
+
+if TYPE_CHECKING:
+    from duckdb import Statement
 
 GROUP_ROWS: Final = 16_384
 """The rows of a row group. A lookup reads one group for each key. DuckDB keeps 256 KiB in memory
@@ -24,6 +28,8 @@ for each group with deleted rows."""
 UNSORTED_ROWS: Final = 8_000
 """A table is sorted again once it has changed by this many rows and half its size. That also frees
 the space of deleted rows."""
+PARSED_MAX: Final = 64
+"""The number of parsed statements that a view or a table keeps."""
 
 
 class Tables:
@@ -36,6 +42,12 @@ class Tables:
         self.connection = connection
         self._prefix = prefix
         self._numbers = count()
+        self._parsed = lru_cache(PARSED_MAX)(connection.extract_statements)
+
+    def parsed(self, text: str) -> str | Statement:
+        """Return a statement that each change repeats, so that DuckDB parses it only once."""
+        statement, *more = self._parsed(text)
+        return text if more else statement  # PIVOT becomes several statements
 
     def new_name(self) -> str:
         return f"{self._prefix}r{next(self._numbers)}"
@@ -54,17 +66,17 @@ class Tables:
                 self.run(f"DROP {kind} {quoted(name)}")
         self._numbers = count()
 
-    def ask(self, query: str) -> list[Any]:
+    def ask(self, query: str | Statement) -> list[Any]:
         return [*self.connection.execute(query).fetchall()]
 
-    def run(self, statement: str) -> int:
+    def run(self, statement: str | Statement) -> int:
         """Return the number of rows that a statement has written, or the one that it selects."""
         rows = self.ask(statement)
         return rows[0][0] if rows else 0
 
     def store(self, name: str, query: str) -> int:
         """Keep the rows of a query until the next change. Returns their number."""
-        return self.run(f"CREATE OR REPLACE TEMPORARY TABLE {name} AS {query}")
+        return self.run(self.parsed(f"CREATE OR REPLACE TEMPORARY TABLE {name} AS {query}"))
 
     def types(self, query: str) -> list[Any]:
         return [*self.connection.sql(query).types]
@@ -90,6 +102,7 @@ class Relation(ABC):
     width: the number of its columns.
     note: for `plan`, unless its work follows the change.
     sorted_by: the column by which its rows are looked up, if there is one.
+    is_written: whether its table has its last delta.
     """
 
     note = ""
@@ -103,6 +116,7 @@ class Relation(ABC):
         self.inputs = [*inputs]
         self._comparable: dict[str, list[str]] = {}
         self.size = 0
+        self.is_written = True
         self._unsorted = 0
 
     @abstractmethod
@@ -161,11 +175,15 @@ class Relation(ABC):
         return f"SELECT *, nextval('ids') AS id FROM ({self.everything()})"
 
     def refresh(self, changed: Collection[Relation]) -> bool:
-        """Follow the deltas of these relations. Returns whether it has changed."""
-        if not self.tables.store(self.delta, self._delta_for(changed)):
-            return False
-        self._apply(self.delta)
-        return True
+        """Compute its delta from those of these relations. Returns whether that has rows."""
+        self.is_written = not self.tables.store(self.delta, self._delta_for(changed))
+        return not self.is_written
+
+    def write(self) -> None:
+        """Apply the last delta to its table, unless that is done."""
+        if not self.is_written:
+            self.is_written = True
+            self._apply()
 
     def _delta_for(self, changed: Collection[Relation]) -> str:
         stale, fresh, may_repeat = self.change(changed)
@@ -182,7 +200,8 @@ class Relation(ABC):
             f" <= w * sum(w) OVER (PARTITION BY {same})"
         )
 
-    def _apply(self, delta: str) -> None:
+    def _apply(self) -> None:
+        delta = self.delta
         same = "own.id = other.id AND other.w < 0"
         if column := self.sorted_by:
             same += f" AND own.{column} IS NOT DISTINCT FROM other.{column}"

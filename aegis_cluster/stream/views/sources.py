@@ -15,11 +15,12 @@ import pyarrow as pa
 
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.views.input_log import LogPosition
-from aegis_cluster.stream.views.inputs import identified
+from aegis_cluster.stream.views.inputs import identified, part_number, with_part_numbers
 from aegis_cluster.stream.views.relations import GROUP_ROWS, Relation, Tables
-from aegis_cluster.stream.views.values import digest_of, literal
 
 if TYPE_CHECKING:
+    from duckdb import Statement
+
     from aegis_cluster.stream.views.inputs import Input
     from aegis_cluster.stream.views.values import Incoming
 
@@ -51,7 +52,7 @@ class ArrowSlot:
     def __arrow_c_stream__(self, requested_schema: Any = None) -> Any:
         return self._table.__arrow_c_stream__(requested_schema)
 
-    def run_over(self, table: Any, statement: str) -> list[Any]:
+    def run_over(self, table: Any, statement: str | Statement) -> list[Any]:
         self._table = table
         try:
             return [*self._connection.execute(statement).fetchall()]
@@ -76,7 +77,6 @@ class SharedTable(Relation):
 
     end: the sequence number of the next change to stage.
     saved: the position that the file has.
-    is_written: whether the table has its last delta.
     version: rises by 1 with each delta, and by more with any other change.
     """
 
@@ -89,7 +89,6 @@ class SharedTable(Relation):
         self.pairs = f"{self.name}_pairs"
         self._staged = f"{self.name}_staged"
         self.staged_rows = 0
-        self.is_written = True
         self._added = 0
         self._removed = 0
         self.saved = LogPosition()
@@ -110,7 +109,7 @@ class SharedTable(Relation):
 
     def state_at(self, position: LogPosition) -> TableState:
         assert position.sequence == self.end
-        self.rows()
+        self.write()
         return TableState(position, self.version, self.misfit_rows, self.counts())
 
     def everything(self) -> str:
@@ -130,10 +129,10 @@ class SharedTable(Relation):
         truncated = {}
         if "part" in changes.column_names and changes["key"].null_count:
             truncates = changes.filter(changes["key"].is_null()).to_pylist()
-            truncated = {digest_of(literal(row["part"])): row["sequence"] for row in truncates}
+            truncated = {part_number(row["part"]): row["sequence"] for row in truncates}
             changes = changes.filter(changes["key"].is_valid())
         converted, query = self.input.converted(changes)
-        self._slot.run_over(converted, f"INSERT INTO {self._staged} {query}")
+        self._slot.run_over(converted, self.tables.parsed(f"INSERT INTO {self._staged} {query}"))
         self.staged_rows += len(changes)
         if truncated:
             void = (f"(part = {part} AND sequence < {at})" for part, at in truncated.items())
@@ -168,7 +167,7 @@ class SharedTable(Relation):
             self.pairs,
             f"SELECT own.*, coalesce(other.id, own.sequence) AS id, other.place{old}"
             f" FROM {latest} own LEFT JOIN"
-            f" ({stored} SEMI JOIN {self._staged} other ON {_SAME_ROW}) other ON {_SAME_ROW}",
+            f" ({stored} SEMI JOIN {self._staged} USING (number)) other ON {_SAME_ROW}",
         )
         ((self._removed, self._added, misfits),) = self.tables.ask(
             "SELECT count(place), count(*) FILTER (NOT is_deleted),"
@@ -185,18 +184,19 @@ class SharedTable(Relation):
         self.staged_rows = 0
 
     def rows(self) -> str:
-        if not self.is_written:
-            self.is_written = True
-            self._empty_stage()
-            if self._removed:
-                places = f"SELECT place FROM {self.pairs} WHERE place IS NOT NULL"
-                self.tables.run(f"DELETE FROM {self.name} WHERE rowid IN ({places})")
-            if self._added:
-                names = ", ".join([*self.columns, "misfits, sequence, part, number, name, id"])
-                rows = f"SELECT {names} FROM {self.pairs} WHERE NOT is_deleted"
-                order = f" ORDER BY {self.sorted_by or 'number'}" * (self._added > GROUP_ROWS)
-                self.tables.run(f"INSERT INTO {self.name} {rows}{order}")
+        self.write()
         return self.name
+
+    def _apply(self) -> None:
+        self._empty_stage()
+        if self._removed:
+            places = f"SELECT place FROM {self.pairs} WHERE place IS NOT NULL"
+            self.tables.run(f"DELETE FROM {self.name} WHERE rowid IN ({places})")
+        if self._added:
+            names = ", ".join([*self.columns, "misfits, sequence, part, number, name, id"])
+            rows = f"SELECT {names} FROM {self.pairs} WHERE NOT is_deleted"
+            order = f" ORDER BY {self.sorted_by or 'number'}" * (self._added > GROUP_ROWS)
+            self.tables.run(f"INSERT INTO {self.name} {rows}{order}")
 
     def _sorted(self, query: str) -> str:
         """Rows are looked up both by their keys and by a column. So each range of keys is sorted by
@@ -221,7 +221,7 @@ class SharedTable(Relation):
             for source in (self.rows(), f"(FROM {self._staged} WHERE NOT is_deleted)")
         )
         found = self._slot.run_over(
-            wanted.append_column("row", wanted["key"]),
+            with_part_numbers(wanted).append_column("row", wanted["key"]),
             f"WITH wanted AS MATERIALIZED ({identified()})"
             f" SELECT max(sequence) FROM ({rows}) GROUP BY part, number, name",
         )
@@ -271,7 +271,7 @@ class SourceRows(Relation):
         return f"SELECT * EXCLUDE (id) FROM {self.rows()}"
 
     def rows(self) -> str:
-        self.table.rows()
+        self.table.write()
         return self.name
 
     def look_up_by(self, column: str) -> None:

@@ -214,7 +214,7 @@ class TaskViews:
         start = table.end
         self._is_saved = False
         if not table.is_written:
-            await self.in_thread(table.rows)
+            await self.in_thread(table.write)
         while pages := given.log.chunk(start, end):
             if table.staged_rows >= STAGED_ROWS_MAX and not _begins_with_partial_row(pages[0]):
                 end = start
@@ -312,9 +312,8 @@ class TaskViews:
             return
         now_ms = self._context.now_ms
         async with self.replacing_damage():
-            for table in self._tables.values():
-                if not table.is_written:
-                    await self.in_thread(table.rows)
+            if not self._database.is_written:
+                await self.in_thread(self._database.write)
             is_due = is_last or now_ms() >= self._save_at_ms or self._database.needs_sorting
             if is_due and not self._is_saved:
                 begun_ms = now_ms()

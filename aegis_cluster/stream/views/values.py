@@ -45,11 +45,6 @@ JSON_STRING: Final = r'"(?:[^"\\]|\\.)*"'
 """A regular expression."""
 
 
-def digest_of(text: str) -> str:
-    """Return SQL for 64 bits that identify a text. Similar texts often have the same `hash`."""
-    return f"md5_number_lower({text})"
-
-
 def literal(text: str) -> str:
     return "'" + text.replace("'", "''") + "'"
 
