@@ -49,7 +49,14 @@ _ALL_ROWS: Final = -1
 """Takes the place of a page's number while a table is written again."""
 
 
-class _Mismatch(Exception):
+class _Restart(Exception):
+    """The transaction has to begin again, with a finding about each of some steps."""
+
+    def __init__(self, step: WriteTableStep, finding: Any) -> None:
+        self.steps = {step: finding}
+
+
+class _Mismatch(_Restart):
     """The log of a step does not go on at the history and number that the database has."""
 
 
@@ -57,11 +64,8 @@ class _Lost(SourceError):
     """The database lacks pages that cannot be written again."""
 
 
-class _Rewrite(Exception):
-    """The table of a view needs all rows again.
-
-    args: its step, and whether to delete the rows that it has.
-    """
+class _Rewrite(_Restart):
+    """The table of a view needs all rows again. The finding is whether to empty it first."""
 
 
 class TableWriter:
@@ -174,13 +178,12 @@ class TableWriter:
             try:
                 return await self._transact(steps, in_any_order)
             except _Mismatch as mismatch:  # a successor of this worker may have gone on
-                step, found = mismatch.args
-                await confirm(step.context.source)
-                self._confirmed[step] = found
-                self._find_lost(step, *found)
+                for step, found in mismatch.steps.items():
+                    await confirm(step.context.source)
+                    self._confirmed[step] = found
+                    self._find_lost(step, *found)
             except _Rewrite as rewrite:
-                step, empties = rewrite.args
-                self._rewrites[step] = empties
+                self._rewrites |= rewrite.steps
             except SourceError as error:
                 if not in_any_order and is_conflict(error):
                     in_any_order = True
@@ -227,8 +230,8 @@ class TableWriter:
                 calls: list[Callable[[], None]] = [partial(self._begin, transaction)]
                 calls.append(partial(self._choose_order, transaction, order, in_any_order))
                 size = 0
-                for step in steps:
-                    calls.append(partial(self._check, step))
+                for place, step in enumerate(steps, 1):
+                    calls.append(partial(self._check_ahead, step, steps[place:]))
                     for number, page in self._pages(step):
                         calls.append(partial(self._apply, step, number, page))
                         if (size := size + len(page)) >= MIB:
@@ -267,6 +270,19 @@ class TableWriter:
 
     def _key(self, sink: TableSink) -> str:
         return _key_of(self._target, sink, self._application)
+
+    def _check_ahead(self, step: WriteTableStep, later: Sequence[WriteTableStep]) -> None:
+        """As `_check`, but one restart serves all later tables of the task that need the same."""
+        try:
+            self._check(step)
+        except _Restart as restart:
+            for other in (other for other in later if other.context is step.context):
+                try:
+                    self._check(other)
+                except _Restart as further:
+                    if type(further) is type(restart):
+                        restart.steps |= further.steps
+            raise
 
     def _check(self, step: WriteTableStep) -> None:
         """Find the task's next page for the database, and check that its log goes on there."""

@@ -9,13 +9,14 @@ import pytest
 
 from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
-from aegis_cluster.stream import MaterializedView, Sum, changes
+from aegis_cluster.stream import MaterializedView, Sum, TableSink, changes
 from aegis_cluster.stream.runtime.commits import Committer
 from aegis_cluster.stream.runtime.table_sinks import Databases
+from aegis_cluster.stream.sinks.table_writer import TableWriter
 from aegis_cluster.stream.views import input_log, relations, task_views
 from aegis_cluster.stream.views.results import ResultStep
 from aegis_cluster.stream.views.sources import SharedTable
-from chaos.cdc.databases import run
+from chaos.cdc.databases import read_tables, run
 from tests.stream.views.test_running import REVENUE, capture, reported, sent_by, shop, viewing
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
@@ -139,6 +140,29 @@ def test_a_view_is_right_after_a_kill_at_each_step_of_a_change(shop, monkeypatch
         run(database, "UPDATE orders SET total = total - 1 WHERE id = 3")
         worker = started_worker(1_000 - 2 * number)
     shop.run(connector.__aexit__(None, None, None))
+
+
+def test_new_and_lost_tables_are_each_written_once(shop, monkeypatch):
+    def counted_apply(self, step, *page):
+        written.append(step.sink.table)
+        apply(self, step, *page)
+
+    apply = TableWriter._apply
+    monkeypatch.setattr(TableWriter, "_apply", counted_apply)
+    report = shop.directory / "report.db"
+    capture(shop)
+    for total in (11, 12):
+        app = shop.app()
+        for name in "abc":
+            view = app.sql("SELECT count(*) AS n FROM shop.orders", name=name, key="n")
+            view.sink(TableSink(report, name))
+        written = []
+        shop.process(app)
+        assert sorted(written) == [*"abc"]
+        assert [read_tables(f"sqlite:{report}")[name] for name in "abc"] == [[{"n": 30}]] * 3
+        capture(shop, f"UPDATE orders SET total = {total} WHERE id = 0")
+        shop.process(app)  # this commit deletes the written pages
+        report.unlink()
 
 
 def test_expired_rows_and_messages_survive_a_lost_disk(shop, work):
