@@ -46,6 +46,7 @@ class CatalogKeeper:
     @property
     def is_settled(self) -> bool:
         """Whether every partition knows from where its catalog holds."""
+        # `since` is the offset from which rows fit the catalog.
         return all(note is None or note.since is not None for note in self._feed.catalogs)
 
     async def note(self, catalog: Catalog | None) -> None:
@@ -96,9 +97,11 @@ def as_in_feed(catalog: Catalog, settings: TableSettings) -> Catalog:
 
 def _as_in_feed(table: CatalogTable, source: ChangeSource, settings: TableSettings) -> CatalogTable:
     if settings.is_copy(source):
+        # An `obstacle` is the reason why a table is not captured.
         return replace(table, columns=(), obstacle="looks like the copy of a masked table")
     if (config := settings.of(source)) is None:
         return table
+    # `spelled` normalizes the case of a name as the source's database does.
     columns = {spelled(source, column.name): column for column in table.columns}
     masked = {spelled(source, name) for name in config.masks}
     names = [spelled(source, name) for name in config.columns or columns]

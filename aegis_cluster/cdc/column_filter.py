@@ -49,6 +49,7 @@ class Tracker:
             return batch
         tracked: list[Change] = []
         for change in batch.changes:
+            # `concern` says whether the table's changes may need filtering.
             kept = self._kept(change) if self.settings.concern(change.source) else change
             if kept is not None:
                 tracked.append(kept)
@@ -66,15 +67,18 @@ class Tracker:
             return unreadable(change.source, change.position, change.ts_ms, change.failure, masked)
         envelope = json.loads(change.record_value(self._feed, 0))
         event = event_from(envelope, change.record_key)
+        # `seen` is the change after filters and masks; None if it is filtered out.
         seen = settings.seen(event)
         if seen is None:
             return None
         key = self._key(event, settings)
         names = {name for row in halves(event) for name in row or ()}
+        # Former columns, whose values may be hidden today under another name.
         outdated = self.settings.outdated(change.source, names, key or ())
         if outdated & (key or {}).keys() or (outdated and outdated == names):
             return None  # a table whose key was renamed is emptied and read again
         before, after = (_without(row, outdated) for row in halves(seen))
+        # `types` tags the values that JSON cannot hold; `declared` has the SQL types.
         tags = (half.values() for half in (envelope.get("types") or {}).values())
         if any("json" in half for half in tags):
             as_text = event_from(envelope, change.record_key, json_as_text=True)
@@ -93,6 +97,7 @@ class Tracker:
     @staticmethod
     def _key(event: ChangeEvent, settings: CDCConfig) -> _Row:
         """Return the key, masked like the row, since every reader sees it."""
+        # `spelled` normalizes the case of a name as the source's database does.
         masks = {spelled(event.source, name): mask for name, mask in settings.masks.items()}
         for name in event.key or ():
             if isinstance(masks.get(spelled(event.source, name)), str):

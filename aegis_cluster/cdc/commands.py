@@ -58,6 +58,7 @@ STATUS_S: Final = 2.0
 UNCHANGED_S: Final = 6.0
 """The interval for an unchanged status, which only shows that the connector is alive."""
 WAITING_S: Final = 30.0
+# The age of a status at which its connector counts as gone.
 SILENT_S: Final = CONNECTOR_SILENT_S
 SNAPSHOT: Final = "snapshot"
 STOP: Final = "stop"
@@ -148,6 +149,7 @@ class Control:
     async def run(self) -> None:
         """Run until cancelled, and retry after failures."""
         pauses = Pauses(Backoff(STATUS_S, STATUS_S))
+        # `meanwhile` runs coroutines as background tasks until the block ends.
         async with meanwhile(self._ask_source(), on_failure=self._connector.helpers.report):
             while True:
                 with contextlib.suppress(AegisError):

@@ -127,6 +127,7 @@ class Connector:
         skip: Sequence[str] = (),
     ) -> None:
         self.state = ConnectorState()
+        # Identifies the connector in the monitoring.
         self.subject = Subject("connector", info.name, "")
         self.last_error: AegisError | None = None
         """The one after which it has last retried."""
@@ -149,6 +150,7 @@ class Connector:
         source.on_tables = self._take_tables
         self.checkpoints = Checkpoints(engine, source, info.name, self._tracker)
         self.holds = Holds(source, self.checkpoints)
+        # Takes requested snapshots, and records their ranges of offsets.
         self.snapshots = NotedSnapshots(engine, source, info, self.checkpoints)
         # Up to four batches are in memory: being read, waiting, merged, and being sent.
         self._rows_max = max(1, buffer_size // 4)
@@ -173,6 +175,7 @@ class Connector:
 
     def as_report(self) -> Report:
         state = self.state
+        # `_place` is the database's name for people.
         report = Report(writes=(self._info.name,), source=getattr(self.source, "_place", ""))
         if state.role == "waiting":
             report.state = "standby"
@@ -216,6 +219,7 @@ class Connector:
         `SourceError` and `TopicNotFound`."""
         wishes = self.snapshots.grant_wishes(lambda: self.state.role == "running")
         helpers = self._tend(), wishes, self.snapshots.end_notes()
+        # `meanwhile` runs coroutines as background tasks until the block ends.
         async with meanwhile(*helpers, on_failure=self.helpers.report):
             await self._run()
 
@@ -258,6 +262,7 @@ class Connector:
             self.on_change()
 
     async def _run_once(self) -> None:
+        # An exclusive engine shares its cluster with no other process.
         if self._engine.is_exclusive:
             await self._hold(None)
             return
@@ -300,6 +305,7 @@ class Connector:
         try:
             while True:
                 self._batch_at = self._engine.cluster.now()
+                # Settled: each partition knows from which offset the table definitions hold.
                 if not keeper.is_settled:
                     self.checkpoints.want()
                 batch = self.checkpoints.passing(self._tracker.tracked(await ahead.take()))
@@ -398,6 +404,7 @@ class _Prefetcher:
             self._news.clear()
             await self._news.wait()
         batch = self._batches.popleft()
+        # A plain batch has only changes, with no mark or checkpoint.
         if batch.is_plain:
             batch = self._joined(batch)
         self._rows -= len(batch.changes)
@@ -411,6 +418,7 @@ class _Prefetcher:
         if not more:
             return first
         changes = list(first.changes)
+        # The last transaction boundary, with the tables whose snapshots are unfinished there.
         point = first.consistency
         for batch in more:
             point = batch.consistency or (point and point.followed_by(batch.changes))
@@ -428,5 +436,6 @@ class _Prefetcher:
 
 
 def _point_of(at: FeedPosition) -> PartitionPoint:
+    # Inherited: a connector of a release up to 0.3 may have run since the position moved.
     is_inherited = inherited_at(at) == at.position
     return PartitionPoint(at.position, at.mark, is_as_restored(at), at.may_have_lost, is_inherited)

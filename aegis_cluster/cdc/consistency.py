@@ -70,6 +70,7 @@ def mark_consistent(
     tables = point.incomplete
     if change.op == SNAPSHOT_OP and not is_alone:  # the others may not have their rows yet
         tables |= {change.source.full_name}
+    # `LAST` is the JSON field that flags the last change of a transaction.
     end = LAST + b"}" if change.is_last else b"}"
     field = b',"incomplete":' + msgspec.json.encode(sorted(tables))
     value = change.value.removesuffix(end) + field + end

@@ -80,6 +80,7 @@ Follower = TypeVar("Follower", bound="FeedFollower")
 log = logging.getLogger(__name__)
 
 
+# A `BlockTask` runs a background task while its `async with` block runs.
 class CDCEngine(BlockTask):
     """Captures one database into its feed, and reads the feed; an async context manager.
 
@@ -121,6 +122,7 @@ class CDCEngine(BlockTask):
                 " MySQLSource(…)."
             )
         self._skip = skip_ids(skip)
+        # `given` builds validated options from an object and keywords.
         self._verify = None if verify is None else given(VerifyConfig, verify, {})
         self._mirrors = weakref.WeakSet[Mirror]()
         self._source = source
@@ -169,6 +171,7 @@ class CDCEngine(BlockTask):
                 "streaming.cdc.enabled = false; set it to true, or use connector=False to read.",
                 key="streaming.cdc.enabled",
             )
+        # `advising` adds to a permission error the command that grants the access.
         async with advising(self._engine.cluster, "connector", self.feed):
             is_new = await self._make_feed()
             info = await self._engine.cluster.topic(self.feed, self._engine.deadline(None))

@@ -32,6 +32,7 @@ LOOK_S: Final = 0.5
 RESTARTS: Final = Backoff(1.0, 1.0)
 
 
+# A `BlockTask` runs a background task while its `async with` block runs.
 class FeedFollower(BlockTask):
     """Follows a feed while its `async with` block runs. Subclasses implement `_follow`."""
 
@@ -64,6 +65,7 @@ class FeedFollower(BlockTask):
             await self.close()
             raise
         self._failure.clear()
+        # The engine collects the failures that no caller has seen yet.
         self._failure.unseen = self._engine.session.failures
         self._running = self._tasks.start(self._run(), name=f"cdc {self._feed}")
         return self
@@ -90,6 +92,7 @@ class FeedFollower(BlockTask):
     async def _run(self) -> None:
         try:
             reported = self._engine.session.reporter.running(self._subject, self._as_report)
+            # Register as background work of the engine while the block runs.
             with self._engine.session.work.having(self), reported:
                 await self._keep_following()
         except Exception as error:  # noqa: BLE001 - the top of this task

@@ -50,6 +50,7 @@ class FeedLog:
     @property
     def catalogs(self) -> list[CatalogNote | None]:
         """Each partition's note about its catalog."""
+        # `placed` is a partition's metadata, with the id of its replicated log.
         return [self._catalogs.get(placed.log_id) for placed in self.info.partitions]
 
     async def read(self, deadline: float) -> list[FeedPosition]:
@@ -57,6 +58,7 @@ class FeedLog:
         `TopicNotFound`."""
         points = await self._ask_all(ReadFeed, deadline)
         for placed, point in zip(self.info.partitions, points, strict=True):
+            # Keep what the previous writer's name says about a restore or an earlier release.
             self._notes[placed.log_id] = notes_after(point)
             self._consistent[placed.log_id] = consistent_at(point.writer) or 0
             self._catalogs[placed.log_id] = catalog_note(point.writer)
@@ -68,6 +70,7 @@ class FeedLog:
         notes = self._notes.get(log, "")
         catalog = self._catalogs.get(log)
         if catalog and len(f"{name}{catalog}{notes}") > IDENTITY_CHARS_MAX:
+            # Omit the list of tables that need the catalog, such as partitioned ones.
             catalog = catalog._replace(indirect="")
         return f"{name}{catalog or ''}{notes}"
 

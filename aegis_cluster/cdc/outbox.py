@@ -117,6 +117,7 @@ class OutboxRouter(FeedPublisher):
     published: the number of messages published since the block was entered.
     """
 
+    # Messages have other keys than their rows, so one router reads all partitions in order.
     _changes_keys = True
 
     def __init__(self, engine: StreamingEngine, feed: str, config: OutboxConfig) -> None:
@@ -128,6 +129,7 @@ class OutboxRouter(FeedPublisher):
     async def _follow(self) -> None:
         first = await first_start(self._engine, self._feed, self._config.table, self._name)
         self._earlier = EarlierRows(self._engine, self._feed, self._config.is_of, first)
+        # Holds new rows back until a running snapshot has delivered the older ones.
         self._rows = OldRowsFirst(self._engine, self._feed, self._config.table)
         await super()._follow()
 
@@ -171,12 +173,14 @@ class OutboxRouter(FeedPublisher):
         """Publish a row. Returns False if it went to the dead-letter topic."""
         change, topic, message = prepared
         try:
+            # The payload may describe a call for a task queue.
             if (task := PlannedTask.from_json(message.payload)) is not None:
                 await self._make(task.topic)
                 await task.enqueue(self._engine.session, self._engine.deadline(None))
             else:
                 await self._make(topic)
                 await tx.send(topic, message)
+        # Errors that concern only this record, such as its size.
         except UNFIT as error:
             dead_letter = self._config.dead_letter
             if dead_letter is None:
@@ -190,6 +194,7 @@ class OutboxRouter(FeedPublisher):
 
     async def _make(self, topic: str) -> None:
         if topic not in self._topics:
+            # `advising` adds to a permission error the command that grants the access.
             async with advising(self._engine.cluster, "connector", self._feed, output=[topic]):
                 await self._engine.create_topic(topic, exist_ok=True)
             self._topics.add(topic)

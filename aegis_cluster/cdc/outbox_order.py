@@ -86,9 +86,11 @@ class OldRowsFirst:
         """Whether the feed was complete at a point without a mark, or never says so."""
         cluster = self._engine.cluster
         info = cluster.metadata.topic(self._feed)
+        # `TOPIC_KIND` is an ordinary topic, which has no metadata of a connector.
         if info.settings.kind == TOPIC_KIND:
             return True
         points = await FeedLog(cluster, info).read(self._engine.deadline(None))
+        # The writer's name encodes an offset at which no snapshot was unfinished.
         noted = {number: consistent_at(point.writer) for number, point in enumerate(points)}
         ends = {number: end for number, end in noted.items() if end is not None}
         is_new = any(ends.values()) and all(ends.get(n, 0) > at for n, at in self._marked.items())

@@ -79,6 +79,7 @@ class FeedPublisher(FeedFollower):
 
     # Another publisher has taken over, or a transaction took too long. Records are read again
     # unless the transaction was committed.
+    # `_passing` lists further errors after which the publisher restarts.
     _passing = (MemberFenced, MemberInUse, ProducerFenced, TransactionAborted)
     _changes_keys = False
 
@@ -92,6 +93,7 @@ class FeedPublisher(FeedFollower):
         self._read: dict[int, int] = {}
         """The offsets after the records that `_prepare` has got."""
         self._name = bounded_name(name, bytes_max=GROUP_NAME_CHARS_MAX)
+        # Identifies the publisher in the monitoring.
         self._subject = Subject("outbox" if self._changes_keys else "debezium", feed, self._name)
 
     def _as_report(self) -> Report:
@@ -158,6 +160,7 @@ class FeedPublisher(FeedFollower):
         while True:
             self._reader = None if prepared is None else subscriber
             if (messages := await poll()) or prepared is None:
+                # `limits` are the offsets to commit while the merge holds fetched records back.
                 self._read = subscriber.consumer.transactional.limits or subscriber.positions
                 if merged == 1 and any(self._read):
                     raise MemberFenced(f"Feed {self._feed} has got further partitions.")

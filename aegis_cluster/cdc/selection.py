@@ -102,6 +102,7 @@ class CDCConfig:
             return None
         if self.where is not None and not self._holds(self.where, change):
             return None
+        # The `halves` are the row before and after the change.
         old, new = halves(change)
         if not self.include_old_values:
             old = change.key if isinstance(change, Delete) else None
@@ -116,6 +117,7 @@ class CDCConfig:
     def _holds(where: Callable[[ChangeEvent], bool], change: ChangeEvent) -> bool:
         """Call `where`. Raises `ConfigError` if it reads a column that the row does not have."""
         try:
+            # `call_plain` calls a synchronous function; its first argument checks the result.
             return bool(call_plain(as_condition, where, change))
         except KeyError as error:
             there = {name for row in halves(change) for name in row or ()}
@@ -129,6 +131,7 @@ class CDCConfig:
 
     def _row(self, source: ChangeSource, row: Row) -> Row:
         if self.columns is not None:
+            # `spelled` normalizes the case of a name as the source's database does.
             there = {spelled(source, name): name for name in row}
             wanted = [there.get(spelled(source, name)) for name in self.columns]
             row = {name: row[name] for name in wanted if name is not None}

@@ -148,6 +148,7 @@ class NotedSnapshots:
         """Return the table of this name if it has partitions or inheritance children."""
         catalog = self._checkpoints.catalog
         found = catalog.named(table) if catalog else []
+        # The `parts` are the tables that hold its rows.
         return found[0] if catalog and found and catalog.parts(found[0]) != found[:1] else None
 
     def _parts(self, table: str) -> list[str]:
@@ -155,6 +156,7 @@ class NotedSnapshots:
         parent = self._parent(table)
         if catalog is None or parent is None:
             return [table]
+        # An `obstacle` is the reason why a table is not captured.
         return [part.full_name for part in catalog.parts(parent) if not part.obstacle]
 
     def _meant(self, table: str) -> list[Any]:
@@ -170,6 +172,7 @@ class NotedSnapshots:
     def _why_no_rows(self, table: str) -> str:
         for source in self._meant(table):
             settings = self._settings.of(source)
+            # A copy is a migration tool's shadow table of a table with masked columns.
             if self._settings.is_copy(source) or (settings and not settings.snapshot):
                 return f"The connector's settings leave out the snapshots of {source.full_name}."
         return ""

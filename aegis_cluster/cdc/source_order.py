@@ -105,6 +105,7 @@ class SourceOrder:
         with suppress(KeyError, TypeError, ValueError, msgspec.DecodeError):
             source = message.payload["source"]
             position = int(source["lsn"]), int(source["sequence"])
+            # `TOPIC_KIND` is an ordinary topic, which has no metadata of a connector.
             if (ends := message.headers.get(BATCH_ENDS)) and self._info.settings.kind != TOPIC_KIND:
                 self._open[position] = msgspec.json.decode(ends, type=dict[int, Position])
         queue.append((position, message))
@@ -146,6 +147,7 @@ class SourceOrder:
         return bool(whole)
 
     async def _close_batches(self) -> None:
+        # Ask each partition for the source position of its last change.
         points = await FeedLog(self._engine.cluster, self._info).read(self._engine.deadline(None))
         reached = [point.position for point in points]
         now = self._engine.cluster.now()

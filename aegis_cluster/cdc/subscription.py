@@ -128,6 +128,7 @@ class ChangeSubscription:
 
     async def __aexit__(self, kind: object = None, *_: object) -> None:
         await self.close()
+        # Raise a background failure that the caller has not seen.
         end_block(kind, self._subscriber.consumer.failure)
 
     async def close(self) -> None:
@@ -147,6 +148,7 @@ class ChangeSubscription:
             try:
                 change = await self._wanted(message)
             except BaseException:
+                # `hand_over` marks records as in progress, and `fail` keeps them unacknowledged.
                 self.delivery.hand_over((message,))
                 self.delivery.fail()
                 raise
@@ -212,6 +214,7 @@ class ChangeSubscription:
                 continue
             if changes and change.transaction_id != changes[-1].transaction_id:
                 return self._taken()  # its last change, which marks the end, was filtered out
+            # `seen` is the change after filters and masks; None if it is filtered out.
             seen = self._config.seen(change) if is_table(change.source, self._tables) else None
             messages.append(self._fetched.popleft())
             if seen is not None:
@@ -256,6 +259,7 @@ class ChangeSubscription:
 def _change_in(message: ReceivedMessage) -> ChangeEvent | None:
     """A program may change the arrays in a row, and then get the same message again."""
     change = change_from(message)
+    # The `halves` are the row before and after the change.
     for row in () if change is None else halves(change):
         if isinstance(row, dict):
             row.update(copy_value(row))

@@ -54,6 +54,7 @@ class TableChoice(NamedTuple):
         if self.tables is None:
             return True
         spellings = {source.full_name, source.table if source.schema == usual_schema else ""}
+        # `spelled` normalizes the case of a name as the source's database does.
         spellings = {spelled(source, name) for name in spellings}
         return any(
             is_table(source, [name]) if _is_pattern(name) else spelled(source, name) in spellings

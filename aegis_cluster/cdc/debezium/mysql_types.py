@@ -33,6 +33,7 @@ _GEOMETRY: Final = struct(
 ) | {"version": 1, "doc": "Geometry"}
 
 
+# A `Field` is a Kafka Connect schema, with a function that writes a value as JSON.
 def mysql_field(declared: str, decimals: str, *, is_required: bool) -> Field:
     """Return the field of a column.
 

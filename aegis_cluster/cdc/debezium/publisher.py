@@ -91,6 +91,7 @@ class DebeziumPublisher(FeedPublisher):
         prefix = feed if config.prefix is None else config.prefix
         super().__init__(engine, feed, f"cdc-debezium/{feed}/{prefix}")
         self._config = config
+        # Decides which unpublishable changes are skipped, and records them.
         self._skips = Skips(engine, feed, config.skip, "publisher")
         self._declared = DeclaredColumns(source)
         self._form = Form(

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 _INT64: Final[Schema] = {"type": "int64"}
 _STRING: Final[Schema] = {"type": "string"}
+# `named` makes a schema into a field of a Kafka Connect struct.
 _TIMES: Final = tuple(named(_INT64, name, optional=True) for name in ("ts_ms", "ts_us", "ts_ns"))
 _SNAPSHOT: Final = schema_of(
     "string", "io.debezium.data.Enum",
@@ -195,6 +196,7 @@ class TableRecords:
             return self._former[former]
         if today is not None and (declared is None or value is None or value is UNCHANGED):
             return today
+        # The field that the value's Python type suggests.
         natural = natural_field(value, decimals)
         if declared is None and isinstance(value, (Decimal, datetime, time)):
             self._warn(name, f"{name} in a guessed unit: the change does not declare its type.")
@@ -296,6 +298,7 @@ def _binlog(position: Position, gtid: str | None) -> dict[str, Any]:
     """Return the place of a change in the server's log. The feed has the number of an event within
     its transaction instead of its offset (see `mysql.progress`). Events have more than one byte, so
     adding the number gives rising offsets within the transaction's bytes."""
+    # Each half of a position packs two numbers, as high * `STEP` + low.
     file, begins = divmod(position.lsn, STEP)
     event, row = divmod(position.sequence, STEP)
     server = re.fullmatch(r"\d+-(\d+)-\d+", gtid or "")  # MariaDB's GTID has the server's id

@@ -95,6 +95,7 @@ def target_of(given: Any, what: str = "target") -> Target:
     if (address := Address.of(given)) is None:
         raise Misuse(f"{what} is a {type(given).__name__} that names no database; give {ALLOWED}.")
     if address.is_postgres:
+        # `place` is the URL or the path.
         return PostgresTarget(address.place, schema=address.schema or SEARCH_PATH)
     return SQLiteTarget(address.place)
 
@@ -490,6 +491,7 @@ class Mirror(FeedFollower):
             if isinstance(change, Truncate) and change.position > known.get(table, START):
                 if other_owner(self._target, self._feed, change.source) is not None:
                     continue  # the target has none of its rows
+                # `WRITTEN` stores which source schema owns the target's table.
                 self._target.move_offset(self._key(table), WRITTEN, NOBODY)
                 self._written.discard(change.source)
                 known[table] = new[table] = change.position

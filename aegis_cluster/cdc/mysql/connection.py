@@ -133,6 +133,7 @@ def connect(address: Address) -> Any:
         )  # fmt: skip
     except RuntimeError as error:  # MySQL 8's authentication needs one more library
         raise SourceError(f"{error}: {install('mysql')}.") from error
+    # `LENIENT` is a UTF-8 codec that keeps invalid bytes.
     connection.encoding = LENIENT
     ask(connection, SESSION)
     if known := variables(connection, *_SESSION_OF_SOME):
@@ -204,6 +205,7 @@ class LogReader:
         ask(connection, "SET @mariadb_slave_capability = 4")
         command = _DUMP
         request = struct.pack("<IHI", offset, 0, server_id) + file.encode()
+        # `Ranges` is a GTID set of MySQL, as opposed to MariaDB.
         if not file and isinstance(gtids, Ranges):
             data = gtids.encoded()
             command = _DUMP_GTID

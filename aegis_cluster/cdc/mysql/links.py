@@ -80,6 +80,7 @@ def links_of(
 
     tables: those of the captured databases.
     """
+    # A table's `refusal` is the reason why it cannot be captured.
     tables = [table for table in tables if not table.refusal]
     waiting = {
         Name(table.database, table.name) for table in tables if table.engine.lower() == MERGE
@@ -110,6 +111,7 @@ def links_of(
         if isinstance(definition, bytes):
             definition = definition.decode("utf-8", "replace")
         for link in links_in(definition, table):
+            # `plain` normalizes the case of a name as the server does.
             links.add(link._replace(parent=scope.plain(link.parent), child=scope.plain(link.child)))
             waiting.update([link.parent] if link.kind == KEY else [])
     return links, hidden

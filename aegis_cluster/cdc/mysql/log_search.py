@@ -61,6 +61,7 @@ def find_prepared(
         if number <= commit.file:
             end = commit.offset if number == commit.file else size
             with contextlib.closing(connect(address)) as connection:
+                # `Domains()` is an empty GTID set: the file and offset say where to start.
                 earlier = LogReader(connection, name, FIRST_OFFSET, server_id, Domains())
                 if (tables := prepared_in(earlier, transaction, end)) is not None:
                     return tables
@@ -92,6 +93,7 @@ def check_contains(
     """
     if progress.at.file not in files:
         raise LostLog(f"The server has no file {progress.at.file} of its log any more.")
+    # `base` keeps positions rising when the numbers of the files begin again.
     highest = LogPosition(*divmod(max(0, newest - progress.base * STEP), STEP))
     if ends_before(files, progress.at) or ends_before(files, max(highest, progress.at)):
         raise LostLog("The server's log ends before the feed's place: it has started a new one.")

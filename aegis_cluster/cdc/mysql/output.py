@@ -50,6 +50,7 @@ class Output:
 
     def _next(self) -> tuple[int, int]:
         """Return a position after all that were used, and before the next transaction."""
+        # A position is a pair: the encoded binlog file and offset, and a sequence number.
         first = self.progress.first(self.stream.at)
         self.position = (first, self.position[1] + 1 if first == self.position[0] else 1)
         return self.position
@@ -83,6 +84,7 @@ class Output:
         stream = self.stream
         tail = None
         if self._last is not None and self._last.gtids:
+            # While a transaction is being emitted (`releasing`), count its changes sent so far.
             part = (stream.gtid, stream.released - len(stream.out)) if stream.releasing else ("", 0)
             tail = self._last.with_tail(Tail(str(stream.gtids), self.position, *part))
         self.batches.append(SourceBatch(changes, only=only, tail=tail))
@@ -101,12 +103,14 @@ class Output:
         progress = self.progress
         stream = self.stream
         progress.number += 1
+        # `needed` is the binlog position from which a restart has to read.
         progress.at = stream.needed
         progress.gtids = stream.gtids_needed
         progress.identity = stream.identities.get(progress.at.file, progress.identity)
         self.marked = progress.at
         self.marked_at = system.monotonic()
         self._last = last = copy.copy(progress)
+        # `asked` lists the tables that wait for snapshots; `notes` has further resume state.
         last.asked = [*last.asked]
         last.notes = copy.copy(last.notes)
         last.notes.tail = None

@@ -57,8 +57,10 @@ class MySQLProbe(Probe):
         self._scope = scope_of(self._control, address, name, choice)
         self._schema = Schema(self._control, self._scope, lambda _: None)
 
+    # A `LiveTable` describes a table as the database has it now, to compare it with the feed.
     def tables(self) -> list[LiveTable]:
         """See `Probe`."""
+        # Read the table definitions again.
         self._schema.look()
         return [
             LiveTable(self._scope.source(name), table.names, table.key, table.rows)
@@ -107,6 +109,7 @@ class MySQLProbe(Probe):
                         yield chunk
                     return
                 rows = list(self._reader.rows(described, after=after, limit=limit))
+            # A value does not fit its column's type, so the table was probably altered.
             except OtherType:
                 break
             except library().MySQLError as error:

@@ -185,6 +185,7 @@ class CaptureProgress:
             raise SourceError("Too many tables are captured or wait for snapshots; name fewer.")
         return data
 
+    # A `PartitionPoint` has the last source position and resume state of a feed's partition.
     @classmethod
     def stored(
         cls, points: Sequence[PartitionPoint]

@@ -173,6 +173,7 @@ class MySQLReader:
         self._filter_warning = check_filters(self._control, self._scope)
         replicated = check_replication(self._control)
         self._output.position = max((point.position for point in points), default=(0, 0))
+        # `lacking` are the partitions without the last chunk of a snapshot.
         progress, self._snapshots.lacking = CaptureProgress.stored(points)
         if progress is None:
             self._begin_now(0)
@@ -189,6 +190,7 @@ class MySQLReader:
         self._show_warnings()
 
     def _continue(self, progress: CaptureProgress, points: Sequence[PartitionPoint]) -> None:
+        # `notes` has what the last connector knew about the databases and their tables.
         notes = progress.notes
         if bool(notes.databases) != self._scope.has_schemas:
             how = "with" if notes.databases else "without"
@@ -413,6 +415,7 @@ class MySQLReader:
         size = 0
         stream.has_news = False
         while len(stream.out) <= self._rows_max and size < CHUNK_BYTES:
+            # `releasing` emits the changes of a committed transaction into `out`.
             if stream.releasing is not None:
                 size += next(stream.releasing, 0)
             elif stream.is_between and stop is not None and stream.at >= stop:
@@ -484,6 +487,7 @@ class MySQLReader:
         self._schema.settle(stream.at)
         self._show_warnings()
         is_news = snapshots.take_needs() or self._schema.has_new_tables
+        # `asked` lists the tables that wait for snapshots.
         while self._requests and len(progress.asked) < ASKED_MAX:
             request = self._requests.popleft()
             progress.asked.append(request.table)

@@ -24,6 +24,7 @@ log = logging.getLogger("aegis_cluster.cdc.mysql.reader")
 def resume_tables(scope: Scope, schema: Schema, database: str, progress: CaptureProgress) -> None:
     """Find the tables that have to be read again because of what an earlier connector did."""
     notes = progress.notes
+    # The databases and tables that the last run has captured.
     before = scope.with_choice(notes.databases, TableChoice.from_stored(progress.wanted))
     if (before.databases, progress.wanted) != (scope.databases, scope.choice.stored()):
         notes.catalogue = 0
@@ -32,6 +33,7 @@ def resume_tables(scope: Scope, schema: Schema, database: str, progress: Capture
     captured = schema.captured
     rebuilt += captured if ALL_TABLES in notes.stale else scope.wanted(notes.stale)
     rebuilt += sorted(captured.keys() - before.wanted(captured))
+    # Release 0.1 or 0.2 has stored this progress, and has captured some tables wrongly.
     if progress.is_old:
         for name, why in wrong_tables(database, schema).items():
             log.warning("The table %s is read again once: %s.", name, why)

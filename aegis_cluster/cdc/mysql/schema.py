@@ -155,6 +155,7 @@ class Schema:
         self._until = log_end(connection)
         self.is_settled = False
         wanted = {name: self.tables[name] for name in scope.wanted(self.tables)}
+        # A table's `refusal` is the reason why it cannot be captured.
         self.captured = {name: table for name, table in wanted.items() if not table.refusal}
         self._fed.update(self.captured)
         self._checked.clear()
@@ -330,6 +331,7 @@ class Schema:
 
     # ---- statements
 
+    # A `Meaning` lists what a statement does to tables; those in `read` need a new snapshot.
     def follow(
         self, effect: Meaning, begin: LogPosition, end: LogPosition, *, is_strict: bool
     ) -> None:
@@ -349,6 +351,7 @@ class Schema:
             old_name = scope.name(old)
             if new_name and old_name:
                 self._renamed[new_name] = self._renamed.pop(old_name, old_name)
+        # `plain` normalizes the case of a name as the server does.
         if effect.changes_rights or any(scope.name(t) or scope.plain(t) in linked for t in tables):
             self._look_after(tables, end)
         self._follow_links(effect, was_ahead=was_ahead)
@@ -458,6 +461,7 @@ class Schema:
             if plain(old) in self._written:
                 self._written.add(plain(new))
                 self.cause(self.links_from(new))
+        # The statement may have dropped a foreign key.
         if effect.unlinks:
             for table in effect.altered:
                 self._written.add(plain(table))

@@ -121,6 +121,7 @@ class Snapshots:
         """The stale tables, the one that is being read first."""
         current = self._pass
         first = [current.name] if current is not None and current.sent.is_complete else []
+        # `needs` lists the tables that are stale, to be `read` again, or emptied first (`rebuilt`).
         return [*dict.fromkeys([*first, *sorted(self._stale | self._schema.needs.stale)])]
 
     def complete(self, progress: CaptureProgress) -> None:
@@ -134,6 +135,7 @@ class Snapshots:
     @property
     def waiting(self) -> list[str]:
         """The tables that are to be read again."""
+        # `asked` lists the tables that wait for snapshots.
         asked = self._output.progress.asked
         needs = self._schema.needs
         return [*asked, *self._unfinished, *needs.rebuilt, *needs.read, *self._schema.doubted]
@@ -143,6 +145,7 @@ class Snapshots:
         progress = self._output.progress
         tables = self._schema.captured
         waiting = self.waiting
+        # The last table that the initial snapshot has finished; None once it is complete.
         reached = progress.reading
         if reached is not None:
             waiting[:0] = sorted(name for name in tables if name > reached)

@@ -57,8 +57,10 @@ class MySQLSource(LogSource[MySQLReader]):
         name: str | None = None,
         on_lost_slot: str = "stop",
     ) -> None:
+        # `library` imports the database's driver.
         library()
         self._address = Address.parse(url)
+        # The database's name in status reports.
         self._place = (
             "mysql://{host}:{port}/".format(**self._address.options) + self._address.database
         )
@@ -69,6 +71,7 @@ class MySQLSource(LogSource[MySQLReader]):
         self._lag: MySQLLag | None = None
         self._lag_at = 0.0
 
+    # A `PartitionPoint` has the last source position and resume state of a feed's partition.
     async def open(self, feed: str, points: Sequence[PartitionPoint], rows_max: int) -> None:
         """See `Source.open`."""
 

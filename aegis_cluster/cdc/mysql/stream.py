@@ -236,6 +236,7 @@ class ChangeStream:
                 self._gap("A transaction (XA) was prepared in a part of the log that is gone.")
             for table in tables or ():
                 self._schema.needs.stale.update(self._schema.scope.captured(table))
+                # Mark the tables as stale to which these links lead.
                 self._schema.cause(self._schema.links_from(table))
         self._commit(was_prepared=prepared is not None)
 
@@ -255,6 +256,7 @@ class ChangeStream:
     def _query(self, event: Event) -> None:
         self._step()
         query = binlog.query_of(event)
+        # The parsed statement: its transaction control, and the tables that it affects.
         effect = self._meaning(query)
         control = effect.control
         if self._is_single is None:
@@ -296,6 +298,7 @@ class ChangeStream:
         elif (effect.written or effect.called) and schema.is_changed_by(effect, query.database):
             self._gap("A session has written with binlog_format other than ROW.")
         elif not effect.written:
+            # The statement has failed halfway, or may name temporary tables.
             if not query.is_certain:
                 effect.read = [*effect.read, *effect.emptied]
             schema.follow(effect, self._begun, end, is_strict=bool(query.sql_mode & _STRICT))
@@ -365,6 +368,7 @@ class ChangeStream:
     def _changes(self, rows: Rows) -> list[RowChange]:
         """Decode an event's rows, and note what they have done to other tables."""
         (first, second), target, event, _ = rows
+        # `sides` will be the pairs of old and new rows.
         table = target.map
         failure = target.failure
         sides = None

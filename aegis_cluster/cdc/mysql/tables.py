@@ -71,6 +71,7 @@ class TableReader:
             with self.snapshot(table) as position:
                 yield position, ""
             return
+        # `UNKNOWN` replaces a GTID set that was too long to store.
         ((is_seen,),) = ask(
             self._reading,
             f"SELECT @@GLOBAL.gtid_mode = 'ON' AND {literal(gtids)} NOT IN ('', '{UNKNOWN}') AND"
@@ -150,6 +151,7 @@ class TableReader:
         if limit is not None:
             sql += f" LIMIT {limit}"
         sql += ending
+        # `written` returns the parser for the text of a type's values.
         readers = [written(kind) for _, kind in table.columns]
         literals = [_is_literal(table, name) for name in table.key]
         names = table.names

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.source import PartitionPoint
 
 
+# A `PartitionPoint` has the last source position and resume state of a feed's partition.
 def tail_of(point: PartitionPoint) -> Tail:
     """Return what a partition has. Raises `LostLog` if its mark does not say so."""
     progress = CaptureProgress.stored([point])[0] if point.mark else None
@@ -65,6 +66,7 @@ class Overlap:
         tails = [tail_of(point) for point in points]
         for gtids in {start, *(text for tail in tails for text in (tail.gtids, tail.gtid))}:
             check_has(connection, gtids)
+        # `Domains` is a GTID set of MariaDB, and `Ranges` one of MySQL.
         return cls(Domains if is_mariadb(connection) else Ranges, start, tails)
 
     def __bool__(self) -> bool:

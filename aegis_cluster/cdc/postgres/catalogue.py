@@ -133,6 +133,7 @@ class Catalogue:
         self._publication = publication
         self._warnings = warnings
         self._keyless: set[str] = set()
+        # The columns and key that the feed gets of each table, by oid.
         self._sending: dict[int, Sending] = {}
         self._version = int(ask("SHOW server_version_num")[0][0]) // 10_000
         self._declared: dict[tuple[int, int], str] = {}
@@ -217,6 +218,7 @@ class Catalogue:
     def _stamped(self, tables: Mapping[Name, CapturedTable]) -> dict[Name, CapturedTable]:
         publication = self._publication
         oids = [table.basis.oid for table in tables.values()]
+        # Narrowed: published with a column list or a row filter.
         narrowed = {oid for oid, sent in publication.sent.items() if sent.is_narrowed}
         stamps = read_stamps(self._ask, publication.slot, oids, narrowed, self._version)
         return {
@@ -344,6 +346,7 @@ class Catalogue:
 
     def _reader(self, oid: int) -> Callable[[str], Any]:
         """Return the parser of a type. Types that the database defines are looked up once."""
+        # `OWN_TYPES` is the lowest oid of a user-defined type.
         if oid not in self._known_types and oid >= OWN_TYPES:
             self._known_types.add(oid)
             for base, element, category, kind, name in self._ask(

@@ -57,6 +57,7 @@ log = logging.getLogger(__name__)
 class Snapshots:
     """Reads the tables one after the other."""
 
+    # Runs an SQL statement, and returns its rows.
     _ask: Ask
     _catalogue: Catalogue
     _publication: Publication
@@ -198,6 +199,7 @@ class Snapshots:
     def _begin_asked(self, asked: Asked) -> None:
         name = asked.name
         publication = self._publication
+        # Both truncate the table in the feed: before it is read, or because it was dropped.
         if asked.step in (EMPTY, FORGET):
             self._announce(PendingRows(None, None))
             return
@@ -273,6 +275,7 @@ class Snapshots:
             target.after = have[2]
         self.lacking = frozenset()
         before = target.after
+        # `given` has the ids of the streamed transactions, which the snapshot has to see.
         with self._reader.locked(target, self._stream.given) as seen:
             lines = None if seen is None else self._reader.chunk(target, upto)
         if seen is None or lines is None:
@@ -329,6 +332,7 @@ class Snapshots:
 
     def _send_chunk(self, chunk: PendingRows, target: SnapshotTable, window: Window) -> None:
         progress = self._output.progress
+        # Void: the table was truncated after the chunk was read.
         changes = [] if window.is_void else self._changes(target, chunk.lines, window)
         target.done = target.done + len(chunk.lines)
         target.after = chunk.end
@@ -343,6 +347,7 @@ class Snapshots:
         self, target: SnapshotTable, lines: Sequence[bytes], window: Window | None
     ) -> list[EncodedChange]:
         rows = target.rows
+        # The LSN and time that these changes share.
         moment = self._output.moment()
         changes = []
         for line in lines:

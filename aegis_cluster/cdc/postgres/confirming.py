@@ -37,6 +37,7 @@ class Confirming:
     @property
     def lsn(self) -> int:
         """How far the slot may be confirmed."""
+        # `has` says whether the mark with this number is committed to the feed.
         return self._next_lsn if self._output.has(self._number) else self._lsn
 
     def is_due(self, lsn: int, *, is_awaited: bool) -> bool:
@@ -55,6 +56,7 @@ class Confirming:
         self._beats = min(2 * self._beats, IDLE_BEATS_MAX) if self._is_idle(lsn) else 1
         self._lsn = self.lsn
         self._next_lsn = lsn
+        # `more` says whether the source has further changes ready.
         self._number = output.mark(lsn, more=more)
         self._position = output.position
         self._marked_at = system.monotonic()

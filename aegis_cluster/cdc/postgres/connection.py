@@ -38,7 +38,9 @@ UNDEFINED: Final = "42704"
 
 def connect_reader(dsn: str, **more: Any) -> Any:
     """Open a connection with the settings of a connector. It commits each statement."""
+    # `library` imports the database's driver.
     options = library().extensions.parse_dsn(dsn).get("options", "")
+    # `SESSION` fixes the text formats of values, such as dates.
     connection = connect(
         dsn,
         options=f"{options} {SESSION} {_READER_OPTIONS} -c lock_timeout={LOCK_MS}",

@@ -42,6 +42,7 @@ SELECT conrelid, confrelid, {_NAMES.format("conkey", "conrelid")},
     {_NAMES.format("confkey", "confrelid")}
 FROM pg_constraint WHERE contype IN ('p', 'f') AND conrelid = ANY (%s::oid[]) ORDER BY oid
 """
+# `OWN_TYPES` is the lowest oid of a user-defined type.
 _TYPES: Final = f"""
 SELECT t.oid, t.typtype, CASE t.typtype WHEN 'd' THEN t.typbasetype ELSE t.typelem END,
     format_type(t.typbasetype, t.typtypmod),
@@ -65,6 +66,7 @@ class Sending(NamedTuple):
     obstacle: str
 
 
+# `ask` runs an SQL statement, and returns its rows.
 def traces(ask: Ask) -> object:
     """Return a value that changes with partitions and enums, which the stream does not describe."""
     return ask(_TRACES)

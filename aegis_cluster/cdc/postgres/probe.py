@@ -41,6 +41,7 @@ class PostgresProbe(Probe):
         )  # fmt: skip
         self._oids: dict[Name, int] = {}
 
+    # A `LiveTable` describes a table as the database has it now, to compare it with the feed.
     def tables(self) -> list[LiveTable]:
         """See `Probe`."""
         tables = self._catalogue.look()
@@ -60,6 +61,7 @@ class PostgresProbe(Probe):
 
     def sees(self, table: LiveTable, given: str, *, insist: bool) -> bool:
         """See `Probe`."""
+        # `given` lists transactions that the feed has. All must be visible to queries.
         return not unseen(self._ask, map(int, given.split()))
 
     def chunks(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:
@@ -70,6 +72,7 @@ class PostgresProbe(Probe):
             for lines in (_chunks if target.key else _whole)(reader, target):
                 change = target.rows.change
                 moment = Moment(0, time.time_ns() // 1_000_000, None)
+                # `copied` splits a line of COPY's output into values.
                 rows = (
                     change(SNAPSHOT_OP, (0, 0), moment, None, copied(row)) for row in lines or ()
                 )

@@ -146,12 +146,14 @@ class PostgresReader:
         self.confirm = self._output.confirm
         self._has_slot = False
         self._wal_end = 0
+        # Chooses the linger time from the rate of changes.
         self._pace = Pace()
         self._failure: SourceUnavailable | None = None
         """The error that ended reading, or None."""
 
     # ---- starting
 
+    # A `PartitionPoint` has the last source position and resume state of a feed's partition.
     def start(self, points: Sequence[PartitionPoint], *, is_stuck: bool = False) -> None:
         """Continue the stream and snapshots, or begin with a new slot.
 
@@ -190,6 +192,7 @@ class PostgresReader:
                 " frozen or cut off, the server frees it after wal_sender_timeout."
             )
         is_lost = not self._publication.load() or status == "lost" or is_stuck
+        # `ANNOUNCED`: the slot was about to be created, and nothing was read.
         is_new = progress is None or progress.stage == ANNOUNCED
         if not is_new and is_lost and not self._options.again_if_lost:
             raise SourceError(
@@ -222,6 +225,7 @@ class PostgresReader:
         has_passed = any(point.may_have_lost for point in passed)
         if all(point.is_restored for point in points):  # which may be that of any release
             is_far = confirmed - self._output.position[0] >= TWO_COMMITS_BYTES
+            # Also count partitions that a release up to 0.3 has written (`is_inherited`).
             marked = [point._replace(is_inherited=False) for point in points]
             has_passed = is_far and bool(behind(marked, confirmed))
             cause = "is from a backup"
@@ -332,6 +336,7 @@ class PostgresReader:
             if snapshots.is_reading_whole:
                 return
         changes = self._streamed(slot)
+        # Request a snapshot if a row has changed its key without its TOAST values.
         mark = snapshots.read_torn() if changes else None
         if changes:
             output.position = max(output.position, changes[-1].position)
@@ -347,6 +352,7 @@ class PostgresReader:
             output.batches.append(SourceBatch(changes, mark, token=token, more=more))
         if self._is_mark_due(slot):
             self._confirming.mark(upto, more=more)
+        # The stream has reached the watermark message of a snapshot's chunk.
         if stream.reached is not None:
             reached = stream.reached
             stream.reached = None
@@ -360,6 +366,7 @@ class PostgresReader:
             return False
         is_past = output.is_settled or stream.end_lsn > output.position[0]
         upto = max(stream.end_lsn, self._wal_end)
+        # Awaited: the server's commits wait for this slot, as for a synchronous standby.
         return is_past and self._confirming.is_due(upto, is_awaited=slot.is_awaited)
 
     def _streamed(self, slot: SlotStream) -> list[EncodedChange]:
@@ -464,6 +471,7 @@ class PostgresReader:
             return Consistency(frozenset([ALL_TABLES]), is_open)
         if not output.is_settled or any(batch.changes for batch in output.batches):
             return None
+        # Check for new partitions and enum members, which the stream does not report.
         self._watch.doubt()
         if not is_open and not self._snapshots.is_reading_whole:
             self._watch.make_sure()

@@ -188,6 +188,7 @@ class SnapshotProgress:
             raise SourceError("Too many tables wait for their snapshots; ask for fewer at a time.")
         return data
 
+    # A `PartitionPoint` has the last source position and resume state of a feed's partition.
     @classmethod
     def stored(
         cls, points: Sequence[PartitionPoint], server: str
@@ -213,6 +214,7 @@ class SnapshotProgress:
 def behind(points: Sequence[PartitionPoint], lsn: int) -> list[PartitionPoint]:
     """Return the partitions that have not allowed their slot to go so far; see `confirming`."""
     numbers = {n: mark[2] for n, mark in marks_of(points, _MARK).items()}
+    # Inherited: a release up to 0.3 may have moved the slot, without a mark.
     return [
         point
         for n, point in enumerate(points)

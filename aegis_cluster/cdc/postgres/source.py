@@ -100,6 +100,7 @@ class PostgresSource(LogSource[PostgresReader]):
         except ValueError as error:
             raise ConfigError(f"keeps_max: {error}.", key="keeps_max") from None
         self._dsn = dsn
+        # The database's name in status reports.
         self._place = name_of(Address(dsn, True))
         self._options = Options(dsn, database, self._name, self._slot, wanted, self._again_if_lost)
         self._tries = 0
@@ -108,6 +109,7 @@ class PostgresSource(LogSource[PostgresReader]):
         """Whether the log has changes from a time without the publication. The server fails there
         even if the publication has its name again."""
 
+    # A `PartitionPoint` has the last source position and resume state of a feed's partition.
     async def open(self, feed: str, points: Sequence[PartitionPoint], rows_max: int) -> None:
         """See `Source.open`."""
 
@@ -144,6 +146,7 @@ class PostgresSource(LogSource[PostgresReader]):
         with contextlib.suppress(psycopg2.Error), contextlib.closing(connect(self._dsn)) as session:
             session.autocommit = True
             ask = asking(session)
+            # The amount of WAL that the slot retains.
             have = kept(ask, self._slot)
             if have is None or have.is_read:  # another connector checks it
                 return None

@@ -169,6 +169,7 @@ def read_stamps(
     version: the server's, such as 15.
     """
     rows = ask(_STAMPS.format(_BY_SCHEMA if version >= 15 else ""), publication, [*oids])
+    # `OWN_TYPES` is the lowest oid of a user-defined type.
     own_types = {kind for *_, columns, _ in rows for kind, _ in columns if kind >= OWN_TYPES}
     parts: defaultdict[int, dict[str, str]] = defaultdict(dict)
     if own_types:

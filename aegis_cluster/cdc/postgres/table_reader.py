@@ -115,6 +115,7 @@ class TableReader:
             "SELECT to_regclass(%s)::oid, row_security_active(%s::oid)", target.quoted, target.oid
         )
         if is_hidden:
+            # `HIDDEN` explains row security.
             raise SourceError(f"The rows of table {target.quoted} cannot be read: it {HIDDEN}")
         key = [name for name, _ in target.key]
         self._describe(target)
@@ -195,6 +196,7 @@ class TableReader:
 
 def key_of(target: SnapshotTable, line: bytes) -> list[str]:
     """Return the key of a row, as texts."""
+    # `copied` splits a line of COPY's output into values.
     values = copied(line)
     indexes = [target.rows.names.index(column) for column, _ in target.key]
     return [(values[index] or b"").decode() for index in indexes]

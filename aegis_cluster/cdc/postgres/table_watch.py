@@ -91,6 +91,7 @@ class TableWatch:
         tables = catalogue.look()
         self._check_publication()
         catalog = catalogue.catalog()
+        # `there` has all tables of the database, as last read.
         if catalog != self._catalog or catalogue.there != known:
             self._on_tables(catalogue.since(known, catalog))
         has_some = any(
@@ -205,6 +206,7 @@ class TableWatch:
                 self.basis[name] = OUTDATED  # the table exists, but is no longer captured
             return True
         steps = [waiting.step for waiting in asked if waiting.name == name]
+        # A request's step is `READ`, `EMPTY` (truncate, then read) or `FORGET` (only truncate).
         waits = steps[-1:] not in ([], [FORGET])
         if table is not None and waits and have is None:
             self.basis[name] = table.basis  # an earlier connector has requested its snapshot
@@ -214,6 +216,7 @@ class TableWatch:
         still_fits = (
             table and have and table.still_fits(have) and self._covers(name, have, table.basis)
         )
+        # A gap describes changes of rows that replication has not sent.
         gap = table and have and have.oid == table.basis.oid and catalogue.gap(table, have)
         if table and have and still_fits and not gap and (waits or is_published):
             self.basis[name] = table.basis.after(have)

@@ -39,12 +39,14 @@ START: Final = "s"
 """An entry of the log: the rows of a table have to be read from here on."""
 GONE: Final = "g"  # the table was dropped
 CANDIDATE: Final = "x"  # a row that OR REPLACE may delete; not a change yet
+# Finds log entries after an id.
 NEWS: Final = f"SELECT 1 FROM {LOG} WHERE id > ? AND op <> '{CANDIDATE}'"
 
 
 class CapturedFile:
     """The state that the reader, the triggers and the snapshots of one file share."""
 
+    # A `PartitionPoint` has the last source position and resume state of a feed's partition.
     def __init__(self, path: Path, choice: TableChoice, points: Sequence[PartitionPoint]) -> None:
         if sqlite3.sqlite_version_info < _TOO_OLD:
             raise SourceError(

@@ -34,10 +34,12 @@ class SQLiteProbe(Probe):
         opened.callback(self._connection.close)
         self._connection.text_factory = text_of
 
+    # A `LiveTable` describes a table as the database has it now, to compare it with the feed.
     def tables(self) -> list[LiveTable]:
         """See `Probe`."""
         connection = self._connection
         tables = []
+        # The connector's table of snapshots has a row for each captured table.
         if not connection.execute(f"PRAGMA table_info({SNAPSHOTS})").fetchall():
             raise SourceError(f"No connector has captured the database {self._name} yet.")
         captured = {name for (name,) in connection.execute(f"SELECT name FROM {SNAPSHOTS}")}

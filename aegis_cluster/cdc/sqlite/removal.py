@@ -25,6 +25,7 @@ from aegis_cluster.errors import Misuse, SourceError
 if TYPE_CHECKING:
     from pathlib import Path
 
+# The bookkeeping tables that change data capture creates in the file.
 _TABLES: Final = (LOG, ROWIDS, SCHEMAS, SNAPSHOTS, STATE)
 _SEQUENCES: Final = f"{PREFIX}_sequences"
 
@@ -32,6 +33,7 @@ _SEQUENCES: Final = f"{PREFIX}_sequences"
 def installation_in(path: Path) -> Installation:
     if not path.is_file():
         return Installation(str(path), kept=f"There is no database at {path}.")
+    # `explaining` converts the driver's errors to this package's.
     with closing(SQLite(str(path), timeout=BUSY_S)) as database, database.explaining():
         connection = database.open()
         objects = _objects(connection)

@@ -62,6 +62,7 @@ class ConfirmToken:
     snapshots_done: int = 0
 
 
+# A `PartitionPoint` has the last source position and resume state of a feed's partition.
 def _marks_in(points: Sequence[PartitionPoint]) -> dict[int, list[Any]]:
     return {
         partition: msgpack.unpackb(point.mark, unicode_errors="surrogateescape")
@@ -186,6 +187,7 @@ class Snapshots:
 
     def _is_behind(self) -> bool:
         """Whether tables or rows have changed since the end of the log was read."""
+        # `NEWS` finds log entries after an id; `seen` is the last id that was read.
         is_changed = self._file.one(f"{NEWS} LIMIT 1", self._file.seen) is not None
         return is_changed or self._file.pragma("schema_version") != self._file.schema_version
 

@@ -110,6 +110,7 @@ class SQLiteSource(SourceThread["_Database"]):
         name: str | None = None,
     ) -> None:
         self._path = Path(path)
+        # The database's name in status reports.
         self._place = self._path.name
         super().__init__(name or self._path.stem)
         self._choice = TableChoice.of(tables, exclude)
@@ -118,6 +119,7 @@ class SQLiteSource(SourceThread["_Database"]):
         """The time of the start, or of the last batch."""
         self._has_read = self._is_current = False
 
+    # A `PartitionPoint` has the last source position and resume state of a feed's partition.
     async def open(self, feed: str, points: Sequence[PartitionPoint], rows_max: int) -> None:
         """See `Source.open`."""
         self._has_read = self._is_current = False
@@ -376,6 +378,8 @@ class _Database:
             table = self._file.schema(schema)
             if not self._file.is_wanted(table.name):
                 continue  # it was captured when this was logged
+            # `START` requests a snapshot: its rowids hold the snapshot's id, and whether to
+            # truncate first. `GONE` is a dropped table.
             if op == START:
                 self._snapshots.begin(old_rowid, table)
                 if not new_rowid:
@@ -427,6 +431,7 @@ class _Database:
         ):
             return None
         # New triggers may have logged a request for a snapshot.
+        # `NEWS` finds log entries after an id.
         if self._file.one(f"{NEWS} AND op IN ('{START}', '{GONE}') LIMIT 1", self._file.seen):
             return None
         return Consistency(frozenset(table.name for _, table in self._snapshots.pending))

@@ -80,6 +80,7 @@ class Triggers:
         self._on_tables(reported)
         for table in there:  # after a rename, another table may need the names of its triggers
             triggers = triggers_on(self._file.connection, table.name)
+            # `first_name` is the name that the table had when the trigger was created.
             self._create((), [name for name in triggers if first_name(name) != table.name])
         chosen = {table.name: table for table in there if self._file.is_wanted(table.name)}
         renumbered = self._renumbered(chosen.values())
@@ -111,6 +112,7 @@ class Triggers:
 
     def _renumbered(self, tables: Iterable[TableSchema]) -> list[str]:
         """Return the tables without a key, if rows have got other rowids since the last call."""
+        # This table has one row with the rowid 2, which becomes 1 if VACUUM renumbers rows.
         rowid = self._file.one(f"SELECT rowid FROM {ROWIDS}")
         if rowid != 2:
             self._file.run(f"DELETE FROM {ROWIDS}")
@@ -181,6 +183,7 @@ class Triggers:
             name: f"Table {name} of {self._file.name} cannot be captured: {reason}."
             for name, reason in left_out.items()
         }
+        # Tables with changes that no trigger sees, such as virtual ones.
         for name, what in blind_spots(self._file.connection):
             if self._file.is_wanted(name):
                 warnings.setdefault(name, f"Table {name} of {self._file.name} {what}")
@@ -228,6 +231,7 @@ class Triggers:
         self._create((), present)
         widen_log(self._file.connection, len(table.columns))
         self._create(expected_sql.values())
+        # Log a request for a snapshot.
         self._file.note(schema, START, void=void)
 
     def _create(self, triggers: Iterable[str], instead_of: Iterable[str] = ()) -> None:
@@ -242,4 +246,5 @@ class Triggers:
         if self._file.state(_ORDERED) is None:
             return True
         after = max(self._file.seen, self._file.floor[0])
+        # `NEWS` finds log entries after an id.
         return self._file.one(f"{NEWS} AND schema = ? LIMIT 1", after, schema) is not None

@@ -136,8 +136,10 @@ class PostgresTarget(Addressed, Target):
     same_text = '{}::text = ({})::text COLLATE "C"'
 
     def __init__(self, dsn: str, *, schema: str = SEARCH_PATH, triggers: bool = False) -> None:
+        # `chosen` is None if the search path decides.
         self._address = Address(dsn, True, chosen(schema))
         self._triggers = triggers
+        # `FORMS` are session settings that fix the text formats of values.
         self._database = Postgres(Address(dsn, True), "aegis cdc mirror", dict(FORMS))
         self._given = schema
         self._schema = schema
@@ -243,6 +245,7 @@ class PostgresTarget(Addressed, Target):
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:
         """See `Target`."""
+        # `explaining` converts the driver's errors to this package's.
         with self._database.explaining(), self._database.transaction(writes=False):
             yield
 
@@ -261,6 +264,7 @@ class PostgresTarget(Addressed, Target):
         values = [value for _, of_row in bound for value in of_row]
         return self.ask(f"VALUES {', '.join([row] * len(rows))}", *values)
 
+    # Yields the table's rows in chunks.
     def pieces(
         self, table: str, columns: Sequence[str], rows_max: int
     ) -> Iterator[Sequence[Sequence[Any]] | None]:
@@ -421,6 +425,7 @@ class PostgresTarget(Addressed, Target):
         if deletes:
             self.execute(f"WITH {', '.join(deletes)} SELECT 1", ())
 
+    # Gives the SQL placeholders and the parameters for a row.
     def bound(self, table: str, row: Mapping[str, Any]) -> tuple[list[str], list[Any]]:
         """See `Target`."""
         types = self._known[table].types

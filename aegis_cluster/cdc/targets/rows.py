@@ -65,6 +65,7 @@ class RowWriter:
             self._aside.pop(repr((table, key)), None)
         where, values = self._where(table, key)
         if is_exact and (spelled := {n: v for n, v in key.items() if isinstance(v, _SPELLED)}):
+            # `bound` returns the SQL placeholders and their parameters.
             placeholders, more = self._target.bound(table, spelled)
             same = map(self._target.same_text.format, map(quoted, spelled), placeholders)
             where = " AND ".join([where, *same])
@@ -115,6 +116,7 @@ class RowWriter:
         elif new_key != key:
             self._update(table, new_key, key)
         known = {name: value for name, value in row.items() if value is not UNCHANGED}
+        # `spelled` normalizes the case of a name as the target does.
         names = {*map(self._target.spelled, known)}
         known |= {n: value for n, value in before.items() if self._target.spelled(n) not in names}
         self._aside[repr((table, new_key))] = table, known, new_key

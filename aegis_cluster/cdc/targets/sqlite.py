@@ -63,6 +63,7 @@ class SQLiteTarget(Addressed, Target):
     def __init__(self, path: str | Path) -> None:
         self._path = path
         self._address = Address(os.fsdecode(path), False)
+        # `place` is the file's path.
         self._database = SQLite(self._address.place, timeout=10, check_same_thread=False)
         self._known: dict[str, _Known] = {}
         self._declared: Mapping[str, str] = {}
@@ -75,6 +76,7 @@ class SQLiteTarget(Addressed, Target):
     def open(self) -> None:
         """See `Target`."""
         self._known.clear()
+        # `explaining` converts the driver's errors to this package's.
         with self._database.explaining():
             self._database.open()
             self._create_offsets()
@@ -254,6 +256,7 @@ class SQLiteTarget(Addressed, Target):
             self._connection.rollback()
             self.ask(f"DROP TABLE {_STORED}")
 
+    # Yields the table's rows in chunks.
     def pieces(
         self, table: str, columns: Sequence[str], rows_max: int
     ) -> Iterator[Sequence[Sequence[Any]] | None]:
@@ -277,6 +280,7 @@ class SQLiteTarget(Addressed, Target):
 
     def bound(self, table: str, row: Mapping[str, Any]) -> tuple[list[str], list[Any]]:
         """See `Target`."""
+        # `holes` returns the SQL placeholders and their parameters.
         return holes([_for_sqlite(value) for value in row.values()], PLACEHOLDER)
 
     def ask(self, sql: str, *values: Any) -> list[Any]:

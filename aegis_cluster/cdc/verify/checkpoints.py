@@ -82,6 +82,7 @@ class Checkpoints:
     _engine: StreamingEngine
     _source: Any
     _feed: str
+    # Filters and masks columns.
     tracker: Tracker
     _requests: list[_Request] = field(default_factory=list)
     _watches: list[Watch] = field(default_factory=list)
@@ -129,6 +130,7 @@ class Checkpoints:
     async def read(self) -> SourceBatch:
         """Return the source's next batch, or the batch of a request whose time has come."""
         batch = await self._read()
+        # Find the last transaction boundary, and the tables with unfinished snapshots there.
         if hasattr(self._source, "consistency"):
             point = await self._source.consistency()
         else:  # a source of the application's own
@@ -170,6 +172,7 @@ class Checkpoints:
             for change in batch.changes:
                 if (change.source.schema, change.source.table) != watch.table:
                     continue
+                # A change of the whole table, such as a truncate.
                 if change.is_everywhere:
                     watch.unchanged.clear()
                 else:

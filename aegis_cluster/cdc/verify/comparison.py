@@ -68,6 +68,7 @@ class Comparison:
     ) -> None:
         self._engine = engine
         self.feed = source.name
+        # Filters and masks columns as the connector does.
         self._tracker = tracker
         self.link = link
         self.config = config
@@ -82,6 +83,7 @@ class Comparison:
         self._unanswered: str | None = None
         """Why a checkpoint is missing. No difference is certain then."""
 
+    # `Compared` is a table under comparison. Its `live` is the definition in the database.
     async def open(
         self, tables: Sequence[Compared], targets: Sequence[tuple[Target, Sequence[str]]]
     ) -> None:
@@ -102,6 +104,7 @@ class Comparison:
         await self.worker.run(open_all)
 
     async def report(self, progress: VerifyProgress) -> None:
+        # The callback may be async, and its result is ignored.
         await call(as_nothing, self._on_progress, progress)
 
     async def feed_ends(self) -> list[int]:
@@ -139,6 +142,7 @@ class Comparison:
         results = {}
         unsure = {}
         for table in tables:
+            # With `insist`, the check of visibility retries and may take a short lock.
             sees = partial(self.live.sees, table.live, start.given, insist=is_last)
             if not self._unanswered and not await sees():
                 unsure[table.number] = _UNSEEN

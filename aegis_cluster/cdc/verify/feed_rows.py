@@ -68,6 +68,7 @@ class FeedRows:
     cut: the partitions whose first records were removed.
     """
 
+    # `Compared` is a table under comparison. Its `live` is the definition in the database.
     def __init__(
         self, spill: sqlite3.Connection, tables: Iterable[Compared], cut: Iterable[int]
     ) -> None:
@@ -127,6 +128,7 @@ class FeedRows:
             if not envelope.get("last") and source["connector"] == "postgresql":
                 self._deleted = source["lsn"], source["sequence"], self._state(table, key)
             return None
+        # `PLACEHOLDER` stands for a TOAST value that PostgreSQL has not sent.
         if PLACEHOLDER not in after.values():
             return _row(table, after)
         # Large values that did not change are those of the row before, which had another key if
@@ -231,6 +233,7 @@ def _unsent(table: Compared, row: list[Any]) -> set[str]:
 def _row(table: Compared, row: Mapping[str, Any]) -> bytes:
     """Return the values of the table's current columns. A row that is older than a column has NULL
     there, as in every copy."""
+    # `shortened` replaces long values with digests.
     return _json(shortened(map(row.get, table.columns)))
 
 

@@ -101,6 +101,7 @@ class Holds:
         hold.is_exact &= not (cutoff.snapshot and any(self._are_later(self._sent, cutoff)))
         hold.news.set()
         # Without a later commit, only a checkpoint shows that nothing else is to come.
+        # `meanwhile` runs coroutines as background tasks until the block ends.
         async with meanwhile(self._reach(hold)):
             await _wait(hold.reached, hold.until)
 
@@ -171,6 +172,8 @@ class Holds:
         later = self._are_later(batch.changes, hold.cutoff)
         if True not in later:
             return None
+        # A batch can be split only if it has nothing but changes, and no table's snapshot is
+        # unfinished.
         is_whole = batch.is_plain and not (batch.consistency and batch.consistency.incomplete)
         hold.is_exact &= is_whole
         return later.index(True) if is_whole else 0

@@ -49,6 +49,7 @@ class MirrorRows:
     ) -> None:
         self.name = f"./{FEED}" if target.name == FEED else target.name
         self.target = target
+        # `Compared` is a table under comparison. Its `live` is the definition in the database.
         self.tables: dict[tuple[str, str], Compared] = {}
         """The tables that are being compared."""
         self.emptied: set[int] = set()
@@ -56,6 +57,7 @@ class MirrorRows:
         self.behind = 0
         self.moved_at = 0.0
         """The number of records that the mirror lacked at the last look, and since when."""
+        # The temporary SQLite file in which rows are compared.
         self._spill = spill
         self._feed = feed
         self._copied = copied
@@ -106,6 +108,7 @@ class MirrorRows:
         """Add the mirror's rows, and yield them in chunks."""
         present = self._present[table.number]
         with self.target.reading():
+            # A source table of the same name in another schema may own the target's table.
             if other_owner(self.target, self._feed, table.live.source) is not None:
                 return  # the mirror has no row of this table
             if present:
@@ -142,6 +145,7 @@ class MirrorRows:
     def _count(
         self, table: Compared, rows: Iterable[Mapping[str, Any]], sign: int, keys: Iterable[Any]
     ) -> None:
+        # `shortened` replaces long values with digests.
         self._spill.executemany(
             f"INSERT INTO {self._rows} VALUES (?, ?, {sign}, ?)",
             [

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 REQUEST_BYTES: Final = 1 << 19
 
 
+# `Compared` is a table under comparison. Its `live` is the definition in the database.
 async def repair(
     comparison: Comparison, tables: Sequence[Compared], results: dict[int, list[TableComparison]]
 ) -> None:
@@ -51,6 +52,7 @@ async def repair(
                 result.reason = f"It was not repaired. {error}"
     if not mended:
         return
+    # At a checkpoint, the feed has all that the database had committed.
     for number, afterwards in (
         await comparison.compare(mended, await comparison.checkpoint())
     ).items():
@@ -81,6 +83,7 @@ async def _mend(
             await _delete_extra(comparison, copy, table)
 
     def keys(*kinds: str) -> Iterator[dict[str, str | None]]:
+        # Leave out the differences that the table's filters explain.
         return _requests(
             suspect
             for kind, copy in itertools.product(kinds, copies)
@@ -128,6 +131,7 @@ def _requests(suspects: Iterable[Suspect]) -> Iterator[dict[str, str | None]]:
     size = 0
     for suspect in suspects:
         if suspect.key is not None and suspect.key not in keys:
+            # `typed` has the key's values with tags for the types that JSON lacks.
             keys[suspect.key] = suspect.typed
             size += len(msgspec.json.encode([suspect.key, suspect.typed]))
             if size > REQUEST_BYTES:

@@ -167,6 +167,7 @@ class ConnectorLink:
             elif system.monotonic() > until + self._wait_s:
                 raise Unanswered(f"The connector cannot start: {connector.state.error}")
             await pauses.wait()
+        # An exclusive engine shares its cluster with no other process.
         if self._engine.is_exclusive:
             raise Unanswered(_NO_CONNECTOR)
         return await self._ask_elsewhere(request)
@@ -177,6 +178,7 @@ class ConnectorLink:
         self._is_silent = True
         topic = await make_topic(engine, self._feed)
         async with engine.subscribe(topic, await _from_now(engine, topic)) as subscriber:
+            # `moving` shifts a time by later stalls of this process, so that they cause no timeout.
             moving = engine.cluster.delays.moving
             heard_at = moving(system.monotonic())
             repeat_at = 0.0

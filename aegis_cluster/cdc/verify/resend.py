@@ -62,12 +62,14 @@ async def resend(
             start = await send(())
             table = next((table for table in await live.tables() if table.name == name), None)
             is_copy = table is not None and table.source.full_name in start.copies
+            # Queries have to see all transactions that the feed has (`given`).
             if table is None or is_copy or not await live.sees(table, start.given, insist=True):
                 raise SourceError(f"The table {name[1]} is not captured, or is locked.")
             rows: list[Change] = []
             size = 0
             try:
                 async for chunk in live.chunks(table):
+                    # `tracked` applies the filters and masks.
                     for row in checkpoints.tracker.tracked(SourceBatch(chunk)).changes:
                         if row.failure is not None:  # its key may be unknown, and look absent
                             raise Unreadable(row.failure)
