@@ -60,7 +60,7 @@ FEATURES = {
     "nodes": "node/test_supervision node/test_identity",
     "command line": "cli/test_commands cli/test_publish monitoring/explain/test_groups",
     "earlier releases": "integration/test_golden_directory broker/test_finalizing",
-    "simulator": "testing/test_checkers broker/test_trouble",
+    "simulator": "testing/test_checkers broker/test_random_faults",
 }
 FILES = {f"tests/{name}.py" for names in FEATURES.values() for name in names.split()}
 EXTRA = "test-base"

@@ -13,7 +13,7 @@ from chaos.application import advice
 from chaos.application.feature import Feature, Writer
 from chaos.application.findings import Finding, differences
 from chaos.application.known import known_as
-from chaos.application.shop import ROUND, Order, Shop
+from chaos.application.shop import ROUND, Order, OrderHistory
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -27,7 +27,9 @@ KNOWN_S, KNOWN_BEHIND_S = 1, 12
 class Application:
     """notify: gets a line for each thing that happens."""
 
-    def __init__(self, shop: Shop, features: list[Feature], notify: Callable[[str], None]) -> None:
+    def __init__(
+        self, shop: OrderHistory, features: list[Feature], notify: Callable[[str], None]
+    ) -> None:
         self.shop, self.cluster, self.features, self._notify = shop, shop.cluster, features, notify
         self.events: list[str] = []
         self.findings: list[Finding] = []

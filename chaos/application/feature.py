@@ -11,7 +11,7 @@ from aegis_cluster.config import ConsumerSettings, StreamingConfig
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from chaos.application.shop import Order, Shop
+    from chaos.application.shop import Order, OrderHistory
 
 CONFIG: Final = StreamingConfig(consumer=ConsumerSettings(session_timeout_ms=3_000))
 """Simulated nodes notice a killed member only at the end of its session."""
@@ -37,7 +37,7 @@ class Feature:
     group = ""
     """Its consumer group, which `{group}` stands for in `topics` and `acls`."""
 
-    def __init__(self, name: str, shop: Shop) -> None:
+    def __init__(self, name: str, shop: OrderHistory) -> None:
         self.name, self.shop, self.cluster = name, shop, shop.cluster
         self.seen: set[Order] = set()
         """The orders that were placed when its result was last right."""

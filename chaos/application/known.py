@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from chaos.application.findings import Finding
 
 
-class Known(NamedTuple):
+class KnownDefect(NamedTuple):
     """after: a pattern for the end of the events so far, with spaces between them. symptom: a
     pattern for the whole symptom."""
 
@@ -38,7 +38,7 @@ def some_of(*symptoms: str) -> str:
     return f"(({'|'.join(symptoms)})(, |$))+"
 
 
-KNOWN: Final[dict[str, Known]] = {}
+KNOWN: Final[dict[str, KnownDefect]] = {}
 
 
 def known_as(finding: Finding) -> str | None:

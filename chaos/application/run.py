@@ -19,7 +19,7 @@ from chaos.application.cluster import Cluster
 from chaos.application.events import EVENTS
 from chaos.application.features import FEATURES
 from chaos.application.known import known_as
-from chaos.application.shop import Shop
+from chaos.application.shop import OrderHistory
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -62,7 +62,7 @@ def draw_plan(seed: int) -> Plan:
 def run(plan: Plan, notify: Callable[[str], None] = lambda _: None) -> Outcome:
     cluster, nodes = Cluster(), Random(f"nodes {plan.seed}").choice((1, 1, 1, 3))
     with _directory() as directory, cluster.running(plan.seed, nodes):
-        shop, names = Shop(cluster, directory), _with_needs(plan.features)
+        shop, names = OrderHistory(cluster, directory), _with_needs(plan.features)
         features = [kind(name, shop) for name, kind in FEATURES.items() if name in names]
         app = Application(shop, features, notify)
         try:

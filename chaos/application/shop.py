@@ -41,7 +41,7 @@ class Order(NamedTuple):
 
 
 @dataclass
-class Shop:
+class OrderHistory:
     cluster: Cluster
     directory: Path
     """Has the files of all programs."""

@@ -19,7 +19,7 @@ END_S: Final = 30.0
 
 
 @dataclass(slots=True)
-class _Kept:
+class _RestartedProcess:
     start: Start
     process: subprocess.Popen[bytes]
 
@@ -31,12 +31,12 @@ class Programs:
     """
 
     def __init__(self) -> None:
-        self._kept: dict[str, list[_Kept]] = defaultdict(list)
+        self._kept: dict[str, list[_RestartedProcess]] = defaultdict(list)
         self._resting: set[str] = set()
 
     def begin(self, kind: str, *starts: Start) -> None:
         """Start a process with each of these functions, and keep it running."""
-        self._kept[kind] += [_Kept(start, start()) for start in starts]
+        self._kept[kind] += [_RestartedProcess(start, start()) for start in starts]
 
     def keep_up(self) -> None:
         """Restart all processes that have ended."""

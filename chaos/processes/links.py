@@ -59,7 +59,7 @@ CLEAR: Final = Conditions()
 
 
 @dataclass(slots=True)
-class _Way:
+class _Direction:
     """One direction between two parties."""
 
     passable: asyncio.Event
@@ -97,7 +97,7 @@ class _Connection:
 
     async def pump(
         self,
-        way: _Way,
+        way: _Direction,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
         seen: Callable[[bytes], None] | None = None,
@@ -116,7 +116,10 @@ class _Connection:
             self.abort()
 
     async def _take(
-        self, way: _Way, reader: asyncio.StreamReader, queue: asyncio.Queue[tuple[float, bytes]]
+        self,
+        way: _Direction,
+        reader: asyncio.StreamReader,
+        queue: asyncio.Queue[tuple[float, bytes]],
     ) -> None:
         loop = asyncio.get_running_loop()
         data = b"."
@@ -129,7 +132,7 @@ class _Connection:
 
     async def _give(
         self,
-        way: _Way,
+        way: _Direction,
         queue: asyncio.Queue[tuple[float, bytes]],
         writer: asyncio.StreamWriter,
         seen: Callable[[bytes], None] | None,
@@ -154,7 +157,7 @@ class Links:
     def __init__(self, seed: int) -> None:
         self._rng = random.Random(seed)
         self._loop = asyncio.new_event_loop()
-        self._ways: dict[Pair, _Way] = defaultdict(lambda: _Way(_set_event()))
+        self._ways: dict[Pair, _Direction] = defaultdict(lambda: _Direction(_set_event()))
         self._connections: dict[Pair, set[_Connection]] = defaultdict(set)
         self._servers: list[asyncio.Server] = []
         self._tasks: set[asyncio.Task[None]] = set()

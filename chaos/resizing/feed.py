@@ -21,7 +21,7 @@ DATABASE: Final = "shop.db"
 PAUSE_S: Final = 0.2
 
 
-class Shop:
+class SourceDatabase:
     """The database of a directory."""
 
     def __init__(self, directory: Path) -> None:

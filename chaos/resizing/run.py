@@ -16,7 +16,7 @@ from chaos.processes.recording import TOPIC, now_us
 from chaos.processes.run import HEAL_S, write_verdicts
 from chaos.resizing import checks
 from chaos.resizing.checks import Restored
-from chaos.resizing.feed import DATABASE, Shop
+from chaos.resizing.feed import DATABASE, SourceDatabase
 from chaos.rolling.checks import GAP_MAX_S, judge_all, read
 from chaos.rolling.cluster import started
 from chaos.rolling.programs import TODAY
@@ -67,7 +67,7 @@ class Run:
 
     def _resize(self, cluster: RollingCluster) -> tuple[int, int]:
         """Returns the times at which the backup began and ended."""
-        stage, shop = Stage(cluster, self.seed, self.notify), Shop(self.directory)
+        stage, shop = Stage(cluster, self.seed, self.notify), SourceDatabase(self.directory)
         rng = random.Random(self.seed)
         first = rng.sample(list(cluster.nodes), len(cluster.nodes))
         count = 1 if self.is_short else ADDED
@@ -96,7 +96,9 @@ class Run:
             stage.begin(f"{name} is decommissioned")
             cluster.aegis("node", "decommission", name, *WAIT)
 
-    def _back_up(self, cluster: RollingCluster, stage: Stage, shop: Shop) -> tuple[int, int]:
+    def _back_up(
+        self, cluster: RollingCluster, stage: Stage, shop: SourceDatabase
+    ) -> tuple[int, int]:
         """No connector runs, so the copy of the database has all changes after the feed's end."""
         stage.begin("a backup is taken")
         shop.sell()
@@ -117,10 +119,10 @@ class Run:
             shutil.copy(self.directory / f"copy-of-{DATABASE}", directory / DATABASE)
             stage = Stage(cluster, self.seed, self.notify)
             with stage.loaded({"client-c": TODAY}, self.pause_s, self.gap_max_s):
-                self._check_end(cluster, stage, Shop(directory))
+                self._check_end(cluster, stage, SourceDatabase(directory))
         return read(directory)
 
-    def _check_end(self, cluster: RollingCluster, stage: Stage, shop: Shop) -> None:
+    def _check_end(self, cluster: RollingCluster, stage: Stage, shop: SourceDatabase) -> None:
         for problem in cluster.wait_whole(TOPIC, seconds=HEAL_S, notify=stage.notify):
             stage.not_healed(problem)
         try:

@@ -38,7 +38,15 @@ from aegis_cluster.testing.simulator.machine import NODE_DIR, Machine, new_disk
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from aegis_cluster.testing.simulator.watch import content_of
 from chaos.backups.memory_archive import MemoryArchive
-from chaos.restore.shop import CALL_S, COPIES, Broken, Known, Shop, records, require
+from chaos.restore.shop import (
+    CALL_S,
+    COPIES,
+    AcknowledgedData,
+    Broken,
+    RestorePrograms,
+    records,
+    require,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
@@ -58,8 +66,8 @@ class Taken(NamedTuple):
     """Backups of a shop. before: what was known before the last. shop: as it was afterwards."""
 
     archive: MemoryArchive
-    before: Known
-    shop: Shop
+    before: AcknowledgedData
+    shop: RestorePrograms
 
 
 def run_seed(seed: int) -> list[str]:
@@ -74,7 +82,7 @@ def run_seed(seed: int) -> list[str]:
 
 def back_up(seed: int) -> Taken:
     rng = random.Random(f"backup {seed}")
-    shop, nodes, archive = Shop(rng), rng.choice((1, 3)), MemoryArchive()
+    shop, nodes, archive = RestorePrograms(rng), rng.choice((1, 3)), MemoryArchive()
     faults = FAULTS if rng.random() < 0.3 else None
     with simulated(seed, nodes=nodes, shards=rng.choice((1, 2)), faults=faults) as world:
         ask(world, lambda engine: shop.prepare(engine, nodes))

@@ -44,7 +44,7 @@ class _ChangedItsMind(Exception):
 
 
 @dataclass
-class Known:
+class AcknowledgedData:
     """What clients were told is stored."""
 
     orders: set[int] = field(default_factory=set)
@@ -55,11 +55,11 @@ class Known:
     pairs: set[int] = field(default_factory=set)
 
 
-class Shop:
+class RestorePrograms:
     """The programs, each a coroutine that runs until it is killed."""
 
     def __init__(self, rng: random.Random) -> None:
-        self.known = Known()
+        self.known = AcknowledgedData()
         self.handled: set[int] = set()
         """The jobs that a worker has tried to acknowledge."""
         self._rng = rng
@@ -168,7 +168,7 @@ class Shop:
 
     # ---- in the restored cluster
 
-    async def go_on(self, engine: StreamingEngine, before: Known) -> None:
+    async def go_on(self, engine: StreamingEngine, before: AcknowledgedData) -> None:
         """Check the cluster, and let its work come to an end. before: from before the backup.
         Raises `Broken`."""
         for topic in await engine.list_topics():
@@ -194,7 +194,7 @@ class Shop:
         require(before.jobs <= jobs <= self.handled, "a job is lost")
         await self._check_events(EventStore(engine, topic="events"), before)
 
-    async def _check_prices(self, engine: StreamingEngine, before: Known) -> None:
+    async def _check_prices(self, engine: StreamingEngine, before: AcknowledgedData) -> None:
         last = {str(price.key): price for price in await records(engine, "prices")}
         for key, write in before.prices.items():
             if key in last:
@@ -203,7 +203,7 @@ class Shop:
                 later = range(write, max(self.known.prices.values()) + PRICES + 1, PRICES)
                 require(any(number % 3 == 0 for number in later), f"price {key} is lost")
 
-    async def _check_events(self, store: EventStore, before: Known) -> None:
+    async def _check_events(self, store: EventStore, before: AcknowledgedData) -> None:
         for _ in STREAMS:
             await self._append_pair(store)
         pairs: Counter[int] = Counter()

@@ -9,7 +9,7 @@ import pytest
 from chaos.application.events import EVENTS
 from chaos.application.features import FEATURES
 from chaos.application.findings import Finding
-from chaos.application.known import KNOWN, Known, known_as, some_of
+from chaos.application.known import KNOWN, KnownDefect, known_as, some_of
 from chaos.application.run import EVENTS_PER_SEED, Plan, draw_plan, problems_of, run
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]
@@ -104,7 +104,9 @@ test_a_known_fault_is_mended.__test__ = bool(KNOWN)  # without cases it would co
 
 
 def test_a_known_fault_explains_no_other_feature_cause_or_symptom():
-    known = Known("", ("totals",), after="reset", symptom=some_of("repeats old", "repeats undone"))
+    known = KnownDefect(
+        "", ("totals",), after="reset", symptom=some_of("repeats old", "repeats undone")
+    )
     finding = Finding("totals", ("start", "kill", "reset"), "repeats old, repeats undone")
     assert known.explains(finding)
     assert not known.explains(finding._replace(feature="group"))

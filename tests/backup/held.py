@@ -1,7 +1,7 @@
 """Counts the bytes of the chunks that a command still holds, whatever else Python allocates."""
 
 
-class Held:
+class ByteCounter:
     """`counted(data)` gives equal bytes. They, and slices of them, count until they are let go."""
 
     def __init__(self):

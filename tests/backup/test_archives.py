@@ -23,7 +23,7 @@ from aegis_cluster.cli.backup import progress
 from aegis_cluster.errors import BackupDamaged
 from aegis_cluster.wire.batch import decode_batch
 from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
-from tests.backup.held import Held
+from tests.backup.held import ByteCounter
 
 RNG = random.Random(0)
 
@@ -211,7 +211,7 @@ def test_a_wrong_place_gives_a_sentence(first, monkeypatch, capsys, words, code,
 def test_two_at_once_do_no_harm_and_hold_no_data_that_they_have_copied(tmp_path, monkeypatch):
     monkeypatch.setattr(log_copy, "RUN_BYTES", 20_000)
     monkeypatch.setattr(backups, "FRAMES_BYTES", 50_000)
-    held, add = Held(), log_copy.Runs.add
+    held, add = ByteCounter(), log_copy.Runs.add
 
     def counted(runs, *frames):
         return [(run, held.counted(data)) for run, data in add(runs, *frames)]

@@ -47,7 +47,7 @@ pytestmark = pytest.mark.usefixtures("quiet")
 RNG = random.Random(0)
 
 
-class Site:
+class ArchivedCluster:
     """A cluster and its archive."""
 
     def __init__(self, world, monkeypatch):
@@ -105,7 +105,7 @@ def site(monkeypatch):
     monkeypatch.setattr(log_copy, "RUN_BYTES", 4_000)
     monkeypatch.setattr(backups, "FRAMES_BYTES", 8_000)
     with simulated() as world:
-        yield Site(world, monkeypatch)
+        yield ArchivedCluster(world, monkeypatch)
 
 
 def orders(site, **settings):

@@ -29,7 +29,7 @@ from aegis_cluster.testing.simulator.disk import SimulatedCrash
 from aegis_cluster.testing.simulator.machine import new_disk
 from chaos.restore.run import restore
 from tests.backup.s3_server import environment_for, use
-from tests.backup.test_upkeep import with_shelf
+from tests.backup.test_maintenance import with_shelf
 from tests.waiting import WAIT_MAX_S
 
 # ---- the requests of the real obstore

@@ -17,7 +17,7 @@ from aegis_cluster.broker.context import ShardContext
 from aegis_cluster.broker.machine_clock import MachineClock
 from aegis_cluster.broker.maintenance.compaction import compact_here
 from aegis_cluster.broker.metadata.removal import NodeRemoved
-from aegis_cluster.broker.network.clients import Client as Standing
+from aegis_cluster.broker.network.clients import Client as ClientState
 from aegis_cluster.broker.network.transport import Listener, PeerKey
 from aegis_cluster.broker.shard import Shard
 from aegis_cluster.config import NodeAddress
@@ -63,7 +63,7 @@ class Asked:
     def __init__(self, *fields: Any) -> None:
         self.fields = list(fields)
         self.parts: list[Part] = []
-        self.client = Standing(Listener.PEERS, b"a peer")
+        self.client = ClientState(Listener.PEERS, b"a peer")
         self.answers: list[tuple[list[Any], list[Part]]] = []
 
     def reply(self, fields: Sequence[Any], parts: Sequence[Part] = ()) -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster.broker.network import clients as clients_module
-from aegis_cluster.broker.network.clients import Client as Standing
+from aegis_cluster.broker.network.clients import Client as ClientState
 from aegis_cluster.broker.network.clients import Clients, Share
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.errors import NotReady, Throttled
@@ -166,12 +166,12 @@ def test_a_new_client_finds_its_share_however_many_others_use_up_theirs(count: i
     transport = Waiting()
     clients = Clients(transport)  # type: ignore[arg-type]
     for number in range(count):
-        client = Standing(Listener.DATA, b"%d" % number)
+        client = ClientState(Listener.DATA, b"%d" % number)
         while (capacity := clients.capacity(client)) > 0:
             place = (client.listener, client.origin)
             transport.waiting[place] = transport.waiting.get(place, 0) + capacity
     assert transport.unsent_total <= SHARD_ANSWER_BYTES_MAX + SHARD_ANSWER_BYTES_OWN
-    honest = Standing(Listener.DATA, b"honest")
+    honest = ClientState(Listener.DATA, b"honest")
     assert clients.capacity(honest) >= CLIENT_ANSWER_BYTES_OWN
     clients.check_capacity(honest)
 
@@ -179,7 +179,7 @@ def test_a_new_client_finds_its_share_however_many_others_use_up_theirs(count: i
 def test_waiting_fetches_leave_space_for_the_next_client() -> None:
     clients = Clients(Waiting())  # type: ignore[arg-type]
     for number in range(500):
-        client = Standing(Listener.DATA, b"%d" % number)
+        client = ClientState(Listener.DATA, b"%d" % number)
         for size in (1_024, 64):
             for _ in range(16):
                 try:
@@ -187,22 +187,22 @@ def test_waiting_fetches_leave_space_for_the_next_client() -> None:
                 except Throttled:
                     break
     assert clients.items_waiting <= FETCH_ITEMS_WAITING_MAX + FETCH_ITEMS_WAITING_OWN
-    clients.take_fetch(Standing(Listener.DATA, b"honest"), 10)
+    clients.take_fetch(ClientState(Listener.DATA, b"honest"), 10)
     with pytest.raises(Throttled, match=f"all clients wait for {clients.items_waiting}"):
-        clients.take_fetch(Standing(Listener.DATA, b"greedy"), 1_024)
+        clients.take_fetch(ClientState(Listener.DATA, b"greedy"), 1_024)
 
 
 def test_bytes_in_flight_leave_space_for_the_next_client() -> None:
     clients = Clients(Waiting())  # type: ignore[arg-type]
     for number in range(20):
-        client = Standing(Listener.DATA, b"%d" % number)
+        client = ClientState(Listener.DATA, b"%d" % number)
         for _ in range(16):
             try:
                 clients.take(client, MIB)
             except Throttled:
                 break
     assert clients.in_flight_bytes <= SHARD_IN_FLIGHT_BYTES_MAX + SHARD_IN_FLIGHT_BYTES_OWN
-    clients.take(Standing(Listener.DATA, b"honest"), 100)
+    clients.take(ClientState(Listener.DATA, b"honest"), 100)
 
 
 @pytest.mark.parametrize("acks", [Acks.NONE, Acks.LEADER])

@@ -40,7 +40,7 @@ VALUES: tuple[Any, ...] = (
 RULES = [1_000, 3, "", "round_robin", False]
 
 
-class World:
+class PopulatedNode:
     """One node with topics and sessions of every kind, and requests that it accepts."""
 
     def __init__(self) -> None:
@@ -135,7 +135,7 @@ def with_value(fields: list[Any], path: tuple[Any, ...], value: Any) -> list[Any
 @pytest.mark.slow
 @pytest.mark.timeout(300)  # heavy computation; a busy machine needs longer
 def test_no_value_of_any_field_stops_the_shard() -> None:
-    world = World()
+    world = PopulatedNode()
     cluster, host = world.cluster, world.cluster.host(1)
     for slot, (api, shape, _) in enumerate(world.requests()):
         for path in list(places(shape)):

@@ -21,7 +21,7 @@ class Session:
         return [wait_ms, items, 1, [self.number, self.epoch - 1, list(forgotten), bytes_max]]
 
     def ask(self, offsets=(), **options):
-        return told(self.client.ask(Api.FETCH, self.fields(offsets, **options)))
+        return reported(self.client.ask(Api.FETCH, self.fields(offsets, **options)))
 
     def is_lost(self):
         number = self.client.send(Api.FETCH, self.fields())
@@ -29,7 +29,7 @@ class Session:
         return bool(self.client.reply(number).code)
 
 
-def told(reply):
+def reported(reply):
     """The partitions that have left the session, and the others that have a result."""
     logs = reply.fields[1]
     return logs[: len(reply.parts)], logs[len(reply.parts) :]
@@ -74,9 +74,9 @@ def test_a_request_takes_over_from_the_one_that_waits(cluster, client, logs):
     first = client.send(Api.FETCH, session.fields({logs[0]: 0}, wait_ms=5_000))
     second = client.send(Api.FETCH, session.fields({logs[1]: 0}, wait_ms=5_000))
     cluster.settle()
-    assert told(client.reply(first)) == ([], [])
+    assert reported(client.reply(first)) == ([], [])
     write(client, logs[0])
-    assert told(client.reply(second)) == ([logs[0]], [logs[1]])
+    assert reported(client.reply(second)) == ([logs[0]], [logs[1]])
 
 
 def test_partitions_beyond_the_limit_come_first_next_time(client, logs):

@@ -21,7 +21,7 @@ HOUR_MS: Final = 3_600 * SECOND_MS
 DAY_MS: Final = 24 * HOUR_MS
 
 
-class World:
+class ClockModel:
     """Knows the real time."""
 
     def __init__(self) -> None:
@@ -35,7 +35,7 @@ class World:
 class Machine:
     """A machine with a clock that may be wrong, be set, or restart."""
 
-    world: World
+    world: ClockModel
     name: str
     wrong_ms: int = 0
     boots: int = 1
@@ -134,8 +134,8 @@ class Replica:
             assert all(now_ms - one.born_ms >= ms for one in self.frames if one.time_ms < before_ms)
 
 
-def alone(wrong_ms: int = 0) -> tuple[World, Machine, Replica]:
-    world = World()
+def alone(wrong_ms: int = 0) -> tuple[ClockModel, Machine, Replica]:
+    world = ClockModel()
     machine = Machine(world, "one", wrong_ms)
     replica = Replica(machine)
     replica.lead()
@@ -224,7 +224,7 @@ def test_a_clock_that_was_set_back_is_caught_up_with() -> None:
 @pytest.mark.parametrize(("reboots", "has_ntp"), [(False, False), (True, True), (True, False)])
 def test_time_between_processes_counts_where_it_is_known(reboots: bool, has_ntp: bool) -> None:
     """A program that runs for one minute a day must delete old records too."""
-    world = World()
+    world = ClockModel()
     machine = Machine(world, "one", has_ntp=has_ntp)
     replica = Replica(machine)
     for _ in range(8):
@@ -266,7 +266,7 @@ def test_clock_frames_of_other_versions_are_ignored() -> None:
 
 
 def test_a_new_leader_makes_up_for_the_delay_of_its_last_frame() -> None:
-    world = World()
+    world = ClockModel()
     first, second = (Replica(Machine(world, name, has_ntp=True)) for name in ("one", "two"))
     first.lead()
     world.wait(400)
@@ -305,7 +305,7 @@ def test_marks_are_bounded() -> None:
 @pytest.mark.parametrize("seed", range(30))
 def test_no_frame_is_taken_to_be_older_than_it_is(seed: int) -> None:
     rng = random.Random(seed)
-    world = World()
+    world = ClockModel()
     jumps = (0, 0, 0, 700, -700, HOUR_MS, -HOUR_MS, 8 * DAY_MS, -8 * DAY_MS, -19_000 * DAY_MS)
     machines = [
         Machine(world, f"machine {n}", rng.choice(jumps), has_ntp=rng.random() < 0.5)

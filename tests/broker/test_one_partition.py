@@ -23,9 +23,9 @@ def test_a_frame_that_cannot_be_applied_stops_only_its_partition(nodes: int) -> 
     leader.partition(bad).append(poison, batch_header(poison), b"no annotation of ours")
     cluster.tick(60)
     for _ in range(2):  # a restart finds the same
-        told = [row for host in cluster.alive for row in host.alive.damaged]
-        assert {row["topic"] for row in told} == {"bad"}
-        assert "cannot be applied" in told[0]["why"]
+        reported = [row for host in cluster.alive for row in host.alive.damaged]
+        assert {row["topic"] for row in reported} == {"bad"}
+        assert "cannot be applied" in reported[0]["why"]
         client = Client(cluster, cluster.elect(good))
         client.stored(good, batch(b"more"))
         reply = client.ask(Api.PRODUCE, [[[bad]]], [batch(b"x")])
@@ -59,9 +59,9 @@ def test_a_replica_that_the_file_system_refuses_stops_only_itself() -> None:
     for _ in range(2):
         client = Client(cluster, cluster.elect(good))
         client.stored(good, batch(b"x"))
-        told = host.alive.damaged
-        assert [row["topic"] for row in told] == [long, long]
-        assert "File name too long" in told[0]["why"]
+        reported = host.alive.damaged
+        assert [row["topic"] for row in reported] == [long, long]
+        assert "File name too long" in reported[0]["why"]
         cluster.kill(host)
         host.start()
         cluster.until(lambda: host.alive.metadata.is_fresh, "replicas may be opened")

@@ -33,7 +33,7 @@ class Shard:
         self.heard: list[tuple[bytes, bytes]] = []
         """(origin, last part)"""
         self.gone: list[bytes] = []
-        self.told: list[str] = []
+        self.reported: list[str] = []
         self.links: list[bool] = []
         self.replies: list[bytes] = []
         self._context = zmq.Context()
@@ -56,7 +56,7 @@ class Shard:
                 sockets.renew_peer(key)
         self.gone += [origin for _, origin, _ in sockets.clients_gone()]
         sockets.look_around(0)
-        self.told += sockets.cut_off()
+        self.reported += sockets.cut_off()
 
     def until(self, what: str, condition) -> None:
         def step() -> bool:
@@ -151,10 +151,12 @@ def test_a_new_connection_takes_the_name_of_an_older_one(shard: Shard) -> None:
 def test_strangers_are_cut_and_the_log_says_why(shard: Shard) -> None:
     browser = shard.raw(is_greeted=False)
     browser.sendall(b"GET / HTTP/1.1\r\n\r\n")
-    shard.until("a sentence", lambda: shard.told)
-    (told,) = shard.told
+    shard.until("a sentence", lambda: shard.reported)
+    (reported,) = shard.reported
     host, port = browser.getsockname()
-    assert f"The connection from {host}:{port} was cut: it sent something else than ZMTP." in told
+    assert (
+        f"The connection from {host}:{port} was cut: it sent something else than ZMTP." in reported
+    )
     while browser.recv(100):
         pass
     assert shard.gone == []

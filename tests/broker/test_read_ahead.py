@@ -100,15 +100,15 @@ def test_a_client_that_is_too_far_ahead_does_no_harm(shard: Sockets, chunk: byte
     raw = stranger(shard)
     thread = threading.Thread(target=flood, args=(raw, chunk, ends))
     thread.start()
-    told: list[str] = []
+    reported: list[str] = []
     taken = 0
     try:
         until = time.monotonic() + WAIT_MAX_S
-        while not told and time.monotonic() < until and taken < 200_000:
-            found, told = turn(shard, limit=64)
+        while not reported and time.monotonic() < until and taken < 200_000:
+            found, reported = turn(shard, limit=64)
             taken += len(found)
-        assert bool(told) is not can_wait
-        assert all("was cut" in one for one in told)
+        assert bool(reported) is not can_wait
+        assert all("was cut" in one for one in reported)
         heard: list[bytes] = []
         honest.send(b"honest")
 
@@ -151,8 +151,8 @@ def test_a_burst_below_the_bound_is_delivered_whole(shard: Sockets) -> None:
 
             def arrived() -> bool:
                 nonlocal count
-                taken, told = turn(shard, limit=5)
-                assert told == []
+                taken, reported = turn(shard, limit=5)
+                assert reported == []
                 count += len(taken)
                 return count == 30
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-class Line:
+class SilentConnection:
     """One client of a router that sends no pings. The test sets the time."""
 
     def __init__(self) -> None:
@@ -52,27 +52,29 @@ class Line:
 
 
 @pytest.fixture
-def line() -> Iterator[Line]:
-    line = Line()
+def line() -> Iterator[SilentConnection]:
+    line = SilentConnection()
     line.say()
     line.look(1.0)
     yield line
     line.close()
 
 
-def test_a_connection_that_talks_to_the_end_was_not_silent(line: Line) -> None:
+def test_a_connection_that_talks_to_the_end_was_not_silent(line: SilentConnection) -> None:
     line.look(1.5)
     line.say()
     line.look(2.0, 2.5)
     assert not line.was_silent()
 
 
-def test_a_connection_without_traffic_was_silent(line: Line) -> None:
+def test_a_connection_without_traffic_was_silent(line: SilentConnection) -> None:
     line.look(1.5, 2.0)
     assert line.was_silent()
 
 
-def test_a_message_that_comes_with_the_end_does_not_break_the_silence(line: Line) -> None:
+def test_a_message_that_comes_with_the_end_does_not_break_the_silence(
+    line: SilentConnection,
+) -> None:
     """The other machine's kernel resends it once the network works again."""
     line.look(2.0)
     line.say()
@@ -80,7 +82,7 @@ def test_a_message_that_comes_with_the_end_does_not_break_the_silence(line: Line
     assert line.was_silent()
 
 
-def test_a_connection_that_has_talked_again_for_long_was_not_silent(line: Line) -> None:
+def test_a_connection_that_has_talked_again_for_long_was_not_silent(line: SilentConnection) -> None:
     line.look(2.0)
     for now_s in (2.5, 3.0, 3.5, 4.0, 4.5):
         line.say()
@@ -88,7 +90,7 @@ def test_a_connection_that_has_talked_again_for_long_was_not_silent(line: Line) 
     assert not line.was_silent()
 
 
-def test_a_pause_of_this_process_does_not_count_as_silence(line: Line) -> None:
+def test_a_pause_of_this_process_does_not_count_as_silence(line: SilentConnection) -> None:
     line.say()
     line.look(60.0)
     assert not line.was_silent()

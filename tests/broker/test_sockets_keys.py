@@ -162,10 +162,12 @@ def test_a_refused_key_is_logged_once_and_secrets_never(
     with caplog.at_level(logging.DEBUG):
         for _ in range(3):
             assert not is_let_in(node, Listener.DATA, stranger)
-    told = [record.getMessage() for record in caplog.records if "Rejected" in record.getMessage()]
-    assert len(told) == 1
-    assert stranger.public in told[0]
-    assert "127.0.0.1" in told[0]
+    reported = [
+        record.getMessage() for record in caplog.records if "Rejected" in record.getMessage()
+    ]
+    assert len(reported) == 1
+    assert stranger.public in reported[0]
+    assert "127.0.0.1" in reported[0]
     assert stranger.secret not in caplog.text
     assert node.pair.secret not in caplog.text
 

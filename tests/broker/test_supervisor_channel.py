@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-class Line:
+class ChannelEnds:
     """Both ends of the line: the shard's end and the supervisor's socket."""
 
     def __init__(self) -> None:
@@ -50,19 +50,19 @@ class Line:
         self.shard._line.close()
 
 
-def fill(line: Line) -> None:
+def fill(line: ChannelEnds) -> None:
     for _ in range(1_000):
         line.ask("x" * 30_000)
 
 
 @pytest.fixture
-def line() -> Iterator[Line]:
-    line = Line()
+def line() -> Iterator[ChannelEnds]:
+    line = ChannelEnds()
     yield line
     line.close()
 
 
-def test_supervisor_replies_find_their_requests_in_any_order(line: Line) -> None:
+def test_supervisor_replies_find_their_requests_in_any_order(line: ChannelEnds) -> None:
     line.ask("first")
     line.ask("second")
     first, second = line.asked(), line.asked()
@@ -80,7 +80,7 @@ def test_supervisor_replies_find_their_requests_in_any_order(line: Line) -> None
     assert granted == ["granted"]
 
 
-def test_requests_to_a_paused_supervisor_expire(line: Line) -> None:
+def test_requests_to_a_paused_supervisor_expire(line: ChannelEnds) -> None:
     line.ask("a", now_ms=100, wait_ms=60_000)
     request = line.asked()
     line.shard.drain()
@@ -95,7 +95,7 @@ def test_requests_to_a_paused_supervisor_expire(line: Line) -> None:
     assert len(line.answers) == 1
 
 
-def test_requests_to_the_supervisor_are_limited_in_number_and_size(line: Line) -> None:
+def test_requests_to_the_supervisor_are_limited_in_number_and_size(line: ChannelEnds) -> None:
     with pytest.raises(PeerViolation, match="too large"):
         line.ask("x" * 40_000)
     for _ in range(VIEW_REQUESTS_WAITING_MAX):
@@ -105,7 +105,7 @@ def test_requests_to_the_supervisor_are_limited_in_number_and_size(line: Line) -
 
 
 def test_a_full_line_refuses_requests_at_once() -> None:
-    line = Line()
+    line = ChannelEnds()
     try:
         with pytest.raises((Unavailable, Throttled)):
             fill(line)
@@ -113,7 +113,7 @@ def test_a_full_line_refuses_requests_at_once() -> None:
         line.close()
 
 
-def test_a_closed_line_to_the_supervisor_is_noticed(line: Line) -> None:
+def test_a_closed_line_to_the_supervisor_is_noticed(line: ChannelEnds) -> None:
     line.ask("a")
     line.supervisor.close()
     line.shard.drain()

@@ -20,7 +20,7 @@ from aegis_cluster.http.metrics import routes
 from aegis_cluster.http.ui.local import dashboard
 from aegis_cluster.monitoring import consumer_collector, groups, lookup, states
 from tests.browser.test_dashboard import faults_of
-from tests.monitoring.shop import NAMES, SECRET, Shop
+from tests.monitoring.shop import NAMES, SECRET, MonitoredConsumers
 from tests.monitoring.test_alerts import RULES
 from tests.needs import AXE, PROMTOOL, needs_browser, needs_prometheus
 from tests.waiting import WAIT_MAX_S, wait_until
@@ -61,7 +61,7 @@ class Scene:
     async def _open(self, ends, folder, monkeypatch):
         engine = StreamingEngine.open(folder / "data", request_timeout=WAIT_MAX_S)
         self.engine = await ends.enter_async_context(engine)
-        self.shop = await ends.enter_async_context(Shop(engine, folder, monkeypatch))
+        self.shop = await ends.enter_async_context(MonitoredConsumers(engine, folder, monkeypatch))
         pages, metrics = (socket.create_server(("127.0.0.1", 0)) for _ in range(2))
         self.target = f"127.0.0.1:{metrics.getsockname()[1]}"
         self.link = await ends.enter_async_context(dashboard(engine, pages, metrics))

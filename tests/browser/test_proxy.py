@@ -15,7 +15,7 @@ from aegis_cluster.sync import StreamingEngine
 from tests.browser.test_dashboard import faults_of, press, see
 from tests.gateway_nodes import gateway_nodes
 from tests.http.test_dashboard import begin_group
-from tests.http.visitors import Site
+from tests.http.visitors import GatewayCluster
 from tests.needs import AXE, NGINX, needs_browser
 from tests.ports import free_ports
 from tests.waiting import WAIT_MAX_S, wait_until
@@ -59,7 +59,7 @@ def nginx(path, servers, port):
 async def fill(nodes):
     """Returns the token of "ann"."""
     async with nodes.engine(60) as engine:
-        site = Site(engine, None)
+        site = GatewayCluster(engine, None)
         for topic in ("orders", "secret"):
             await engine.create_topic(topic, partitions=1)
             await engine.publish_many(topic, list(range(7)))

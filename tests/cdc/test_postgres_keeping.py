@@ -12,7 +12,7 @@ from aegis_cluster.cdc import CDCEngine, PostgresSource, SourceError
 from aegis_cluster.cdc.postgres.retention import RetainedLog, concern
 from aegis_cluster.cli.cdc_commands import _described
 from aegis_cluster.errors import ConfigError
-from tests.cdc.test_postgres_slot import SLOT, Shop, again, open_transaction, run, shop
+from tests.cdc.test_postgres_slot import SLOT, SlotCapture, again, open_transaction, run, shop
 from tests.needs import needs_postgres
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ WRITE = (
 def test_a_slot_that_keeps_more_than_keeps_max_is_dropped(
     on_lost_slot: str, is_open: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def work(shop: Shop) -> None:
+    async def work(shop: SlotCapture) -> None:
         await shop.equal()
         source = shop.runner.source
         assert isinstance(source, PostgresSource)
@@ -109,7 +109,7 @@ def test_a_slot_that_keeps_more_than_keeps_max_is_dropped(
 @pytest.mark.slow
 @pytest.mark.timeout(90)
 def test_a_connector_never_drops_a_slot_that_it_does_not_read() -> None:
-    async def work(shop: Shop) -> None:
+    async def work(shop: SlotCapture) -> None:
         await shop.equal()
         with open_transaction(shop.server, 1000):
             shop.ask(WRITE)
@@ -133,7 +133,7 @@ def test_a_connector_that_counts_as_a_standby_does_not_block_commits(
     """With `synchronous_standby_names = '*'`, commits may wait for any reader of the log."""
     monkeypatch.setattr("aegis_cluster.cdc.postgres.slot.HEARTBEAT_S", 1000)
 
-    async def work(shop: Shop) -> None:
+    async def work(shop: SlotCapture) -> None:
         await shop.equal()
         await shop.until(lambda: not shop.database.is_busy)
         source = shop.runner.source
@@ -166,7 +166,7 @@ def test_a_connector_warns_before_the_server_invalidates_the_slot(
 ) -> None:
     monkeypatch.setattr("aegis_cluster.cdc.connector.TEND_S", 0.01)
 
-    async def work(shop: Shop) -> None:
+    async def work(shop: SlotCapture) -> None:
         async with (
             StreamingEngine.open(tmp_path / "data") as engine,
             CDCEngine(engine, PostgresSource(shop.server.dsn, tables="t")) as cdc,

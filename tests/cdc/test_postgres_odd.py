@@ -10,7 +10,7 @@ import pytest
 from aegis_cluster.cdc import Insert, PostgresSource, SourceError, SourceUnavailable, Truncate
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.testing.postgres_server import version
-from tests.cdc.test_postgres_slot import Shop, run, shop
+from tests.cdc.test_postgres_slot import SlotCapture, run, shop
 from tests.needs import needs_postgres
 
 if TYPE_CHECKING:
@@ -20,12 +20,12 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(90), 
 
 
 @pytest.fixture
-def found() -> Iterator[Shop]:
+def found() -> Iterator[SlotCapture]:
     with shop() as capture:
         yield capture
 
 
-def test_a_users_time_limits_do_not_end_a_long_snapshot(found: Shop) -> None:
+def test_a_users_time_limits_do_not_end_a_long_snapshot(found: SlotCapture) -> None:
     """A table without a key is read in one transaction, however long that takes."""
     limits = ["statement_timeout", "idle_in_transaction_session_timeout"]
     limits += ["transaction_timeout"] if version() >= 17 else []
@@ -55,7 +55,7 @@ def test_a_users_time_limits_do_not_end_a_long_snapshot(found: Shop) -> None:
     run(work())
 
 
-def test_a_feed_that_needs_the_slot_of_another_feed_is_refused(found: Shop) -> None:
+def test_a_feed_that_needs_the_slot_of_another_feed_is_refused(found: SlotCapture) -> None:
     """The second feed does not wait for a slot that it can never have."""
 
     async def work() -> None:
@@ -84,7 +84,7 @@ def test_a_connection_that_the_server_ends_is_opened_again() -> None:
     assert PostgresSource("postgresql://x/y")._explained(SystemError("another")) is None
 
 
-def test_unusual_columns_behave_as_documented(found: Shop) -> None:
+def test_unusual_columns_behave_as_documented(found: SlotCapture) -> None:
     async def work() -> None:
         found.ask(
             "CREATE TYPE mood AS ENUM ('sad', 'ok');"

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(90), needs_postgres()]
 
 
-class Shop:
+class SlotCapture:
     """Has a server with a table `t`, and fills a feed in memory from it step by step."""
 
     def __init__(self, server: PostgresServer, **options: Any) -> None:
@@ -58,9 +58,9 @@ class Shop:
 
 
 @contextmanager
-def shop(settings: dict[str, str] | None = None, **options: Any) -> Iterator[Shop]:
+def shop(settings: dict[str, str] | None = None, **options: Any) -> Iterator[SlotCapture]:
     with postgres(**settings or {}) as server:
-        found = Shop(server, **options)
+        found = SlotCapture(server, **options)
         found.ask("CREATE TABLE t (id int PRIMARY KEY, v text); INSERT INTO t VALUES (1)")
         yield found
 
@@ -88,7 +88,7 @@ SMALL = {"logical_decoding_work_mem": "64kB", "wal_sender_timeout": "2s"}
 def test_the_server_gets_no_confirmation_for_changes_that_the_feed_lacks() -> None:
     """A streamed transaction begins at an old position of the log."""
 
-    async def work(shop: Shop) -> None:
+    async def work(shop: SlotCapture) -> None:
         await shop.equal()
         with open_transaction(shop.server, 1000):
             shop.ask("INSERT INTO t VALUES (2)")
@@ -147,7 +147,7 @@ def neighbours(server: PostgresServer, count: int, sql: str, pause_s: float) -> 
 
 
 def test_other_writers_neither_block_a_new_slot_nor_delay_its_reader() -> None:
-    async def work(shop: Shop) -> None:
+    async def work(shop: SlotCapture) -> None:
         shop.ask("CREATE TABLE noise (n int)")
         noise = "INSERT INTO noise VALUES (1)"
         with neighbours(shop.server, 4, noise, 0.6):
@@ -171,7 +171,7 @@ def test_a_postgres_server_can_stop_while_a_connector_reads(
     # The connector makes no other queries, which could notice the stop.
     monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", 1000)
 
-    async def work(shop: Shop) -> None:
+    async def work(shop: SlotCapture) -> None:
         await shop.equal()
         await shop.until(lambda: not shop.database.is_busy)
         shop.ask("INSERT INTO t VALUES (2)")
@@ -195,7 +195,7 @@ def test_a_postgres_server_can_stop_while_a_connector_reads(
 def test_a_postgres_server_can_stop_while_the_feed_is_unavailable() -> None:
     """Nothing reads from the source, and the sent changes cannot be confirmed."""
 
-    async def work(shop: Shop) -> None:
+    async def work(shop: SlotCapture) -> None:
         await shop.equal()
         await shop.until(lambda: not shop.database.is_busy)
         shop.ask("INSERT INTO t VALUES (2)")
@@ -225,7 +225,7 @@ async def ask_on(source: PostgresSource) -> None:
 def test_a_postgres_server_can_stop_when_a_query_is_the_first_to_fail(what: str) -> None:
     """A query for the lag fails before the reader notices that the server stops."""
 
-    async def work(shop: Shop) -> None:
+    async def work(shop: SlotCapture) -> None:
         await shop.equal()
         await shop.until(lambda: not shop.database.is_busy)
         shop.ask("INSERT INTO t VALUES (2)")
@@ -247,7 +247,7 @@ def test_a_postgres_server_can_stop_when_a_query_is_the_first_to_fail(what: str)
 
 
 def test_the_lag_includes_the_log_that_the_slot_keeps() -> None:
-    async def work(shop: Shop) -> None:
+    async def work(shop: SlotCapture) -> None:
         await shop.equal()
         source = shop.runner.source
         assert isinstance(source, PostgresSource)
@@ -263,7 +263,7 @@ def test_the_lag_includes_the_log_that_the_slot_keeps() -> None:
 
 @pytest.mark.parametrize("on_lost_slot", ["stop", "snapshot"])
 def test_a_recreated_publication_counts_as_a_lost_slot(on_lost_slot: str) -> None:
-    async def work(shop: Shop) -> None:
+    async def work(shop: SlotCapture) -> None:
         await shop.equal()
         for _ in ("while it runs", "while it is away"):
             shop.ask("DROP PUBLICATION aegis_shop")
@@ -281,7 +281,7 @@ def test_a_recreated_publication_counts_as_a_lost_slot(on_lost_slot: str) -> Non
         run(work(found))
 
 
-async def again(shop: Shop, work: Callable[[], Any]) -> None:
+async def again(shop: SlotCapture, work: Callable[[], Any]) -> None:
     """Repeat the work with a new source after transient errors, as a connector does."""
     while True:
         with suppress(SourceUnavailable):
@@ -293,7 +293,7 @@ async def again(shop: Shop, work: Callable[[], Any]) -> None:
 @pytest.mark.sampled
 @pytest.mark.parametrize("on_lost_slot", ["stop", "snapshot"])
 def test_a_restored_server_with_new_writes_is_detected(on_lost_slot: str) -> None:
-    async def work(shop: Shop) -> None:
+    async def work(shop: SlotCapture) -> None:
         server, copy = shop.server, shop.server.directory.with_suffix(".copy")
 
         async def stopped() -> None:
@@ -337,7 +337,7 @@ def test_a_recreated_column_has_its_current_values(
 ) -> None:
     monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", 0)
 
-    async def work(shop: Shop) -> None:
+    async def work(shop: SlotCapture) -> None:
         shop.ask("UPDATE t SET v = 'old'")
 
         def has(value: object) -> bool:
@@ -364,7 +364,7 @@ def test_a_recreated_column_has_its_current_values(
 def test_rows_that_row_security_hides_from_the_user_are_reported(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async def work(shop: Shop) -> None:
+    async def work(shop: SlotCapture) -> None:
         shop.ask(
             "CREATE ROLE owner LOGIN REPLICATION; GRANT CREATE ON DATABASE postgres TO owner;"
             "ALTER TABLE t OWNER TO owner; ALTER TABLE t ENABLE ROW LEVEL SECURITY;"
@@ -386,7 +386,7 @@ def test_rows_that_row_security_hides_from_the_user_are_reported(
         asking.cancel()
         await shop.runner.die()
 
-    class Owned(Shop):
+    class Owned(SlotCapture):
         def _source(self) -> PostgresSource:
             return PostgresSource(self.server.dsn.replace("postgres@", "owner@"), name="shop")
 
@@ -401,7 +401,7 @@ def test_a_publication_of_all_tables_captures_only_tables_with_a_key(
 ) -> None:
     monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", 0)
 
-    async def work(shop: Shop) -> None:
+    async def work(shop: SlotCapture) -> None:
         shop.ask("CREATE PUBLICATION aegis_shop FOR ALL TABLES; CREATE TABLE log (n int)")
         await shop.equal()
         shop.ask(
@@ -444,7 +444,7 @@ class Standby(PostgresServer):
 @pytest.mark.release
 @needs_postgres(17)
 def test_a_promoted_standby_continues_with_the_slot() -> None:
-    async def work(shop: Shop, standby: PostgresServer) -> None:
+    async def work(shop: SlotCapture, standby: PostgresServer) -> None:
         await shop.equal()
         copied = standby.connect().cursor()
 
@@ -464,7 +464,7 @@ def test_a_promoted_standby_continues_with_the_slot() -> None:
         assert sorted(shop.rows()) == [1, 2, 3]
         await shop.runner.die()
 
-    class Pair(Shop):
+    class Pair(SlotCapture):
         def _source(self) -> PostgresSource:
             hosts = f"host={first.directory},{second}&target_session_attrs=read-write"
             return PostgresSource(f"postgresql://postgres@/postgres?{hosts}", name="shop")

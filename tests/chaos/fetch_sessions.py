@@ -30,7 +30,7 @@ from aegis_cluster.testing.load.clients import keys_for
 from aegis_cluster.wire.batch import decode_batch
 from aegis_cluster.wire.layout import batch_header
 from aegis_cluster.wire.protocol import Api
-from chaos.gateways.kafka.requests.conversation import Interrupted, Line
+from chaos.gateways.kafka.requests.conversation import Interrupted, PipelinedConnection
 
 TOPIC = "t"
 PARTITIONS = range(6)
@@ -232,7 +232,7 @@ class Kafkas(Reader):
             with suppress(OSError, EOFError, Interrupted):
                 reader, writer = await asyncio.open_connection(host, int(port))
                 with closing(writer):
-                    await self._fetch_over(Line(reader, writer, {}), home)
+                    await self._fetch_over(PipelinedConnection(reader, writer, {}), home)
             await asyncio.sleep(0.2)
 
     async def _fetch_over(self, line, home):

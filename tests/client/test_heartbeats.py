@@ -46,10 +46,10 @@ def test_a_refusal_of_an_earlier_session_does_not_affect_the_new_one(
             config = MemberConfig("g", "m", static=False, topics=("t",), session_timeout_ms=30_000)
             session = GroupSession(engine.session.background, config, news.append)
             reported, goes_on = threading.Event(), threading.Event()
-            tell: Any = session._report
+            report: Any = session._report
 
             def noted(*what: Any) -> None:
-                tell(*what)
+                report(*what)
                 reported.set()
 
             monkeypatch.setattr(session, "_report", noted)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 TTL = 5.0
 
 
-class Asked:
+class RecordedRequests:
     """Keeps the requests to the fake node, and gives the next answer."""
 
     def __init__(self, *answers: Any) -> None:
@@ -73,7 +73,7 @@ RELEASED = ["released", 0, "", 0]
 
 def test_a_lease_runs_on_the_clients_clock_from_before_the_request() -> None:
     async def test(node: FakeNode, leases: Leases) -> None:
-        node.answers[Api.LEASE] = asked = Asked(GRANTED)
+        node.answers[Api.LEASE] = asked = RecordedRequests(GRANTED)
         before = steady_s()
         lease = await leases.acquire("job", ttl=TTL, holder="me", timeout=5)
         assert lease.is_valid
@@ -93,7 +93,7 @@ def test_a_lease_runs_on_the_clients_clock_from_before_the_request() -> None:
 
 def test_the_refusal_of_a_held_lease_names_its_holder() -> None:
     async def test(node: FakeNode, leases: Leases) -> None:
-        node.answers[Api.LEASE] = Asked(HELD)
+        node.answers[Api.LEASE] = RecordedRequests(HELD)
         with pytest.raises(LeaseHeld, match="somebody") as caught:
             await leases.acquire("job", ttl=TTL, timeout=5)
         assert caught.value.details["left_s"] == 1.5
@@ -103,7 +103,7 @@ def test_the_refusal_of_a_held_lease_names_its_holder() -> None:
 
 def test_acquire_can_wait_until_the_lease_is_free() -> None:
     async def test(node: FakeNode, leases: Leases) -> None:
-        node.answers[Api.LEASE] = asked = Asked(HELD, HELD, GRANTED)
+        node.answers[Api.LEASE] = asked = RecordedRequests(HELD, HELD, GRANTED)
         lease = await leases.acquire("job", ttl=TTL, wait=True, timeout=10)
         assert lease.is_valid
         assert len({request[2] for request in asked.requests}) == 1, "all tries have one holder"
@@ -113,9 +113,9 @@ def test_acquire_can_wait_until_the_lease_is_free() -> None:
 
 def test_acquire_retries_until_its_deadline_while_the_cluster_view_is_down() -> None:
     async def test(node: FakeNode, leases: Leases) -> None:
-        node.answers[Api.LEASE] = Asked(NotReady("down"), GRANTED)
+        node.answers[Api.LEASE] = RecordedRequests(NotReady("down"), GRANTED)
         assert (await leases.acquire("job", ttl=TTL, timeout=5)).is_valid
-        node.answers[Api.LEASE] = Asked(NotReady("The cluster view is down."))
+        node.answers[Api.LEASE] = RecordedRequests(NotReady("The cluster view is down."))
         # The deadline may cut off the last request, and then the outcome is unknown.
         with pytest.raises((NotReady, OutcomeUnknown)):
             await leases.acquire("job", ttl=TTL, timeout=0.3)
@@ -128,7 +128,7 @@ def test_acquire_retries_until_its_deadline_while_the_cluster_view_is_down() -> 
 
 def test_a_lease_is_renewed_in_time_and_released_at_the_end() -> None:
     async def test(node: FakeNode, leases: Leases) -> None:
-        node.answers[Api.LEASE] = asked = Asked(GRANTED)
+        node.answers[Api.LEASE] = asked = RecordedRequests(GRANTED)
         async with await leases.acquire("job", ttl=TTL, timeout=5) as lease:
             first = lease._until
             async with asyncio.timeout(TTL):
@@ -147,12 +147,12 @@ def test_a_lease_is_renewed_in_time_and_released_at_the_end() -> None:
 @pytest.mark.parametrize("down_at_s", [0.0, 1.0, TTL / leases.RENEWALS_PER_TTL - 0.01, 3.0])
 def test_the_shortest_lease_survives_an_election_of_the_view(down_at_s: float) -> None:
     async def test(node: FakeNode, leases: Leases) -> None:
-        node.answers[Api.LEASE] = Asked(GRANTED)
+        node.answers[Api.LEASE] = RecordedRequests(GRANTED)
         async with await leases.acquire("job", ttl=TTL, timeout=5) as lease:
             await asyncio.sleep(down_at_s)
-            node.answers[Api.LEASE] = Asked(NotReady("The view has no leader."))
+            node.answers[Api.LEASE] = RecordedRequests(NotReady("The view has no leader."))
             await asyncio.sleep(ELECTION_S_MAX)
-            node.answers[Api.LEASE] = Asked(GRANTED)
+            node.answers[Api.LEASE] = RecordedRequests(GRANTED)
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(lease.lost(), 3 * TTL)
 
@@ -161,7 +161,7 @@ def test_the_shortest_lease_survives_an_election_of_the_view(down_at_s: float) -
 
 def test_a_lease_ends_at_once_when_another_client_has_it() -> None:
     async def test(node: FakeNode, leases: Leases) -> None:
-        node.answers[Api.LEASE] = asked = Asked(GRANTED, LOST)
+        node.answers[Api.LEASE] = asked = RecordedRequests(GRANTED, LOST)
         async with await leases.acquire("job", ttl=TTL, timeout=5) as lease:
             async with asyncio.timeout(TTL):
                 await lease.lost()
@@ -173,7 +173,7 @@ def test_a_lease_ends_at_once_when_another_client_has_it() -> None:
 
 def test_a_loss_that_the_holder_never_noticed_is_logged_and_raised(caplog) -> None:
     async def test(node: FakeNode, leases: Leases) -> None:
-        node.answers[Api.LEASE] = Asked(GRANTED, LOST)
+        node.answers[Api.LEASE] = RecordedRequests(GRANTED, LOST)
         async with await leases.acquire("job", ttl=TTL, timeout=5):
             await asyncio.sleep(TTL)
             assert "The lease of 'job' has ended" in caplog.text
@@ -184,7 +184,7 @@ def test_a_loss_that_the_holder_never_noticed_is_logged_and_raised(caplog) -> No
 
 def test_a_lease_that_cannot_be_renewed_ends_by_itself() -> None:
     async def test(node: FakeNode, leases: Leases) -> None:
-        node.answers[Api.LEASE] = Asked(GRANTED, NotReady("down"))
+        node.answers[Api.LEASE] = RecordedRequests(GRANTED, NotReady("down"))
         started = steady_s()
         async with await leases.acquire("job", ttl=TTL, timeout=5) as lease:
             await lease.lost()
@@ -197,7 +197,7 @@ def test_a_lease_ends_while_its_holders_machine_sleeps(monkeypatch: pytest.Monke
     """Other clocks go on meanwhile, so another client may have the lease after the sleep."""
 
     async def test(node: FakeNode, leases_: Leases) -> None:
-        node.answers[Api.LEASE] = asked = Asked(GRANTED)
+        node.answers[Api.LEASE] = asked = RecordedRequests(GRANTED)
         async with await leases_.acquire("job", ttl=300, timeout=5) as lease:
             losing = asyncio.create_task(lease.lost())
             await asyncio.sleep(0)
@@ -223,7 +223,7 @@ def test_long_lease_names_are_shortened_and_still_differ() -> None:
     """A feed's lease is named after its topic, and topics may have longer names than leases."""
 
     async def test(node: FakeNode, leases: Leases) -> None:
-        node.answers[Api.LEASE] = asked = Asked(GRANTED)
+        node.answers[Api.LEASE] = asked = RecordedRequests(GRANTED)
         for ending in "ab":
             await leases.acquire("cdc/" + "x" * 245 + ending, holder="y" * 300, timeout=5)
         named = [request[1:3] for request in asked.requests]

@@ -371,16 +371,16 @@ def test_a_large_answer_over_a_slow_link_arrives(monkeypatch) -> None:
     """The transfer takes longer than a node may be silent, and longer than `answer_s`."""
 
     async def test() -> None:
-        piece = bytes(1_500_000)
+        chunk = bytes(1_500_000)
         async with (
             fake_node() as node,
             slow_wire(node.endpoint, 600_000) as endpoint,
             link_to(endpoint) as link,
         ):
-            node.answers[Api.FETCH] = lambda _: ([], [piece])
+            node.answers[Api.FETCH] = lambda _: ([], [chunk])
             await link.ready(far())
             reply = await link.request_while_receiving(Api.FETCH, [], wait_s=0.1, answer_s=1.0)
-            assert len(reply.parts[0]) == len(piece)
+            assert len(reply.parts[0]) == len(chunk)
             assert node.count(Api.HELLO) == 1, "the link keeps its connection"
 
     run_on_sockets(unless_frozen(test))

@@ -12,12 +12,12 @@ import pytest
 from aegis_cluster.errors import LockLost, OutcomeUnknown, RequestTimeout
 from aegis_cluster.wire.records import Record
 from tests.broker.subscriptions.test_coordinator import PLAIN
-from tests.client.subscription_world import play, without_reading_ahead
+from tests.client.subscription_harness import play, without_reading_ahead
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Rules
     from aegis_cluster.ids import LogId
-    from tests.client.subscription_world import Consumer, Given, World
+    from tests.client.subscription_harness import Consumer, Given, SubscriptionHarness
 
 ONCE = PLAIN._replace(max_deliveries=1)
 LOCK_S = 1.0
@@ -47,7 +47,7 @@ async def ahead(consumer: Consumer) -> int:
 def test_a_slow_handler_costs_no_other_message_a_delivery(rules: Rules, batch: int) -> None:
     """Quickly handled messages come first, so that the consumer fetches others ahead."""
 
-    async def test(world: World) -> None:
+    async def test(world: SubscriptionHarness) -> None:
         consumer, shown = world.consumer(), []
         while messages := await consumer.take(batch, timeout=5):
             for message in messages:
@@ -64,7 +64,7 @@ def test_a_slow_handler_costs_no_other_message_a_delivery(rules: Rules, batch: i
 
 
 def test_each_message_of_a_batch_has_its_whole_lock_time() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SubscriptionHarness) -> None:
         messages = await world.consumer().take(20)
         assert len(messages) == 20
         for message in messages:
@@ -77,7 +77,7 @@ def test_each_message_of_a_batch_has_its_whole_lock_time() -> None:
 
 @pytest.mark.parametrize("ordered", [False, True])
 def test_a_consumer_that_settles_nothing_loses_its_messages(ordered: bool) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SubscriptionHarness) -> None:
         still, two = world.consumer(), world.consumer()
         await still.take(5)
         begun = asyncio.get_running_loop().time()
@@ -91,7 +91,7 @@ def test_a_consumer_that_settles_nothing_loses_its_messages(ordered: bool) -> No
 
 
 def test_messages_fetched_ahead_by_a_busy_consumer_soon_go_to_others() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SubscriptionHarness) -> None:
         busy, other = world.consumer(), world.consumer()
         assert await ahead(busy) > 3
         (long,) = await busy.take()
@@ -111,7 +111,7 @@ def test_messages_fetched_ahead_by_a_busy_consumer_soon_go_to_others() -> None:
 
 @pytest.mark.parametrize("is_dead", [True, False])
 def test_a_lost_connection_costs_a_delivery_only_for_messages_in_hand(is_dead: bool) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SubscriptionHarness) -> None:
         lost, other = world.consumer(), world.consumer()
         assert await ahead(lost) > 3
         (message,) = await lost.take()
@@ -138,7 +138,7 @@ def test_a_lost_connection_costs_a_delivery_only_for_messages_in_hand(is_dead: b
 
 
 def test_a_coordinator_failover_costs_no_delivery() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SubscriptionHarness) -> None:
         consumer = world.consumer()
         assert await ahead(consumer) > 3
         batch = await consumer.take(5)
@@ -158,7 +158,7 @@ def test_a_coordinator_failover_costs_no_delivery() -> None:
 
 
 def test_closing_gives_messages_back_and_counts_only_received_ones_as_delivered() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SubscriptionHarness) -> None:
         consumer, other = world.consumer(), world.consumer()
         assert await ahead(consumer) > 3
         shown = await consumer.take(2)
@@ -183,7 +183,7 @@ def test_closing_gives_messages_back_and_counts_only_received_ones_as_delivered(
 def test_acknowledgements_are_sent_although_the_loop_cancels_all_tasks() -> None:
     """An interrupted `asyncio.run` does that, and the consumer's own tasks are among them."""
 
-    async def test(world: World) -> None:
+    async def test(world: SubscriptionHarness) -> None:
         consumer = world.consumer()
         (message,) = await consumer.take()
         acking = asyncio.create_task(message.settle("ack"))
@@ -197,7 +197,7 @@ def test_acknowledgements_are_sent_although_the_loop_cancels_all_tasks() -> None
 
 
 def test_closing_logs_unconfirmed_acknowledgements(caplog: pytest.LogCaptureFixture) -> None:
-    async def test(world: World) -> None:
+    async def test(world: SubscriptionHarness) -> None:
         consumer = world.consumer()
         messages = await consumer.take(3)
         consumer.is_cut = True
@@ -215,7 +215,7 @@ def test_closing_logs_unconfirmed_acknowledgements(caplog: pytest.LogCaptureFixt
 
 
 def test_a_lost_lock_of_a_message_fetched_ahead_leaves_no_unretrieved_error() -> None:
-    async def test(world: World) -> None:
+    async def test(world: SubscriptionHarness) -> None:
         reported: list[dict[str, Any]] = []
         asyncio.get_running_loop().set_exception_handler(
             lambda _, context: reported.append(context)
@@ -234,7 +234,7 @@ def test_a_lost_lock_of_a_message_fetched_ahead_leaves_no_unretrieved_error() ->
 def test_a_message_that_ends_every_consumer_is_parked_alone(at_once: int) -> None:
     poison = 4
 
-    async def test(world: World) -> None:
+    async def test(world: SubscriptionHarness) -> None:
         handled: set[int] = set()
         for _ in range(20):
             consumer = world.consumer()
@@ -260,7 +260,7 @@ def test_a_partition_that_cannot_be_read_delays_no_other(
 ) -> None:
     """The odd offsets stand for a partition without a leader."""
 
-    async def test(world: World) -> None:
+    async def test(world: SubscriptionHarness) -> None:
         consumer = world.consumer()
         is_away = True
 
@@ -289,7 +289,7 @@ def test_each_lock_of_a_message_gets_its_own_answer() -> None:
     """The message was delivered again while the program still had it. The program acknowledges
     both deliveries at the same time."""
 
-    async def test(world: World) -> None:
+    async def test(world: SubscriptionHarness) -> None:
         consumer = world.consumer()
         (late,) = await consumer.take()
         await asyncio.sleep(3 * LOCK_S)
@@ -308,7 +308,7 @@ def test_each_lock_of_a_message_gets_its_own_answer() -> None:
 def test_a_batch_is_returned_at_once_when_the_consumer_may_hold_no_more(at_most: int) -> None:
     """Each batch has as many messages as the consumer may hold."""
 
-    async def test(world: World) -> None:
+    async def test(world: SubscriptionHarness) -> None:
         consumer, begun = world.consumer(at_most), asyncio.get_running_loop().time()
         for _ in range(10):
             messages = await consumer.take(100)

@@ -98,15 +98,15 @@ def test_the_counts_of_the_table_are_those_of_its_topics(seed):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_follower_hears_of_every_log_and_topic_that_has_changed(seed):
     rng, logs, topics = random.Random(seed), Follower(), Follower()
-    seen_logs, seen_topics, told = {}, {}, 0
+    seen_logs, seen_topics, reported = {}, {}, 0
     for table in tables(rng):
         if rng.random() < 0.4:
             changed, names = logs.take(table.changed_logs), topics.take(table.changed_topics)
             assert changed is None or differing(seen_logs, by_log(table)) <= set(changed)
             assert names is None or differing(seen_topics, table.topics) <= set(names)
             seen_logs, seen_topics = by_log(table), dict(table.topics)
-            told += bool(changed)
-    assert told > STEPS // 10
+            reported += bool(changed)
+    assert reported > STEPS // 10
 
 
 def reply_to(request, table, *, is_old=False):

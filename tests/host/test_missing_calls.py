@@ -265,9 +265,9 @@ def test_a_thread_watches_sockets_for_a_loop_that_cannot(ends):
         wait_until(lambda: watcher._wakeup is None, "the thread has ended")
 
 
-@pytest.mark.parametrize("can_tell", [True, False])
-def test_little_waits_for_a_reader_that_takes_nothing(ends, monkeypatch, can_tell):
-    if not can_tell:
+@pytest.mark.parametrize("can_detect", [True, False])
+def test_little_waits_for_a_reader_that_takes_nothing(ends, monkeypatch, can_detect):
+    if not can_detect:
         take_away("socket.TCP_NOTSENT_LOWAT", monkeypatch)
     (near, far), taken = ends, 0
     far.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)

@@ -10,7 +10,7 @@ import pytest
 
 from aegis_cluster.http import guards, responses
 from aegis_cluster.http.guards import refused
-from tests.http.door import doors
+from tests.http.in_process_gateway import doors
 
 LOCAL = {"host": "127.0.0.1:8081"}
 

@@ -21,7 +21,7 @@ from aegis_cluster.monitoring.append_times import POINTS_MAX, AppendTimes
 from aegis_cluster.monitoring.groups import GroupFigures, Groups
 from aegis_cluster.wire.messages.records import DeleteRecords
 from tests.client.reports import LOG, replica, shard, snapshot_of
-from tests.http.door import doors
+from tests.http.in_process_gateway import doors
 
 
 def test_text_of_users_stays_in_its_label():

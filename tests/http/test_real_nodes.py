@@ -21,7 +21,7 @@ from aegis_cluster.network.gateway_arguments import HTTP_LIBRARIES
 from aegis_cluster.node.supervision import EXIT_CONFIG
 from tests.gateway_nodes import TLS, GatewayNodes, certify, gateway_nodes
 from tests.http.route_table import check_every_route
-from tests.http.visitors import EVERYTHING, Site
+from tests.http.visitors import EVERYTHING, GatewayCluster
 from tests.schemas.test_schema_registry import FLIGHT
 from tests.waiting import wait_until
 
@@ -89,7 +89,7 @@ def test_a_door_with_logins_rules_a_renewed_certificate_and_an_address_for_metri
 
     async def prepare():
         async with node.engine(60) as engine:
-            site = Site(engine, None)
+            site = GatewayCluster(engine, None)
             await engine.create_topic("secret")
             token = (await site.user("ann", "all subject own*")).login.split()[1]
             await site.cluster.set_user(new_user("ann", b"pass"), site.deadline, replace=True)
@@ -144,7 +144,7 @@ def test_every_route_of_real_nodes_with_keys_is_refused_or_served_as_declared(tm
         keys = ClientKeys(tmp_path / "nodes/keys/client.key", servers=tmp_path / "nodes/keys/peers")
         async with StreamingEngine.connect(nodes.bootstrap, keys=keys) as engine:
             host, port = nodes.addresses[1].split(":")
-            site = Site(engine, (host, int(port)))
+            site = GatewayCluster(engine, (host, int(port)))
             await site.allow("client", *EVERYTHING)
             await check_every_route(site)
 

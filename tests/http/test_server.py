@@ -12,7 +12,7 @@ from aegis_cluster.http import server
 from aegis_cluster.http.guards import Guards
 from aegis_cluster.http.proxy import NO_PROXY
 from aegis_cluster.http.responses import json_answer
-from tests.http.door import doors
+from tests.http.in_process_gateway import doors
 from tests.http.listening import listening
 
 

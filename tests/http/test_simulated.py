@@ -10,7 +10,7 @@ import pytest
 from aegis_cluster import StreamingEngine
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.gateways import HTTP_PORT
-from chaos.gateways.schemas import door
+from chaos.gateways.schemas import http_client
 from chaos.gateways.schemas.model import Shape
 
 pytestmark = pytest.mark.usefixtures("quiet")
@@ -21,14 +21,14 @@ def test_schemas_are_registered_on_slow_disks(writers):
     async def register(host, count):
         for number in range(count):
             body = {"schema": Shape("a", remark=f"{host} {number}").text}
-            await door.ask(host, "POST", f"/subjects/{host}/versions", body)
+            await http_client.ask(host, "POST", f"/subjects/{host}/versions", body)
 
     async def main():
         await register("node-1", 1)
         for node in world.nodes:
             node.traits.sync_us = 60_000
         await asyncio.gather(*(register(node.name, 4) for node in world.nodes[:writers]))
-        return await door.ask("node-2", "GET", "/subjects/node-1/versions")
+        return await http_client.ask("node-2", "GET", "/subjects/node-1/versions")
 
     with simulated(1) as world:
         assert world.run(main()) == [1, 2, 3, 4]
@@ -44,7 +44,7 @@ async def get(path, host="node-1"):
 
 def test_the_first_node_after_an_outage_is_healthy_and_not_ready():
     async def main():
-        await door.ask("node-1", "GET", "/subjects")
+        await http_client.ask("node-1", "GET", "/subjects")
         for node in world.nodes:
             node.kill("an outage")
         await asyncio.sleep(2)
@@ -58,7 +58,7 @@ def test_the_first_node_after_an_outage_is_healthy_and_not_ready():
 
 def test_nodes_whose_disks_are_all_full_show_it_and_can_stay_behind_a_load_balancer():
     async def main():
-        await door.ask("node-1", "GET", "/subjects")
+        await http_client.ask("node-1", "GET", "/subjects")
         assert 'aegis_disk_full{node="2"} 0' in (await get("/metrics"))[1]
         for node in world.nodes:
             node.disk.capacity = node.disk.used()

@@ -20,7 +20,7 @@ from aegis_cluster.http.data.routes import DataRoutes
 from aegis_cluster.http.sql import protocol, reading, route
 from aegis_cluster.stream import MaterializedView, StreamProcessor
 from tests.http.listening import listening
-from tests.http.visitors import Site
+from tests.http.visitors import GatewayCluster
 from tests.waiting import WAIT_MAX_S
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
@@ -40,7 +40,7 @@ async def door(path):
         table = routes(engine.session, None, None) + DataRoutes(engines).routes()
         app = application(table, Entrance(gate, has_users=True), host="127.0.0.1")
         async with listening(app) as address:
-            yield Site(engine, address)
+            yield GatewayCluster(engine, address)
         await engines.close()
         await gate.close()
 

@@ -87,7 +87,7 @@ class Visitor(NamedTuple):
                 yield fields | {"data": json.loads(fields.get("data", "null"))}
 
 
-class Site:
+class GatewayCluster:
     """A cluster, as its administrator reaches it, and one of its doors."""
 
     def __init__(self, engine, address):
@@ -124,7 +124,7 @@ def visit(test, *, nodes=1, seed=1, **arguments):
 
     async def main():
         async with StreamingEngine.connect(world.bootstrap) as engine:
-            site = Site(engine, ("node-1", HTTP_PORT))
+            site = GatewayCluster(engine, ("node-1", HTTP_PORT))
             site.world = world
             await test(site)
 

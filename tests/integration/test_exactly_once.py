@@ -34,7 +34,7 @@ PLAIN_STEPS = ("polled", "before handling", "handled", "acknowledged", "committe
 TRANSACTION_STEPS = ("polled", "sent", "stored", "positions sent", "committed")
 
 
-class Place:
+class ClusterWithWorkers:
     """A cluster of three nodes, and the worker processes that use it."""
 
     def __init__(self, directory: Directory, base_port: int) -> None:
@@ -106,11 +106,11 @@ class Place:
 
 
 @pytest.fixture(scope="module")
-def place(module_path: Path) -> Iterator[Place]:
+def place(module_path: Path) -> Iterator[ClusterWithWorkers]:
     base_port = free_base_port()
     directory = Directory(module_path, base_port)
     directory.up()
-    found = Place(directory, base_port)
+    found = ClusterWithWorkers(directory, base_port)
     yield found
     for worker in found.workers:
         if worker.poll() is None:
@@ -119,7 +119,7 @@ def place(module_path: Path) -> Iterator[Place]:
     directory.run("cluster", "down")
 
 
-def die_at_every_step(place: Place, mode: str, steps: tuple[str, ...]) -> list[int]:
+def die_at_every_step(place: ClusterWithWorkers, mode: str, steps: tuple[str, ...]) -> list[int]:
     """Run workers one after another, each killed one step later than the one before, and a last
     one to its end. Return the numbers that they have printed."""
     place.fill(mode, COUNT, partitions=1)
@@ -134,7 +134,7 @@ def die_at_every_step(place: Place, mode: str, steps: tuple[str, ...]) -> list[i
 
 @pytest.mark.release
 def test_each_delivery_mode_keeps_its_guarantee_wherever_the_consumer_is_killed(
-    place: Place,
+    place: ClusterWithWorkers,
 ) -> None:
     with ThreadPoolExecutor() as at_once:
         most = at_once.submit(die_at_every_step, place, "at_most_once", PLAIN_STEPS)
@@ -152,7 +152,9 @@ def test_each_delivery_mode_keeps_its_guarantee_wherever_the_consumer_is_killed(
     assert place.out("exactly_once") == Counter(range(COUNT))
 
 
-def test_exactly_once_holds_while_workers_and_nodes_are_killed_at_random(place: Place) -> None:
+def test_exactly_once_holds_while_workers_and_nodes_are_killed_at_random(
+    place: ClusterWithWorkers,
+) -> None:
     seed = random.randrange(2**32)
     print("seed", seed)  # noqa: T201
     rng = random.Random(seed)

@@ -29,7 +29,7 @@ HOSTILE = f'<img src=x> "\x1b[31m\u202e\\ at postgresql://ann:{SECRET}@db/shop'
 TABLE = "CREATE TABLE outbox (id INTEGER PRIMARY KEY, aggregatetype, aggregateid, type, payload)"
 
 
-class Shop:
+class MonitoredConsumers:
     """modes: by kind, `"break"` or `"starve"`."""
 
     def __init__(self, engine, folder, monkeypatch):

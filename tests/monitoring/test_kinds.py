@@ -10,7 +10,7 @@ from aegis_cluster.monitoring import lookup
 from aegis_cluster.monitoring.consumer_collector import collector_of
 from aegis_cluster.monitoring.states import STUCK_S, summary_of
 from aegis_cluster.testing import simulated
-from tests.monitoring.shop import NAMES, SECRET, Shop
+from tests.monitoring.shop import NAMES, SECRET, MonitoredConsumers
 from tests.places import SimulatedCluster
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet"), pytest.mark.timeout(300)]
@@ -35,7 +35,7 @@ def test_consumers_are_stopped_broken_and_starved(kinds, tmp_path, monkeypatch):
         return {kind: others.get(kind, state) if kind in kinds else "running" for kind in NAMES}
 
     async def run(engine):
-        async with Shop(engine, tmp_path, monkeypatch) as shop:
+        async with MonitoredConsumers(engine, tmp_path, monkeypatch) as shop:
             await asyncio.sleep(4)
             well = await look(engine)
             assert states(well) == only("running")

@@ -24,7 +24,7 @@ from aegis_cluster.security.acl.model import ANONYMOUS
 from aegis_cluster.testing.simulator.gateways import HTTP_PORT, KAFKA_PORT
 from chaos.kafka.wire import framed, response_in
 from tests.http.test_dashboard import begin_group
-from tests.http.visitors import Site
+from tests.http.visitors import GatewayCluster
 from tests.kafka.share.members import Member, set_configs
 from tests.kafka.simulated_broker import SimulatedBroker
 from tests.security.acl.world import everything, keyed
@@ -181,7 +181,7 @@ def test_all_interfaces_agree_also_for_a_restricted_user_and_in_an_outage(monkey
         ]
         share_three(broker, leader)
         behind, witness = sorted({1, 2, 3} - {leader})
-        site = Site(engine, (f"node-{witness}", HTTP_PORT))
+        site = GatewayCluster(engine, (f"node-{witness}", HTTP_PORT))
         ann = Interfaces(broker, call(site.user, "ann", *ACLS), capsys)
         call(site.allow, ANONYMOUS, *ACLS)
         ann.get("/ui/api/rates")

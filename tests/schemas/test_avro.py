@@ -9,7 +9,7 @@ import pytest
 
 from aegis_cluster.schemas.avro.schema import AvroSchema
 from aegis_cluster.schemas.model import InvalidSchema
-from tests.http.door import faults_of
+from tests.http.in_process_gateway import faults_of
 
 
 def schema(value: Any, **references: Any) -> AvroSchema:

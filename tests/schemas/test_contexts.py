@@ -10,9 +10,9 @@ from aegis_cluster.schemas.jobs import source_of
 from aegis_cluster.schemas.model import Schema, Version
 from aegis_cluster.schemas.records import version_record
 from aegis_cluster.testing import simulated
-from chaos.gateways.schemas.door import ask
+from chaos.gateways.schemas.http_client import ask
 from chaos.gateways.schemas.model import Refused
-from tests.schemas.test_decisions import Door, refused
+from tests.schemas.test_decisions import MemoryRegistry, refused
 from tests.schemas.test_ids import address, customer, erase
 from tests.schemas.written import avro, record
 
@@ -45,7 +45,7 @@ def test_imported_schemas_are_found_under_their_own_subjects():
 
 
 def copied(*versions):
-    door = Door()
+    door = MemoryRegistry()
     assert not any(door.write(*(version_record(Version(*each)) for each in versions)))
     return door
 
@@ -61,7 +61,7 @@ def test_a_reference_stays_in_its_context():
 
 
 def test_an_id_gets_no_second_meaning_within_a_context():
-    door = Door()
+    door = MemoryRegistry()
     door(decisions.set_mode, "", "IMPORT", force=False)
     door.register("a", address(1), id=1)
     refused(42205, door.register, ":.b:a", address(2), id=1, may_share_id=False)

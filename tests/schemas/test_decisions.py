@@ -19,7 +19,7 @@ def record(*names: str, kind: str = "int", **more: Any) -> str:
     return json.dumps({"type": "record", "name": "R", "fields": fields})
 
 
-class Door:
+class MemoryRegistry:
     """A registry whose decisions are stored at once."""
 
     def __init__(self) -> None:
@@ -56,8 +56,8 @@ def refused(code: int, call: Any, *given: Any, **more: Any) -> None:
 
 
 @pytest.fixture
-def door() -> Door:
-    return Door()
+def door() -> MemoryRegistry:
+    return MemoryRegistry()
 
 
 def test_a_schema_has_one_id_everywhere(door):
@@ -92,7 +92,7 @@ def test_an_id_is_never_given_again(door):
 )
 def test_levels(level, wider, narrower, unlike_the_first):
     def fits(*schemas: str) -> bool:
-        door = Door()
+        door = MemoryRegistry()
         door(decisions.set_level, GLOBAL, {"compatibility": "NONE"})
         for schema in schemas[:-1]:
             door.register("s", schema)

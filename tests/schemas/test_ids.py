@@ -13,7 +13,7 @@ from aegis_cluster.schemas.jobs import source_of
 from aegis_cluster.schemas.model import Reference, RegistryError, Schema, Version
 from aegis_cluster.schemas.records import Record, removal, version_record
 from aegis_cluster.schemas.registry import GLOBAL
-from tests.schemas.test_decisions import Door, record, refused
+from tests.schemas.test_decisions import MemoryRegistry, record, refused
 
 LAST_ID = '{"keytype":"LAST_ID","magic":0}'
 
@@ -32,7 +32,7 @@ def erase(door, subject):
 
 
 def test_what_a_deleted_schema_refers_to_stays():
-    door = Door()
+    door = MemoryRegistry()
     door.register("address", address(1))
     door.register("customer", customer())
     door(decisions.delete_subject, "customer", permanent=False)
@@ -42,7 +42,7 @@ def test_what_a_deleted_schema_refers_to_stays():
 
 
 def test_a_version_is_kept_for_a_later_one_of_its_own_subject():
-    door = Door()
+    door = MemoryRegistry()
     door(decisions.set_level, GLOBAL, {"compatibility": "NONE"})
     door.register("address", address(1))
     door.register("address", customer())
@@ -52,7 +52,7 @@ def test_a_version_is_kept_for_a_later_one_of_its_own_subject():
 
 
 def test_a_removed_id_is_imported_only_with_its_meaning():
-    door = Door()
+    door = MemoryRegistry()
     door.register("address", address(1))
     door.register("customer", customer())
     erase(door, "customer")
@@ -68,7 +68,7 @@ def test_a_removed_id_is_imported_only_with_its_meaning():
 
 
 def test_the_latest_version_of_a_reference_is_the_one_at_that_time():
-    door = Door()
+    door = MemoryRegistry()
     refused(42201, door.register, "customer", customer(-1))
     door.register("address", address(1))
     first = door.register("customer", customer(-1))
@@ -78,7 +78,7 @@ def test_the_latest_version_of_a_reference_is_the_one_at_that_time():
 
 def test_what_release_0_2_has_acknowledged_stays():
     """It removed what deleted schemas refer to, and let a removed id be imported."""
-    door, old = Door(), Version("address", 1, 1, Schema(address(1)), is_deleted=True)
+    door, old = MemoryRegistry(), Version("address", 1, 1, Schema(address(1)), is_deleted=True)
     door.write(
         version_record(old),
         version_record(Version("customer", 1, 2, customer(), is_deleted=True)),
@@ -96,14 +96,14 @@ def test_what_release_0_2_has_acknowledged_stays():
 @pytest.mark.parametrize("name", ["CONFIG", "MODE"])
 @pytest.mark.parametrize("value", ["1", "[]", '{"mode": [], "compatibilityLevel": {}}'])
 def test_a_malformed_setting_is_ignored_with_a_reason(name, value):
-    door = Door()
+    door = MemoryRegistry()
     assert door.registry.apply(json.dumps({"keytype": name}).encode(), value.encode())
     assert door.register("a", '"int"').id == 1
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_ids_keep_their_meanings_among_random_requests_and_copied_records(seed):
-    rng, door, meanings = random.Random(seed), Door(), {}
+    rng, door, meanings = random.Random(seed), MemoryRegistry(), {}
     door(decisions.set_level, GLOBAL, {"compatibility": "NONE"})
     for _ in range(200):
         subject, number = rng.choice(["address", "customer"]), rng.randint(1, 3)

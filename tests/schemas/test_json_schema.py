@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from aegis_cluster.schemas.json.schema import JsonSchema
-from tests.http.door import faults_of
+from tests.http.in_process_gateway import faults_of
 
 
 def schema(value: Any, **references: Any) -> JsonSchema:

@@ -11,7 +11,7 @@ from aegis_cluster.schemas.model import InvalidSchema
 from aegis_cluster.schemas.protobuf.schema import ProtobufSchema
 from aegis_cluster.schemas.protobuf.text import read_proto
 from aegis_cluster.schemas.protobuf.writer import write_proto
-from tests.http.door import faults_of
+from tests.http.in_process_gateway import faults_of
 
 
 def proto3(body: str, **references: str) -> ProtobufSchema:

@@ -23,7 +23,7 @@ from aegis_cluster.schemas.json.schema import JsonSchema
 from aegis_cluster.wire.models.reading import Model
 from aegis_cluster.wire.models.schema import schema_of
 from aegis_cluster.wire.payload import encode_payload
-from tests.http.door import doors
+from tests.http.in_process_gateway import doors
 from tests.shop_models import KINDS, Line, of_pydantic
 from tests.wire.test_models import SEEDED, Card, Cash, Sale, orders, sales
 

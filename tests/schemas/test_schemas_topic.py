@@ -15,14 +15,14 @@ from aegis_cluster.ids import SCHEMAS_TOPIC
 from aegis_cluster.schemas.model import Schema, Version
 from aegis_cluster.schemas.records import removal, version_record
 from aegis_cluster.testing import simulated
-from chaos.gateways.schemas import door
+from chaos.gateways.schemas import http_client
 
 pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.slow]
 
 
 async def register(number):
     body = {"schema": f'{{"type":"fixed","name":"F","size":{number}}}'}
-    return (await door.ask("node-1", "POST", f"/subjects/s{number}/versions", body))["id"]
+    return (await http_client.ask("node-1", "POST", f"/subjects/s{number}/versions", body))["id"]
 
 
 def test_it_has_its_shape_whoever_names_it_first():
@@ -55,13 +55,13 @@ def test_neither_later_records_nor_time_remove_a_schema(shape, monkeypatch):
         async with StreamingEngine.connect(world.bootstrap) as engine:
             await engine.create_topic(SCHEMAS_TOPIC, **shape)
             assert [await register(one) for one in range(4)] == [1, 2, 3, 4]
-            before = await door.ask("node-1", "GET", "/schemas")
+            before = await http_client.ask("node-1", "GET", "/schemas")
             for number in list(range(4)) * 8:
                 copied = Version(f"s{number}", 1, number + 1, Schema('"long"'))
                 key, value = removal(copied) if number % 2 else version_record(copied)
                 await engine.publish(SCHEMAS_TOPIC, value and value.encode(), key=key)
             await asyncio.sleep(30)
-            assert await door.ask("node-2", "GET", "/schemas") == before
+            assert await http_client.ask("node-2", "GET", "/schemas") == before
             assert await register(4) == 5
 
     with simulated(1) as world:
@@ -81,7 +81,7 @@ def test_no_id_is_acknowledged_that_a_copied_record_has_taken_meanwhile():
                 given, _ = await asyncio.gather(
                     register(number), copy(engine, given + 1, number / 1e3)
                 )
-                answer = await door.ask("node-2", "GET", f"/schemas/ids/{given}")
+                answer = await http_client.ask("node-2", "GET", f"/schemas/ids/{given}")
                 assert f'"size":{number}' in answer["schema"]
 
     with simulated(1) as world:

@@ -135,8 +135,8 @@ def test_an_invalid_key_file_is_reported_without_its_secret(
         load_pair(file)
     assert says in str(caught.value)
     assert str(file) in str(caught.value)
-    told = f"{caught.value}{caught.value.details}{caught.value.__cause__}"
-    assert pair.secret not in told
+    error_text = f"{caught.value}{caught.value.details}{caught.value.__cause__}"
+    assert pair.secret not in error_text
 
 
 def test_a_secret_and_a_public_key_that_do_not_match_are_refused(tmp_path: Path) -> None:
@@ -200,8 +200,8 @@ class TestLists:
         accepted.refresh()
         for names in (accepted.names, KeyList(tmp_path).names):
             assert dict(names) == {one.public: "one"}
-        told = f"{tmp_path / 'two.pub'} is not a key file. It is ignored."
-        assert caplog.messages == [told] * 2
+        error_text = f"{tmp_path / 'two.pub'} is not a key file. It is ignored."
+        assert caplog.messages == [error_text] * 2
 
     def test_keys_beyond_the_limit_are_ignored(
         self, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch

@@ -394,10 +394,10 @@ def test_a_range_read_crosses_segment_boundaries_within_its_budget() -> None:
 def test_only_the_end_of_a_log_is_kept_in_the_page_cache(
     kept: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told: dict[int, list[tuple[int, int]]] = {}
+    reported: dict[int, list[tuple[int, int]]] = {}
 
     def forget(file: ShardFile, start: int, end: int) -> None:
-        told.setdefault(id(file), []).append((start, end))
+        reported.setdefault(id(file), []).append((start, end))
 
     monkeypatch.setattr(ShardFile, "forget", forget)
     limits = StoreLimits(segment_bytes=12 * MIB, page_cache_bytes=kept)
@@ -406,11 +406,11 @@ def test_only_the_end_of_a_log_is_kept_in_the_page_cache(
         store.append(LOG_ID, frames_after(log, 1, size=MIB))
         commit_round(store)
         growing = log.segments[-1]
-        for start, end in told.get(id(growing.handle), []):
+        for start, end in reported.get(id(growing.handle), []):
             assert start < end <= growing.end - kept
     assert len(log.segments) == 4
     for segment in log.segments[:-1]:
-        ranges = told.get(id(segment.handle), [])
+        ranges = reported.get(id(segment.handle), [])
         if kept < segment.end:
             assert [0, *(end for _, end in ranges)] == [
                 *(start for start, _ in ranges),

@@ -15,7 +15,7 @@ from aegis_cluster.stream import StreamProcessor, Sum, TopologyChanged
 from chaos.application.cluster import Cluster
 
 
-class Shop(Cluster):
+class DeploymentCluster(Cluster):
     """Has the topics `orders`, `customers`, `out` and `more`. All calls block."""
 
     def app(self, name="app", **settings):
@@ -99,7 +99,7 @@ def advised(error):
 
 @contextmanager
 def opened_shop(directory, seed=0, partitions=1, nodes=1):
-    shop = Shop()
+    shop = DeploymentCluster()
     shop.directory = directory
     with shop.running(seed, nodes):
         for topic in ("orders", "customers", "out", "more"):

@@ -1,6 +1,7 @@
 """Deployments without a cluster: the real plan, migration, fill and tasks, with topics in lists.
 
-It takes the place of `Shop` where thousands of deployments are tried. Topics have one partition.
+It takes the place of `DeploymentCluster` where thousands of deployments are tried. Topics have one
+partition.
 """
 
 from __future__ import annotations

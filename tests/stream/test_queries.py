@@ -20,7 +20,7 @@ MINE = Answer(["in/0"], {"n": 1})
 THEIRS = Answer(["in/1"], {"n": 2})
 
 
-class Asked:
+class ScriptedAnswers:
     """The tasks of this process give the next of `answers` each time, and then always the last."""
 
     def __init__(self, *answers: Any, other: Answer = NOTHING) -> None:
@@ -60,18 +60,21 @@ def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("listens", [True, False])
 def test_a_query_finds_a_task_that_moves_here_while_it_waits(listens: bool) -> None:
-    assert Asked(NOTHING, NOTHING, MINE).ask("in/0", listens=listens) == [{"n": 1}]
+    assert ScriptedAnswers(NOTHING, NOTHING, MINE).ask("in/0", listens=listens) == [{"n": 1}]
 
 
 def test_a_query_keeps_the_answers_of_other_workers_while_it_waits() -> None:
-    assert Asked(NOTHING, NOTHING, MINE, other=THEIRS).ask("in/0", "in/1") == [{"n": 1}, {"n": 2}]
+    assert ScriptedAnswers(NOTHING, NOTHING, MINE, other=THEIRS).ask("in/0", "in/1") == [
+        {"n": 1},
+        {"n": 2},
+    ]
 
 
 def test_a_query_fails_when_its_processor_stops() -> None:
     with pytest.raises(Misuse, match="has stopped"):
-        Asked(NOTHING, Misuse("This processor has stopped.")).ask("in/0")
+        ScriptedAnswers(NOTHING, Misuse("This processor has stopped.")).ask("in/0")
 
 
 def test_a_query_that_times_out_names_the_missing_tasks() -> None:
     with pytest.raises(RequestTimeout, match=r"from in/0\. Ask"):
-        Asked(NOTHING, other=THEIRS).ask("in/0", "in/1", timeout_s=0.05)
+        ScriptedAnswers(NOTHING, other=THEIRS).ask("in/0", "in/1", timeout_s=0.05)

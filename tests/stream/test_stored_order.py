@@ -109,7 +109,7 @@ TABLES = {
 """How a table is made, and its row after the (number, is_gone) of a key's messages."""
 
 
-class Shop:
+class JoinModel:
     """Stores rows and orders at random, and knows the row that each order has to get."""
 
     def __init__(self, engine, table, directory):
@@ -156,7 +156,7 @@ class Shop:
 @pytest.mark.parametrize("table", TABLES)
 def test_a_record_gets_the_row_of_the_moment_at_which_it_was_stored(place, tmp_path, table):
     async def work(engine):
-        shop = Shop(engine, table, tmp_path)
+        shop = JoinModel(engine, table, tmp_path)
         await shop.create()
         await shop.store(25)
         async with await shop.processor(idle_timeout="1h").start() as first:

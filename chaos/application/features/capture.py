@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from aegis_cluster import StreamingEngine
-    from chaos.application.shop import Order, Shop
+    from chaos.application.shop import Order, OrderHistory
 
 DATABASE, COPY = "shop.db", "copy.db"
 TABLES: Final = {
@@ -24,7 +24,7 @@ TABLES: Final = {
 """With their columns beside `id`, which is the number of an order."""
 
 
-def rows_in(shop: Shop, file: str) -> Iterable[ResultRow]:
+def rows_in(shop: OrderHistory, file: str) -> Iterable[ResultRow]:
     for table in TABLES:
         for number, *values in shop.sql(file, f"SELECT * FROM {table}"):
             yield number, (table, *values)

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.broker.maintenance import compaction
 from aegis_cluster.network.gateway_arguments import HTTP_LIBRARIES
 from aegis_cluster.testing.simulator.scheduler import SECOND
-from chaos.gateways.schemas import door
-from chaos.gateways.schemas.door import NoAnswer
+from chaos.gateways.schemas import http_client
+from chaos.gateways.schemas.http_client import NoAnswer
 from chaos.gateways.schemas.model import (
     INCOMPATIBLE,
     LEVELS,
@@ -49,7 +49,7 @@ NEVER: Final = 1 << 62
 
 
 @dataclass(slots=True)
-class Held:
+class SchemaInterval:
     """For this time, a subject certainly had a schema under this id."""
 
     text: str
@@ -69,8 +69,8 @@ class Schemas(GatewayWorkload):
     def begin(self) -> None:
         self._numbers = itertools.count(1)
         self._texts: dict[int, str] = {}
-        self._held: dict[tuple[str, int], Held] = {}
-        self._released: list[Held] = []
+        self._held: dict[tuple[str, int], SchemaInterval] = {}
+        self._released: list[SchemaInterval] = []
         self._possible: dict[str, list[Subject]] = {}
         """The states in which each writer's subject may be: two, while a change is open."""
         self._shared: dict[str, dict[str, int | None]] = {}
@@ -89,7 +89,7 @@ class Schemas(GatewayWorkload):
         """The answer of any node, or its refusal. A read is repeated until it has one."""
         while True:
             try:
-                return await door.ask(self.some_host(), method, path, body)
+                return await http_client.ask(self.some_host(), method, path, body)
             except Refused as refusal:
                 return refusal
             except NoAnswer:
@@ -184,7 +184,7 @@ class Schemas(GatewayWorkload):
         answer = await self._change(name, model, "POST", f"/subjects/{name}/versions", body)
         if isinstance(answer, dict):
             self._note(answer["id"], shape.text)
-            new = Held(shape.text, answer["id"], self.now_us)
+            new = SchemaInterval(shape.text, answer["id"], self.now_us)
             held = self._held.setdefault((name, answer["version"]), new)
             self._expect(f"the id of {shape}", answer["id"], held.id)
         return answer

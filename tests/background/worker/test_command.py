@@ -84,7 +84,7 @@ def cluster(module_path):
     directory.run("cluster", "down")
 
 
-class Shop:
+class WorkerProject:
     """A topic of its own for one test, and a directory with the program."""
 
     def __init__(self, engine, bootstrap, directory):
@@ -113,7 +113,7 @@ class Shop:
 def shop(cluster, tmp_path):
     bootstrap = bootstrap_of(cluster.nodes())
     with StreamingEngine.connect(bootstrap) as engine:
-        yield Shop(engine, bootstrap, tmp_path)
+        yield WorkerProject(engine, bootstrap, tmp_path)
 
 
 @pytest.mark.sampled

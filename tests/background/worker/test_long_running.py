@@ -65,7 +65,7 @@ WORDS = {
 }
 
 
-class Site:
+class VersionedPrograms:
     """A directory with a program for each command, whose results show its version."""
 
     def __init__(self, kind, path, engine):
@@ -133,7 +133,7 @@ class Site:
 @pytest.fixture
 def site(kind, tmp_path):
     with StreamingEngine.open(tmp_path / "data", shared=True, request_timeout=WAIT_MAX_S) as engine:
-        yield Site(kind, tmp_path, engine)
+        yield VersionedPrograms(kind, tmp_path, engine)
 
 
 def until_replaced(site, running, times):

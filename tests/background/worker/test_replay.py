@@ -159,8 +159,8 @@ def test_a_snapshot_has_the_periods_and_what_deleted_queues_have_left():
     created = Create(live, "t", Rules(1_000, 1, DEAD, "round_robin", False), ())
     for command in (created, Remember(live, periods), left):
         table.apply(command, 0)
-    for piece in table.slices():
-        copy.add(msgpack.unpackb(msgpack.packb(piece)))
+    for chunk in table.slices():
+        copy.add(msgpack.unpackb(msgpack.packb(chunk)))
     assert (copy.subscriptions[live].periods, copy.left) == (periods, {left.key: left})
 
 

@@ -32,7 +32,7 @@ jobs = Worker("jobs", "workers", run, concurrency=4, max_deliveries=1)
 BACKLOG = 2_000
 
 
-class Shop:
+class BackloggedWorker:
     """Keeps a backlog before `aegis worker`, and changes what serves it."""
 
     def __init__(self, path, bootstrap, stack):
@@ -94,7 +94,7 @@ class Shop:
 @pytest.mark.parametrize("rounds", [1, 17])
 def test_takeovers_restarts_and_deployments_on_a_directory(tmp_path, rounds):
     with ExitStack() as stack:
-        shop = Shop(tmp_path, str(tmp_path / "data"), stack)
+        shop = BackloggedWorker(tmp_path, str(tmp_path / "data"), stack)
         for change in (shop.take_over, shop.restart, shop.deploy) * rounds:
             shop.work_for_a_while()
             change()
@@ -107,7 +107,7 @@ def test_restarts_of_a_cluster_and_deployments(tmp_path):
     cluster.run("cluster", "up", "--nodes", "3", "--base-port", str(cluster.base_port))
     with ExitStack() as stack:
         stack.callback(cluster.run, "cluster", "down")
-        shop = Shop(tmp_path, bootstrap_of(cluster.nodes()), stack)
+        shop = BackloggedWorker(tmp_path, bootstrap_of(cluster.nodes()), stack)
         for node in cluster.nodes() * 2:
             shop.work_for_a_while()
             cluster.run("cluster", "restart", node.name)

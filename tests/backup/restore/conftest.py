@@ -9,7 +9,7 @@ from aegis_cluster.cli.app import run
 from tests.waiting import WAIT_MAX_S
 
 
-class Site:
+class RestoreDirectories:
     """The directories `old`, `backups` and `new`."""
 
     def __init__(self, path, capsys):
@@ -35,7 +35,7 @@ class Site:
 def site(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("AEGIS_BOOTSTRAP", raising=False)
-    return Site(tmp_path, capsys)
+    return RestoreDirectories(tmp_path, capsys)
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.testing.simulator.disk import SimulatedCrash
 from aegis_cluster.testing.simulator.machine import new_disk
 from aegis_cluster.wire.descriptions import NodeInfo
-from tests.backup.held import Held
+from tests.backup.held import ByteCounter
 
 
 def payloads(site):
@@ -182,7 +182,7 @@ def test_a_restore_holds_only_a_few_chunks_at_a_time(site, monkeypatch):
         for _ in range(50):
             engine.publish("orders", os.urandom(10_000))
         engine.backup(site.backups)
-    backup, held, steps = Backup(open_archive(site.backups)), Held(), []
+    backup, held, steps = Backup(open_archive(site.backups)), ByteCounter(), []
     read = backup.archive.read
     backup.archive.read = lambda name: held.counted(read(name))
     restore_directory(backup, site.new, None, progress=lambda *step: steps.append(step))

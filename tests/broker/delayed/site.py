@@ -11,7 +11,7 @@ from aegis_cluster.cluster import controller
 from aegis_cluster.testing import simulated
 
 
-class Site:
+class DelayedCluster:
     def __init__(self, world):
         self.world = world
 
@@ -55,7 +55,7 @@ def site_of(seed=0, **options):
         mock.patch.object(controller, "INTERNAL_PARTITIONS", 1),
         simulated(seed, **options) as world,
     ):
-        site = Site(world)
+        site = DelayedCluster(world)
         site.do(lambda engine: engine.create_topic("mail", partitions=1))
         site.wait(0.2)  # until all nodes know the topic
         yield site

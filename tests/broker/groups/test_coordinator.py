@@ -96,18 +96,18 @@ class Reader:
     session: str
     version: int = 0
     owned: Partitions = NOTHING
-    told: Partitions = NOTHING
+    reported: Partitions = NOTHING
 
     def says(self) -> Beat:
         return beat_of(self.name, SeenState(self.version, self.owned), session=self.session)
 
     def hears(self, version: int, places: Partitions) -> None:
         """Gives up revoked partitions at once; `takes` adds the new ones later."""
-        self.version, self.told = version, places
+        self.version, self.reported = version, places
         self.owned &= places
 
     def takes(self) -> None:
-        self.owned = self.told
+        self.owned = self.reported
 
 
 def test_one_member_gets_everything() -> None:

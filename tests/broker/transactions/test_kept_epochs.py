@@ -118,15 +118,15 @@ def test_a_marker_that_overtakes_the_consent_excludes_the_batch(cluster, logs, p
         def call(self, key, request, done, *, wait_ms):
             shard.env.call(key, request, lambda reply: held.append((done, reply)), wait_ms=wait_ms)
 
-    told = []
+    reported = []
     batch = batch_header(producer.batch(logs[0], b"late"))
-    Admission(Slow()).admit(shard.env.replica(logs[0]), batch, NAME, told.append, False)
+    Admission(Slow()).admit(shard.env.replica(logs[0]), batch, NAME, reported.append, False)
     cluster.until(lambda: bool(held), "the coordinator's consent")
     assert producer.end(committed=False) is False
     ((done, reply),) = held
     assert reply.code == 0
     done(reply)
-    assert [type(one) for one in told] == [NotReady]
+    assert [type(one) for one in reported] == [NotReady]
 
 
 def test_each_transaction_has_its_own_time(cluster, logs, producer):

@@ -31,8 +31,8 @@ def test_an_address_in_use_is_reported_and_tried_again() -> None:
     try:
         with zmq.Context() as context, context.socket(zmq.ROUTER) as holder:
             holder.bind(views.voters[1])
-            views.until(lambda: views.told, "it is told")
-            assert views.voters[1] in views.told[0]
+            views.until(lambda: views.logged, "it is told")
+            assert views.voters[1] in views.logged[0]
             assert "cannot be bound" in views.views[1].problem
         views.until(views.is_whole, "it is tried again")
     finally:

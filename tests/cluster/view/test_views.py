@@ -76,7 +76,7 @@ def test_all_nodes_report_a_wrong_clock(views: Views) -> None:
     for node, view in views.views.items():
         ahead_ms = -172_800_000 if node == 2 else 0
         view.announcement = {**view.announcement, "wall_ms": time.time_ns() // 1_000_000 + ahead_ms}
-    views.until(lambda: any("2.0 days behind" in said for said in views.told), "it says so")
+    views.until(lambda: any("2.0 days behind" in said for said in views.logged), "it says so")
     for view in views.views.values():
         nodes = {each["node"]: each for each in view.described()["nodes"]}
         assert nodes[2]["clock_ahead_ms"] < -172_000_000
@@ -190,7 +190,7 @@ def test_a_node_rebuilds_a_table_that_differs_from_the_others(views: Views) -> N
         {each["node"] for each in found["nodes"]} == {1, 2, 3, 4}
         for found in views.described().values()
     )
-    assert any("differed from the others" in said for said in views.told)
+    assert any("differed from the others" in said for said in views.logged)
 
 
 def test_a_node_detects_that_an_applied_entry_was_replaced(views: Views) -> None:

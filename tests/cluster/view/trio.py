@@ -84,14 +84,14 @@ class Views:
         self.nodes = range(1, nodes + 1)
         self.views: dict[int, View] = {}
         self.paused: set[int] = set()
-        self.told: list[str] = []
+        self.logged: list[str] = []
         for node in self.nodes:
             self.start(node)
 
     def start(self, node: int) -> View:
         """Start a node without any earlier state."""
         setup = Setup(CLUSTER_ID, node, self.voters, self.endpoints[node])
-        view = self.views[node] = View(setup, log=self.told.append)
+        view = self.views[node] = View(setup, log=self.logged.append)
         view.announcement = {"name": f"node-{node}"}
         return view
 
@@ -123,7 +123,7 @@ class Views:
     def until(self, condition: Callable[[], object], what: str, seconds: float = 25.0) -> None:
         deadline = TIME.monotonic() + seconds
         while not condition():
-            assert TIME.monotonic() < deadline, f"{what}; {self.described()}; told: {self.told}"
+            assert TIME.monotonic() < deadline, f"{what}; {self.described()}; logged: {self.logged}"
             self.turn()
 
     # ---- questions

@@ -29,7 +29,7 @@ CAUGHT = (KeyboardInterrupt, SystemExit, asyncio.CancelledError, TimeoutError, Z
 NAMES = (f"job-{number}" for number in itertools.count())
 
 
-class World(NamedTuple):
+class LoopHarness(NamedTuple):
     engine: object
     store: object
     changes: object
@@ -241,7 +241,9 @@ class TestBlocking:
             stack.enter_context(engine)
             changes = sync.CDCEngine(engine, cdc.SQLiteSource(directory / "db"), connector=False)
             producer = stack.enter_context(engine.producer(transactional_id="blocking"))
-            yield World(engine, sync.EventStore(engine), stack.enter_context(changes), producer)
+            yield LoopHarness(
+                engine, sync.EventStore(engine), stack.enter_context(changes), producer
+            )
 
     @staticmethod
     def run(world, job, loop, ending):
@@ -302,7 +304,7 @@ class TestAsync:
         changes = cdc.CDCEngine(engine, cdc.SQLiteSource(directory / "db"), connector=False)
         runner.run(changes.__aenter__())
         producer = runner.run(entered(lambda: engine.producer(transactional_id="async")))
-        yield World(engine, event.EventStore(engine), changes, producer)
+        yield LoopHarness(engine, event.EventStore(engine), changes, producer)
         runner.run(changes.close())
         runner.run(engine.close())
 

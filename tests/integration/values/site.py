@@ -23,7 +23,7 @@ class Borrowed(nullcontext):
         return getattr(self.enter_result, name)
 
 
-class Site:
+class EmbeddedInterfaces:
     def __init__(self, engine, visitor, folder):
         self.engine, self.visitor, self.folder = engine, visitor, folder
         self.numbers, self.schema_ids = count(1), count(1)
@@ -63,4 +63,6 @@ async def opened(folder):
         with socket.create_server(("127.0.0.1", 0)) as listener:
             address = listener.getsockname()
             async with dashboard(engine, listener) as link:
-                yield Site(engine, Visitor(address, f"Bearer {link.partition('=')[2]}"), folder)
+                yield EmbeddedInterfaces(
+                    engine, Visitor(address, f"Bearer {link.partition('=')[2]}"), folder
+                )

@@ -38,7 +38,7 @@ def kill_with_children(worker):
     worker.wait()
 
 
-class Shop:
+class CeleryProject:
     def __init__(self, path, stack, monkeypatch):
         self.path, self.stack, self.monkeypatch = path, stack, monkeypatch
         self.variables = ENVIRONMENT | {"C_FORCE_ROOT": "1"}
@@ -81,7 +81,7 @@ class Shop:
 @pytest.fixture
 def shop(tmp_path, monkeypatch):
     with ExitStack() as stack:
-        yield Shop(tmp_path, stack, monkeypatch)
+        yield CeleryProject(tmp_path, stack, monkeypatch)
 
 
 def test_an_application_on_a_directory(shop):

@@ -110,7 +110,7 @@ class Process:
     leads: tuple[str, ...] = ()
 
 
-class World:
+class GroupModel:
     """A group and its clients. In each generation, the leader gives the work to one member."""
 
     def __init__(self, rng: random.Random) -> None:
@@ -187,7 +187,7 @@ class World:
 
 @pytest.mark.parametrize("seed", range(40))
 def test_work_has_one_owner_in_each_generation_and_the_group_settles(seed):
-    world = World(rng := random.Random(seed))
+    world = GroupModel(rng := random.Random(seed))
     for _ in range(600):
         luck, at = rng.random(), rng.randrange(5)
         if luck < 0.02:

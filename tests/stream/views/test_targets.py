@@ -27,7 +27,7 @@ both_targets = pytest.mark.parametrize(
 )
 
 
-class Site:
+class VisitViews:
     """Has the views `v` and `total` over a table of visits."""
 
     def __init__(self, engine, source, target):
@@ -72,7 +72,7 @@ def site(request, tmp_path, monkeypatch):
         sync.StreamingEngine.open(tmp_path / "data") as engine,
         sync.CDCEngine(engine, SQLiteSource(tmp_path / "site.db")),
     ):
-        yield Site(engine, source, target)
+        yield VisitViews(engine, source, target)
 
 
 @both_targets

@@ -31,7 +31,7 @@ from aegis_cluster.wire.batch import encode_batch
 from chaos.gateways.kafka.requests.conversation import (
     FAULTS,
     FIRST_PROTOCOL,
-    Line,
+    PipelinedConnection,
     WrongAnswer,
 )
 
@@ -80,10 +80,10 @@ class Queue:
         return any(batch.is_in_flight for batch in self.batches)
 
 
-async def dial(host: str, answer_s: float = REQUEST_S) -> Line:
+async def dial(host: str, answer_s: float = REQUEST_S) -> PipelinedConnection:
     async with asyncio.timeout(CONNECT_S):
         opened = await asyncio.open_connection(host, KAFKA_PORT)
-    return Line(*opened, FIRST_PROTOCOL, answer_s)
+    return PipelinedConnection(*opened, FIRST_PROTOCOL, answer_s)
 
 
 async def ask_any(workload: GatewayWorkload, request: KafkaRequest[R]) -> R:
@@ -194,7 +194,11 @@ class PipeliningProducer:
             await asyncio.sleep(BACKOFF_S)
 
     async def _send_on(
-        self, host: str, line: Line, requests: deque[list[Batch]], sent: asyncio.Semaphore
+        self,
+        host: str,
+        line: PipelinedConnection,
+        requests: deque[list[Batch]],
+        sent: asyncio.Semaphore,
     ) -> None:
         while True:
             self._news[host].clear()

@@ -92,7 +92,7 @@ def in_time(what: str, holds: object) -> None:
         raise Interrupted(f"too slow: {what}")
 
 
-class Line:
+class PipelinedConnection:
     """A connection to one gateway, on which requests may follow each other without waiting."""
 
     def __init__(
@@ -182,7 +182,7 @@ class Conversation:
         self.workload = workload
         self.rng = workload.rng
         self.name = name
-        self._lines: list[Line] = []
+        self._lines: list[PipelinedConnection] = []
 
     async def run(self) -> None:
         """Raises `WrongAnswer`, `Interrupted`, `OSError` or `EOFError`."""
@@ -192,10 +192,10 @@ class Conversation:
         for line in self._lines:
             line.close()
 
-    async def dial(self, host: str | None = None) -> Line:
+    async def dial(self, host: str | None = None) -> PipelinedConnection:
         async with asyncio.timeout(ANSWER_S):
             opened = await asyncio.open_connection(host or self.workload.some_host(), KAFKA_PORT)
-        self._lines.append(line := Line(*opened, self.versions))
+        self._lines.append(line := PipelinedConnection(*opened, self.versions))
         return line
 
     async def leader(self) -> tuple[str, list[int]]:
@@ -243,7 +243,9 @@ class Conversation:
         ]
         return records.FetchRequest(topics=[records.FetchTopic(self.name, rows)], **options)
 
-    async def offset_at(self, line: Line, partition: int, time_ms: int, **options: Any) -> int:
+    async def offset_at(
+        self, line: PipelinedConnection, partition: int, time_ms: int, **options: Any
+    ) -> int:
         """The offset of a time, or of one of the numbers that stand in its place."""
         rows = [records.ListOffsetsPartition(partition, timestamp=time_ms)]
         topics = [records.ListOffsetsTopic(self.name, rows)]
@@ -275,7 +277,7 @@ class Conversation:
         asked = [groups.OffsetFetchRequestGroup(self.name, topics=topics)]
         return groups.OffsetFetchRequest(groups=asked, require_stable=stable)
 
-    async def committed(self, line: Line) -> groups.OffsetFetchResponsePartition:
+    async def committed(self, line: PipelinedConnection) -> groups.OffsetFetchResponsePartition:
         response = await line.ask("the group's offset", self.position())
         return response.groups[0].topics[0].partitions[0]
 

@@ -20,7 +20,7 @@ from chaos.gateways.kafka.requests.conversation import (
 from chaos.gateways.kafka.requests.transactions import LONG_MS, begin
 
 if TYPE_CHECKING:
-    from chaos.gateways.kafka.requests.conversation import Line
+    from chaos.gateways.kafka.requests.conversation import PipelinedConnection
 
 REBALANCE: Final = ErrorCode.REBALANCE_IN_PROGRESS
 UNKNOWN: Final = ErrorCode.UNKNOWN_MEMBER_ID
@@ -32,7 +32,7 @@ SILENCE_S: Final = 0.2
 class Member:
     """mark: tells its data and its assignments from those of others."""
 
-    line: Line
+    line: PipelinedConnection
     mark: bytes
     name: str = ""
     epoch: int = 0
@@ -204,7 +204,7 @@ class ClassicMembers(Conversation):
         topic = groups.OffsetDeleteRequestTopic(self.name, [groups.OffsetDeleteRequestPartition(0)])
         return groups.OffsetDeleteRequest(self.name, [topic])
 
-    async def _without_members(self, line: Line) -> None:
+    async def _without_members(self, line: PipelinedConnection) -> None:
         steps: tuple[tuple[str, Any, int], ...] = (
             ("a commit that goes back", self.commit(0), 0),
             ("a deleted offset", self._forget(), -1),

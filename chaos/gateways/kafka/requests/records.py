@@ -26,7 +26,7 @@ from chaos.gateways.kafka.requests.conversation import (
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.batch import Row
-    from chaos.gateways.kafka.requests.conversation import Line
+    from chaos.gateways.kafka.requests.conversation import PipelinedConnection
 
 TIMES: Final = ((30, 10, 20), (20,), (40, 90, 50), (60, 90), (70,))
 """The times of the records in each batch that is read. They go back, too."""
@@ -48,11 +48,13 @@ class Writes(Conversation):
         await self._without_a_producer(line)
         expect("the end", await self.offset_at(line, self._led[0], LATEST), 16)
 
-    async def _write(self, line: Line, what: str, data: bytes, *codes: ErrorCode) -> int:
+    async def _write(
+        self, line: PipelinedConnection, what: str, data: bytes, *codes: ErrorCode
+    ) -> int:
         request, version = self.write({self._led[0]: data}), self.rng.randint(3, 9)
         return offsets_of(await line.ask(what, request, *codes, version=version))[0]
 
-    async def _in_sequence(self, line: Line, producer: int) -> None:
+    async def _in_sequence(self, line: PipelinedConnection, producer: int) -> None:
         def numbered(sequence: int, epoch: int = 0) -> bytes:
             return batch(1, 2, producer_id=producer, producer_epoch=epoch, base_sequence=sequence)
 
@@ -70,7 +72,7 @@ class Writes(Conversation):
         expect("the next epoch", await write("the next epoch", numbered(0, 1)), 10)
         await write("the last epoch", numbered(10), ErrorCode.INVALID_PRODUCER_EPOCH)
 
-    async def _behind_a_refused_first_batch(self, line: Line, producer: int) -> None:
+    async def _behind_a_refused_first_batch(self, line: PipelinedConnection, producer: int) -> None:
         first, second = (
             batch(1, producer_id=producer, producer_epoch=0, base_sequence=at) for at in (0, 1)
         )
@@ -83,7 +85,7 @@ class Writes(Conversation):
         stored = await other.insist("an unknown producer", self.write({self._led[0]: second}))
         expect("an unknown producer", offsets_of(stored), [12])
 
-    async def _without_a_producer(self, line: Line) -> None:
+    async def _without_a_producer(self, line: PipelinedConnection) -> None:
         first = self._led[0]
         await self._write(line, "half a batch", batch(1)[:30], ErrorCode.INVALID_RECORD)
         wrong = self.write({first: batch(1)}, acks=2)

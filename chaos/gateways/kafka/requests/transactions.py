@@ -20,7 +20,7 @@ from chaos.gateways.kafka.requests.conversation import (
 )
 
 if TYPE_CHECKING:
-    from chaos.gateways.kafka.requests.conversation import Line
+    from chaos.gateways.kafka.requests.conversation import PipelinedConnection
 
 LONG_MS: Final = 600_000
 """A timeout that no run reaches."""
@@ -33,7 +33,9 @@ class Producer(NamedTuple):
     epoch: int
 
 
-async def begin(line: Line, name: str, timeout_ms: int = LONG_MS, **known: int) -> Producer:
+async def begin(
+    line: PipelinedConnection, name: str, timeout_ms: int = LONG_MS, **known: int
+) -> Producer:
     request = transactions.InitProducerIdRequest(name, timeout_ms, **known)
     response = await line.ask("a producer", request)
     return Producer(name, response.producer_id, response.producer_epoch)

@@ -1,4 +1,4 @@
-"""Requests to the HTTP door of a simulated node."""
+"""Requests to the HTTP gateway of a simulated node."""
 
 from __future__ import annotations
 

@@ -67,11 +67,13 @@ class _Loop(asyncio.SelectorEventLoop):
         return self._clock.now
 
 
-def play(test: Callable[[World], Coroutine[Any, Any, None]], rules: Rules, count: int) -> None:
+def play(
+    test: Callable[[SubscriptionHarness], Coroutine[Any, Any, None]], rules: Rules, count: int
+) -> None:
     """Run a test with a subscription to `count` messages. The offsets are their keys."""
 
     async def played() -> None:
-        world = World(rules, count)
+        world = SubscriptionHarness(rules, count)
         ticking = asyncio.create_task(world.tick())
         await test(world)
         ticking.cancel()
@@ -97,7 +99,7 @@ class Given:
 class Consumer:
     """A program that consumes the subscription."""
 
-    def __init__(self, world: World, at_most: int) -> None:
+    def __init__(self, world: SubscriptionHarness, at_most: int) -> None:
         self.is_cut = False
         self.connection = object()
         calls = _Calls(world, self)
@@ -116,7 +118,7 @@ class Consumer:
         return await self.session.next(count, self._loop.time() + timeout)
 
 
-class World:
+class SubscriptionHarness:
     """One subscription. model: the coordinator, its log and its committed state."""
 
     def __init__(self, rules: Rules, count: int) -> None:
@@ -242,7 +244,7 @@ class _Exchange:
 
 
 class _Calls(SubscriptionCalls):
-    def __init__(self, world: World, consumer: Consumer) -> None:
+    def __init__(self, world: SubscriptionHarness, consumer: Consumer) -> None:
         metadata = SimpleNamespace(topics={})
         cluster: Any = SimpleNamespace(
             metadata=metadata, absent=str, delays=Delays(), queue_consumers=0
@@ -289,7 +291,8 @@ async def _writes_nothing(*_: Any) -> None:
 
 
 def without_reading_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Disable the scouts. The `World` itself reports the messages to the coordinator."""
+    """Disable the scouts. The `SubscriptionHarness` itself reports the messages to the
+    coordinator."""
 
     async def run(_: AheadReader) -> None:
         await asyncio.Event().wait()

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-class Trouble:
+class RandomFaults:
     """One cluster with one topic, and the acknowledged values by offset."""
 
     def __init__(self, seed: int) -> None:
@@ -171,4 +171,4 @@ def scrub(host: Host) -> None:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", range(12))
 def test_nothing_acknowledged_is_lost(seed: int) -> None:
-    Trouble(seed).run(25)
+    RandomFaults(seed).run(25)

@@ -1,4 +1,4 @@
-"""A door in the process of the test, on an embedded engine."""
+"""An HTTP gateway in the process of the test, on an embedded engine."""
 
 from __future__ import annotations
 
