@@ -42,7 +42,8 @@ def held(
     """
     found: Counter[str] = Counter()
     waiting = deque(("", holder, root) for holder, root in roots)
-    seen: dict[int, object] = {}
+    # The variables of `sys` lead to the whole interpreter, including the test runner.
+    seen: dict[int, object] = {id(vars(sys)): sys}
     while waiting:
         part, holder, current = waiting.popleft()
         kind: type = type(current)

@@ -57,6 +57,10 @@ def test_memory_is_found_in_closures_and_not_behind_the_simulator():
     assert held(roots) - before == {"root": 1}
 
 
+def test_the_interpreter_does_not_count_as_memory_of_a_module():
+    assert not held([("root", vars(sys))])
+
+
 def test_the_command_names_known_faults_and_fails_on_others(monkeypatch, capsys):
     def run_seed(seed, notify):
         notify(f"seed {seed}: day 30")
