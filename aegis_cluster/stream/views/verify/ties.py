@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 
 ANSWERS_MAX: Final = 24
 """Each answer shows a tie with a chance of at least a half."""
+ANSWERS_IN_DOUBT_MAX: Final = 120
+"""Two ties that have shown on one side each look like one tie beside a wrong row, until one of
+them shows on its other side too."""
 _BY_POSITION: Final = frozenset({
     "row_number", "ntile", "lag", "lead", "first_value", "last_value", "nth_value",
 })  # fmt: skip
@@ -99,15 +102,19 @@ async def beyond_ties(
     """
     certain = difference.missing
     impossible = difference.extra
-    for _ in range(ANSWERS_MAX):
+    for answers in range(1, ANSWERS_IN_DOUBT_MAX + 1):
         rows = await answer()
         certain = comparison.difference(
             certain, comparison.difference(certain, rows).missing
         ).missing
         impossible = comparison.difference(impossible, rows).missing
-        # A tie shows on either side, and accounts for one row of the other.
-        is_missing = len(certain) > len(difference.extra) - len(impossible)
-        is_extra = len(impossible) > len(difference.missing) - len(certain)
-        if not (is_missing or is_extra):
+        # A tie accounts for one missing and one extra row, and may show on only one side.
+        tied_missing = len(difference.missing) - len(certain)
+        tied_extra = len(difference.extra) - len(impossible)
+        ties = max(tied_missing, tied_extra)
+        if len(difference.missing) <= ties and len(difference.extra) <= ties:
             return RowDifference()
+        is_in_doubt = len(certain) <= tied_extra and len(impossible) <= tied_missing
+        if answers >= ANSWERS_MAX and not is_in_doubt:
+            break
     return RowDifference(certain, impossible)
