@@ -1,4 +1,7 @@
-"""Runs simulations with a mistake that a test has planted in the program, until a seed finds it.
+"""Plants a mistake in the program, and checks that a test finds it.
+
+Each mistake has a control: the same run without the mistake must find nothing. Otherwise the test
+would also pass if the program had the mistake already.
 
 known_seeds.txt has a seed that finds each mistake, which spares the search. A change of timing
 deals the seeds anew, so a run names those that are stale, and `./tools/seeds` renews the file.
@@ -13,7 +16,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
+    from collections.abc import Callable, Generator, Iterable
 
     from _pytest.terminal import TerminalReporter
 
@@ -30,14 +33,69 @@ def known_seeds() -> dict[str, int]:
     return {name: int(seed) for name, seed in map(str.split, lines)}
 
 
-def find(mistake: Mistake, is_found: Callable[[int], bool], seeds: int = 50) -> int:
-    """Return a seed that finds the planted mistake: the known one, or the first of so many."""
+def assert_found(
+    mistake: Mistake, is_found: Callable[..., object], seeds: Iterable[int] = ()
+) -> None:
+    """Assert that a run finds a mistake, and that the same run finds nothing without the mistake.
+
+    seeds: are passed to `is_found` in turn. For slow runs, `find` remembers the seed.
+    """
+    runs = [(seed,) for seed in seeds] or [()]
+    if not any(_is_found_only_with(mistake, is_found, *arguments) for arguments in runs):
+        pytest.fail(f"{mistake.__name__} survived")
+
+
+def find(mistake: Mistake, is_found: Callable[[int], object], seeds: int = 50) -> int:
+    """Return a seed that finds a mistake: the known one, or the first of so many."""
     name = mistake.__name__
     for seed in dict.fromkeys([known_seeds().get(name, 0), *range(seeds)]):
-        if is_found(seed):
+        if _is_found_only_with(mistake, is_found, seed):
             _found.append((name, seed))
             return seed
     pytest.fail(f"{name} survived {seeds} seeds")
+
+
+def _is_found_only_with(mistake: Mistake, is_found: Callable[..., object], *seed: int) -> bool:
+    with pytest.MonkeyPatch.context() as patch:
+        mistake(patch)
+        if not is_found(*seed):
+            return False
+    if finding := is_found(*seed):
+        run = f"Seed {seed[0]}" if seed else "The run"
+        pytest.fail(f"{run} also fails without {mistake.__name__}: {finding!r}")
+    return True
+
+
+def replacing(owner: object, name: str, wrong: object) -> Mistake:
+    """Return the mistake that replaces one attribute."""
+
+    def mistake(patch: pytest.MonkeyPatch) -> None:
+        patch.setattr(owner, name, wrong)
+
+    mistake.__name__ = f"a_wrong_{name}"
+    return mistake
+
+
+def fails(
+    run: Callable[..., object], *errors: type[BaseException], match: str = ""
+) -> Callable[..., str]:
+    """Turn a run that raises into an `is_found`, which returns the error as a text.
+
+    errors: those that count; `AssertionError` by default.
+    match: a pattern for their message. Other errors are raised.
+    """
+    expected = errors or (AssertionError,)
+
+    def is_found(*seed: int) -> str:
+        try:
+            run(*seed)
+        except expected as error:
+            if not re.search(match, str(error)):
+                raise
+            return repr(error)
+        return ""
+
+    return is_found
 
 
 # ---- the plugin

@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -227,11 +228,14 @@ MISTAKE = """
 import pytest
 from tests.planted import find
 
-def {0}(): ...
+FAILING = ()
+
+def {0}(patch):
+    patch.setitem(globals(), "FAILING", (3, 7))
 
 @pytest.mark.mistakes
 def test_found():
-    find({0}, lambda seed: seed in (3, 7))
+    find({0}, lambda seed: seed in FAILING)
 """
 
 
@@ -246,3 +250,11 @@ def test_stale_seeds_are_named_renewed_and_counted(project, capfd):
     assert tool.main(["mistakes", "--renew-seeds", "-n2", "--ignore=tests/test_left_out.py"]) == 0
     assert known.read_text().splitlines()[1:] == ["left_out 7", "moved 3", "new 3", "stays 7"]
     assert "1 renewed, 1 added, 1 removed, 2 unchanged." in capfd.readouterr().out
+
+
+@pytest.mark.parametrize("search", [planted.assert_found, planted.find])
+@pytest.mark.parametrize(("is_wrong", "words"), [(True, "also fails without"), (False, "survived")])
+def test_a_mistake_that_changes_nothing_does_not_count_as_found(search, is_wrong, words):
+    program = SimpleNamespace(is_wrong=is_wrong)
+    with pytest.raises(pytest.fail.Exception, match=words):
+        search(planted.replacing(program, "is_wrong", is_wrong), lambda *_: program.is_wrong)

@@ -15,6 +15,7 @@ from aegis_cluster.stream.runtime import active_tasks, state_files
 from chaos.application.__main__ import main
 from chaos.application.known import known_as
 from chaos.application.run import Plan, run
+from tests.planted import assert_found
 
 pytestmark = [pytest.mark.mistakes, pytest.mark.usefixtures("quiet"), pytest.mark.timeout(300)]
 
@@ -101,11 +102,16 @@ def consumers_set_lacks_its_group(patch):
         ),
     ],
 )
-def test_a_planted_mistake_is_found(monkeypatch, mistake, feature, events, symptom):
-    mistake(monkeypatch)
-    (finding,) = run(Plan(0, tuple(events.split()), (feature,))).findings
-    assert finding.symptom.startswith(symptom)
-    assert known_as(finding) is None
+def test_a_planted_mistake_is_found(mistake, feature, events, symptom):
+    def findings():
+        found = run(Plan(0, tuple(events.split()), (feature,))).findings
+        if found:
+            (finding,) = found
+            assert finding.symptom.startswith(symptom)
+            assert known_as(finding) is None
+        return found
+
+    assert_found(mistake, findings)
 
 
 def test_acls_are_enforced_and_the_command_of_a_refusal_is_pasted(monkeypatch):

@@ -25,6 +25,7 @@ from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
 from aegis_cluster.wire.markers import Marker
 from tests.broker.events import test_state_machine as events
 from tests.broker.harness import batch
+from tests.planted import assert_found, fails
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -193,10 +194,6 @@ MISTAKES = [
 
 @pytest.mark.parametrize(("make", "mistake"), MISTAKES, ids=lambda one: one.__name__)
 def test_a_planted_mistake_is_found(
-    make: Callable[[], Table],
-    mistake: Callable[[pytest.MonkeyPatch], None],
-    monkeypatch: pytest.MonkeyPatch,
+    make: Callable[[], Table], mistake: Callable[[pytest.MonkeyPatch], None]
 ) -> None:
-    mistake(monkeypatch)
-    with pytest.raises(AssertionError, match="after step"):
-        check(make, seed=0)
+    assert_found(mistake, fails(lambda: check(make, seed=0), match="after step"))

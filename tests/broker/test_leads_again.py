@@ -19,6 +19,7 @@ from aegis_cluster.wire.event_frames import NO_STREAM
 from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.protocol import Api
 from tests.broker.harness import Client, Cluster, batch, topic_fields
+from tests.planted import assert_found, fails
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -171,13 +172,10 @@ def test_a_lost_write_succeeds_when_it_is_repeated(make: Callable[[], Write]) ->
 
 
 @pytest.mark.parametrize("make", WRITES, ids=lambda make: make.__name__)
-def test_the_repeat_fails_if_a_deposed_leader_forgets_nothing(
-    make: Callable[[], Write], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The planted mistake: deposed leaders forget nothing, in state machines and in
-    coordinators."""
-    monkeypatch.setattr(PartitionState, "leadership_lost", lambda self: None)
-    monkeypatch.setattr(command_log.Coordinator, "is_current", True)
-    monkeypatch.setattr(command_log.Coordinators, "tick", lambda self: None)
-    with pytest.raises(AssertionError):
-        check_is_done_again(make)
+def test_the_repeat_fails_if_a_deposed_leader_forgets_nothing(make: Callable[[], Write]) -> None:
+    def a_deposed_leader_forgets_nothing(patch: pytest.MonkeyPatch) -> None:
+        patch.setattr(PartitionState, "leadership_lost", lambda self: None)
+        patch.setattr(command_log.Coordinator, "is_current", True)
+        patch.setattr(command_log.Coordinators, "tick", lambda self: None)
+
+    assert_found(a_deposed_leader_forgets_nothing, fails(lambda: check_is_done_again(make)))

@@ -25,6 +25,7 @@ from aegis_cluster.wire.protocol import Api
 from tests.broker.groups.test_failover import Group
 from tests.broker.harness import Asked, Client, Cluster, batch, topic_fields
 from tests.broker.transactions import test_failover as transactions
+from tests.planted import assert_found
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -259,9 +260,6 @@ MISTAKES = [
 @pytest.mark.sampled
 @pytest.mark.parametrize(("exchange", "mistake"), MISTAKES, ids=lambda one: one.__name__)
 def test_a_planted_mistake_is_found(
-    exchange: Callable[[Cluster, int], None],
-    mistake: Callable[[pytest.MonkeyPatch], None],
-    monkeypatch: pytest.MonkeyPatch,
+    exchange: Callable[[Cluster, int], None], mistake: Callable[[pytest.MonkeyPatch], None]
 ) -> None:
-    mistake(monkeypatch)
-    assert grown(exchange)
+    assert_found(mistake, lambda: grown(exchange))

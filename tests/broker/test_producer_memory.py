@@ -18,6 +18,7 @@ from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
 from aegis_cluster.wire.markers import Marker
 from chaos.age.memory import held_bytes
 from tests.broker.harness import Client, Cluster, Listener, batch
+from tests.planted import assert_found, fails, replacing
 
 HEADER = batch_header(batch(b"x", producer=(1, 0, 0)))
 
@@ -97,9 +98,8 @@ def test_a_table_with_an_archive_answers_as_one_without(seed, monkeypatch, scrat
 
 
 def test_the_comparison_notices_an_archive_that_forgets(monkeypatch, scratch):
-    monkeypatch.setattr(ProducerArchive, "get", lambda *_: None)
-    with pytest.raises(AssertionError):
-        compare_with_plain_tables(0, monkeypatch, scratch)
+    is_found = fails(lambda: compare_with_plain_tables(0, monkeypatch, scratch))
+    assert_found(replacing(ProducerArchive, "get", lambda *_: None), is_found)
 
 
 def test_ended_producers_leave_memory_and_their_file_stops_growing(scratch, tmp_path):

@@ -19,6 +19,7 @@ from tests.broker.groups.test_failover import Group
 from tests.broker.harness import Client, Cluster, Host, topic_fields
 from tests.broker.transactions.test_failover import TIMEOUT_MS as TRANSACTION_MS
 from tests.broker.transactions.test_failover import Producer
+from tests.planted import assert_found, fails
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -151,12 +152,8 @@ MISTAKES = [
 
 @pytest.mark.parametrize(("thing", "mistake"), MISTAKES, ids=lambda one: one.__name__)
 def test_a_planted_mistake_is_found(
-    thing: Callable[[Cluster], Moment],
-    mistake: Callable[[pytest.MonkeyPatch], None],
-    monkeypatch: pytest.MonkeyPatch,
+    thing: Callable[[Cluster], Moment], mistake: Callable[[pytest.MonkeyPatch], None]
 ) -> None:
-    cluster = ready()
-    moment = thing(cluster)
-    mistake(monkeypatch)
-    with pytest.raises((AssertionError, InvariantBroken)):
-        come_and_check(moment)
+    moments = [thing(ready()), thing(ready())]  # both are prepared without the mistake
+    is_found = fails(lambda: come_and_check(moments.pop()), AssertionError, InvariantBroken)
+    assert_found(mistake, is_found)

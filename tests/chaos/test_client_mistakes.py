@@ -62,11 +62,7 @@ MISTAKES: Final[list[tuple[Mistake, Callable[[int], Plan]]]] = [
 @pytest.mark.sampled
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("mistake", "plan"), MISTAKES, ids=[one[0].__name__ for one in MISTAKES])
-def test_some_seed_finds_the_planted_mistake(
-    mistake: Mistake, plan: Callable[[int], Plan], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    mistake(monkeypatch)
-
+def test_some_seed_finds_the_planted_mistake(mistake: Mistake, plan: Callable[[int], Plan]) -> None:
     def is_found(seed: int) -> bool:
         return run_seed(seed, plan(seed)).verdict not in (Verdict.OK, Verdict.CRASH)
 
@@ -86,6 +82,4 @@ def test_an_unknown_end_that_is_reported_as_an_abort_is_found(
         plan.fault_every_us = 500_000
         return run_seed(seed, plan).verdict is Verdict.SAFETY
 
-    assert not is_found(0)
-    planted.an_unknown_end_is_told_as_an_abort(monkeypatch)
     find(planted.an_unknown_end_is_told_as_an_abort, is_found, SEEDS_MAX)

@@ -29,9 +29,7 @@ def run(seed):
 @pytest.mark.sampled
 @pytest.mark.mistakes
 @pytest.mark.parametrize(("mistake", "says"), MISTAKES, ids=[one.__name__ for one, _ in MISTAKES])
-def test_some_seed_finds_the_planted_mistake(mistake, says, monkeypatch):
-    mistake(monkeypatch)
-
+def test_some_seed_finds_the_planted_mistake(mistake, says):
     def is_found(seed):
         return any(part in problem for problem in run(seed).problems for part in says.split("|"))
 

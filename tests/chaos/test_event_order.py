@@ -30,6 +30,5 @@ def test_the_order_holds_with_failovers_and_wrong_clocks(seed):
         (planted.a_projection_takes_partitions_as_they_come, "where the live projection"),
     ],
 )
-def test_some_seed_finds_the_planted_mistake(mistake, symptom, monkeypatch):
-    mistake(monkeypatch)
+def test_some_seed_finds_the_planted_mistake(mistake, symptom):
     find(mistake, lambda seed: symptom in " ".join(run_seed(seed).problems), 50)

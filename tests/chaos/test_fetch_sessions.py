@@ -76,6 +76,5 @@ MISTAKES = (
 @pytest.mark.sampled
 @pytest.mark.mistakes
 @pytest.mark.parametrize("mistake", MISTAKES, ids=lambda mistake: mistake.__name__)
-def test_some_seed_finds_the_planted_mistake(mistake, monkeypatch):
-    mistake(monkeypatch)
+def test_some_seed_finds_the_planted_mistake(mistake):
     find(mistake, lambda seed: bool(problems_of(seed)), seeds=40)

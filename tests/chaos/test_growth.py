@@ -25,7 +25,6 @@ MISTAKES = [
     ("mistake", "steps", "says"), MISTAKES, ids=lambda value: getattr(value, "__name__", "")
 )
 def test_some_seed_finds_the_planted_mistake(mistake, steps, says, monkeypatch):
-    mistake(monkeypatch)
     monkeypatch.setattr(growth, "STEP_US", growth.STEP_US // 3)
     find(mistake, lambda seed: any(says in problem for problem in run_seed(seed, steps).problems))
 

@@ -32,6 +32,5 @@ def test_nodes_leave_whoever_dies_at_a_step(seed):
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_a_planted_mistake_is_found(monkeypatch, mistake, finding):
-    mistake(monkeypatch)
+def test_a_planted_mistake_is_found(mistake, finding):
     find(mistake, lambda seed: any(finding in what for what in moves.Moving(seed).run().problems))

@@ -73,6 +73,5 @@ def calls_need_a_direct_link(patch):
     ],
     ids=lambda mistake: mistake.__name__,
 )
-def test_some_seed_finds_the_planted_mistake(mistake, monkeypatch):
-    mistake(monkeypatch)
+def test_some_seed_finds_the_planted_mistake(mistake):
     find(mistake, lambda seed: bool(Run(seed).play()), seeds=60)

@@ -121,10 +121,7 @@ def is_found(report: Report) -> bool:
 @pytest.mark.parametrize(
     ("mistake", "faults"), MISTAKES, ids=[mistake.__name__ for mistake, _ in MISTAKES]
 )
-def test_some_seed_finds_the_planted_mistake(
-    mistake: Mistake, faults: Faults, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    mistake(monkeypatch)
+def test_some_seed_finds_the_planted_mistake(mistake: Mistake, faults: Faults) -> None:
     find(mistake, lambda seed: is_found(run(seed, faults)), SEEDS_MAX)
 
 

@@ -40,6 +40,5 @@ def deadlines_run_while_a_quota_delays(patch):
     [each_shard_has_the_whole_quota, deadlines_run_while_a_quota_delays],
     ids=lambda mistake: mistake.__name__,
 )
-def test_some_seed_finds_the_planted_mistake(mistake, monkeypatch):
-    mistake(monkeypatch)
+def test_some_seed_finds_the_planted_mistake(mistake):
     find(mistake, lambda seed: bool(Run(seed).play()), seeds=20)

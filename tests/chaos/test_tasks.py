@@ -101,8 +101,7 @@ MISTAKES = [
 @pytest.mark.parametrize(
     ("mistake", "promise", "says"), MISTAKES, ids=[row[0].__name__ for row in MISTAKES]
 )
-def test_some_seed_finds_the_planted_mistake(mistake, promise, says, monkeypatch):
-    mistake(monkeypatch)
+def test_some_seed_finds_the_planted_mistake(mistake, promise, says):
     find(mistake, lambda seed: any(says in text for text in run_seed(seed).problems))
 
 

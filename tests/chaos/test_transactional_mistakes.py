@@ -13,7 +13,7 @@ from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from aegis_cluster.wire.messages.transactions import Phase
 from chaos.scenarios import transactional
 from tests.chaos import transactional_mistakes as planted
-from tests.planted import find, known_seeds
+from tests.planted import find
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogIndex
@@ -97,17 +97,6 @@ def aim_at_decisions(simulation: Simulation, patch: pytest.MonkeyPatch) -> None:
     ("mistake", "faults", "load"), MISTAKES, ids=[one[0].__name__ for one in MISTAKES]
 )
 def test_some_seed_finds_the_planted_mistake(
-    mistake: Mistake,
-    faults: dict[str, int],
-    load: dict[str, Any],
-    monkeypatch: pytest.MonkeyPatch,
+    mistake: Mistake, faults: dict[str, int], load: dict[str, Any]
 ) -> None:
-    mistake(monkeypatch)
     find(mistake, lambda seed: is_found(seed, faults, load), SEEDS_MAX)
-
-
-@pytest.mark.release
-@pytest.mark.timeout(300)
-def test_the_same_seeds_pass_without_a_mistake() -> None:
-    for mistake, faults, load in MISTAKES:
-        assert not is_found(known_seeds().get(mistake.__name__, 0), faults, load)

@@ -15,11 +15,13 @@ from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import psutil
 import pytest
 
+from tests.planted import assert_found, fails, replacing
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -241,8 +243,13 @@ def test_those_that_are_alive_keep_leases_groups_and_transactions(
 
 
 @pytest.mark.mistakes
-def test_a_planted_mistake_is_found(tmp_path):
+def test_a_planted_mistake_is_found(tmp_path_factory):
     opening = ("open", "new")
     steps = [opening, opening, ("pause", "running"), ("kill", "server"), opening]
-    with pytest.raises(AssertionError, match="have lost"):
-        play(tmp_path, 0, 3, steps, "overlooks_those_who_do_not_serve")
+    child = SimpleNamespace(arguments=())
+
+    def run():
+        play(tmp_path_factory.mktemp("run"), 0, 3, steps, *child.arguments)
+
+    mistake = replacing(child, "arguments", ["overlooks_those_who_do_not_serve"])
+    assert_found(mistake, fails(run, match="have lost"))

@@ -14,6 +14,7 @@ from aegis_cluster.event import Event, EventStore
 from aegis_cluster.http.data import engines, following, publishing, streams
 from aegis_cluster.testing.simulator.gateways import HTTP_PORT
 from tests.http.visitors import Visitor, visit
+from tests.planted import assert_found, replacing
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
@@ -345,12 +346,11 @@ def test_nothing_is_missed_or_repeated_while_nodes_are_killed(seed):
 
 
 @pytest.mark.mistakes
-def test_a_door_that_passes_over_the_producer_is_noticed(monkeypatch):
+def test_a_door_that_passes_over_the_producer_is_noticed():
     async def nothing(_):
         return None
 
-    monkeypatch.setattr(publishing, "_given_stamp", nothing)
-    assert len(through_kills(0)) > 40
+    assert_found(replacing(publishing, "_given_stamp", nothing), lambda: len(through_kills(0)) > 40)
 
 
 @pytest.mark.simulation

@@ -15,6 +15,7 @@ from aegis_cluster.query.bounds import Bounds
 from aegis_cluster.query.wanted import WantedColumns
 from aegis_cluster.wire.batch import with_append_time
 from aegis_cluster.wire.descriptions import FEED_KIND
+from tests.planted import assert_found, fails, replacing
 from tests.query.plain import CHANGED, TYPICAL, PlainTable, counted, moment, some_payload
 from tests.query.stored import StoredTopic, batch_of
 
@@ -102,16 +103,17 @@ def test_random_bounds_leave_exactly_the_rows_within_them(seed):
     check_bounds(seed)
 
 
-def test_a_shortcut_that_loses_late_messages_is_found(monkeypatch):
+def test_a_shortcut_that_loses_late_messages_is_found():
     def by_latest_time(header, bounds):
         return bounds.end_ms is None or header.max_timestamp < bounds.end_ms
 
-    monkeypatch.setattr(records, "_may_have", by_latest_time)
-    with pytest.raises(AssertionError):
-        check_bounds(0)
-    _, topic, plain = some_topic(0)
-    with pytest.raises(AssertionError):
+    def count_early_messages():
+        _, topic, plain = some_topic(0)
         plain.check(topic, f"SELECT count(*) FROM t WHERE time < '{moment(30)}'")
+
+    mistake = replacing(records, "_may_have", by_latest_time)
+    assert_found(mistake, fails(lambda: check_bounds(0)))
+    assert_found(mistake, fails(count_early_messages))
 
 
 def test_random_queries_over_an_engine_with_transactions(engine):
@@ -208,7 +210,6 @@ def test_fields_that_appear_vanish_and_change_their_type(seed, tmp_path):
     check_eras(seed, tmp_path / "rows.jsonl")
 
 
-def test_a_table_that_trusts_its_first_records_is_found(monkeypatch, tmp_path):
-    monkeypatch.setattr(table.TopicTable, "confirm", lambda *_, **__: None)
-    with pytest.raises((AssertionError, QueryFailed)):
-        check_eras(0, tmp_path / "rows.jsonl")
+def test_a_table_that_trusts_its_first_records_is_found(tmp_path):
+    is_found = fails(lambda: check_eras(0, tmp_path / "rows.jsonl"), AssertionError, QueryFailed)
+    assert_found(replacing(table.TopicTable, "confirm", lambda *_, **__: None), is_found)

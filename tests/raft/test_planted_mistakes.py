@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import pytest
@@ -19,7 +20,7 @@ from aegis_cluster.raft.messages import (
     VoteRequest,
 )
 from aegis_cluster.raft.replica import Replica
-from tests.planted import find
+from tests.planted import assert_found, fails, find, replacing
 from tests.raft.script import Script
 from tests.raft.simulation import Violation, World
 from tests.raft.test_scripts import SCRIPTS
@@ -34,12 +35,11 @@ STEPS = 4_000
 Mistake = Replica | Leadership
 
 
-def planted(mistake: type[Mistake], monkeypatch: pytest.MonkeyPatch) -> type[Replica]:
-    """Return a replica class that makes the mistake."""
-    if issubclass(mistake, Replica):
-        return mistake
-    monkeypatch.setattr(replica, "Leadership", mistake)
-    return Replica
+def planted(mistake: type[Mistake]) -> Callable[[pytest.MonkeyPatch], None]:
+    """Return a patch that puts a subclass in the place of its base."""
+    patch = replacing(replica, "Replica" if issubclass(mistake, Replica) else "Leadership", mistake)
+    patch.__name__ = mistake.__name__
+    return patch
 
 
 class CountsItselfBeforeItsFsync(Leadership):
@@ -165,19 +165,11 @@ MISTAKES = [
 
 @pytest.mark.mistakes
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_some_seed_of_the_simulation_finds_the_mistake(
-    mistake: type[Mistake], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    kind = planted(mistake, monkeypatch)
+def test_some_seed_of_the_simulation_finds_the_mistake(mistake: type[Mistake]) -> None:
+    def run(seed: int) -> None:
+        World(seed, replica.Replica).run(STEPS)
 
-    def is_found(seed: int) -> bool:
-        try:
-            World(seed, kind).run(STEPS)
-        except (Violation, InvariantBroken, AssertionError):
-            return True
-        return False
-
-    find(mistake, is_found, SEEDS_MAX)
+    find(planted(mistake), fails(run, Violation, InvariantBroken, AssertionError), SEEDS_MAX)
 
 
 # These mistakes need a rare order of events, so a script reveals each of them.
@@ -244,12 +236,13 @@ SHOWN = [
 
 
 @pytest.mark.parametrize(("script", "mistake"), SHOWN)
-def test_the_mistake_changes_the_recorded_dialogue(
-    script: str, mistake: type[Mistake], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_mistake_changes_the_recorded_dialogue(script: str, mistake: type[Mistake]) -> None:
     expected = (SCRIPTS / f"{script}.txt").read_text(encoding="utf-8")
-    try:
-        actual = Script(planted(mistake, monkeypatch)).run(expected)
-    except InvariantBroken:
-        return
-    assert actual != expected
+
+    def differs() -> bool:
+        try:
+            return Script(replica.Replica).run(expected) != expected
+        except InvariantBroken:
+            return True
+
+    assert_found(planted(mistake), differs)

@@ -11,6 +11,7 @@ import pytest
 from aegis_cluster.raft import leading
 from aegis_cluster.raft.messages import HeartbeatReply
 from aegis_cluster.raft.reads import Reads
+from tests.planted import assert_found, fails, replacing
 from tests.raft.harness import DATA, Cluster, member
 
 if TYPE_CHECKING:
@@ -99,9 +100,6 @@ CHECKS = [(check_late_answers, JoinsTheRoundUnderWay), (check_leads_again, Keeps
 
 @pytest.mark.parametrize(("check", "mistake"), CHECKS, ids=lambda one: one.__name__)
 def test_reads_are_never_stale_during_a_change_of_leader(
-    check: Callable[[], None], mistake: type[Reads], monkeypatch: pytest.MonkeyPatch
+    check: Callable[[], None], mistake: type[Reads]
 ) -> None:
-    check()
-    monkeypatch.setattr(leading, "Reads", mistake)
-    with pytest.raises(AssertionError, match="a read"):
-        check()
+    assert_found(replacing(leading, "Reads", mistake), fails(check, match="a read"))

@@ -40,6 +40,7 @@ from aegis_cluster.wire.gap import first_index
 from aegis_cluster.wire.layout import TRANSACTIONAL_BIT, batch_header
 from aegis_cluster.wire.markers import Marker, encode_marker
 from aegis_cluster.wire.rewrite import with_records
+from tests.planted import assert_found, fails
 from tests.storage.support import (
     NODE,
     SMALL,
@@ -509,17 +510,12 @@ def drops_young_tombstones(patch: pytest.MonkeyPatch) -> None:
     [believes_aborted_records, drops_markers, drops_young_tombstones, ignores_open_transactions],
     ids=lambda one: one.__name__,
 )
-def test_a_planted_mistake_is_found(
-    mistake: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    mistake(monkeypatch)
-    for seed in SEEDS:
-        try:
-            test_compaction_keeps_the_records_that_a_reader_needs_at_their_offsets(seed)
-            test_compaction_waits_for_the_end_of_an_open_transaction()
-        except (AssertionError, CorruptRecord):
-            return
-    pytest.fail("no seed has found it")
+def test_a_planted_mistake_is_found(mistake: Callable[[pytest.MonkeyPatch], None]) -> None:
+    def run(seed: int) -> None:
+        test_compaction_keeps_the_records_that_a_reader_needs_at_their_offsets(seed)
+        test_compaction_waits_for_the_end_of_an_open_transaction()
+
+    assert_found(mistake, fails(run, AssertionError, CorruptRecord), seeds=SEEDS)
 
 
 def test_one_pass_takes_more_keys_than_its_memory_holds_and_leaves_no_file() -> None:

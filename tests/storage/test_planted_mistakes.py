@@ -22,7 +22,7 @@ from aegis_cluster.storage.shard.checkpoints import Checkpoints
 from aegis_cluster.storage.shard.health import Health
 from aegis_cluster.storage.shard.rounds import Rounds
 from aegis_cluster.storage.store import ShardStore
-from tests.planted import find
+from tests.planted import fails, find
 from tests.storage.power_cuts import PowerCuts
 from tests.storage.test_store_property import run
 
@@ -163,19 +163,8 @@ MISTAKES: list[Callable[[pytest.MonkeyPatch], None]] = [
 
 @pytest.mark.mistakes
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_planted_mistake_is_found(
-    mistake: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    mistake(monkeypatch)
-
-    def is_found(seed: int) -> bool:
-        try:
-            run(seed, STEPS)
-        except (Exception, InvariantBroken):  # noqa: BLE001 - any error reveals the mistake
-            return True
-        return False
-
-    find(mistake, is_found, SEEDS)
+def test_a_planted_mistake_is_found(mistake: Callable[[pytest.MonkeyPatch], None]) -> None:
+    find(mistake, fails(lambda seed: run(seed, STEPS), Exception, InvariantBroken), SEEDS)
 
 
 # ---- mistakes on rare paths of a round, which a power cut after every round finds
@@ -222,16 +211,5 @@ def reports_frames_that_did_not_fit(patch: pytest.MonkeyPatch) -> None:
         reports_frames_that_did_not_fit,
     ],
 )
-def test_a_mistake_on_a_rare_path_is_found(
-    mistake: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    mistake(monkeypatch)
-
-    def is_found(seed: int) -> bool:
-        try:
-            PowerCuts(seed).run(80)
-        except AssertionError:
-            return True
-        return False
-
-    find(mistake, is_found)
+def test_a_mistake_on_a_rare_path_is_found(mistake: Callable[[pytest.MonkeyPatch], None]) -> None:
+    find(mistake, fails(lambda seed: PowerCuts(seed).run(80)))

@@ -22,6 +22,7 @@ from aegis_cluster.wire.frame import (
 )
 from aegis_cluster.wire.layout import TRANSACTIONAL_BIT, batch_header
 from aegis_cluster.wire.markers import Marker, encode_marker
+from tests.planted import assert_found, fails
 from tests.storage.support import (
     VOTERS,
     commit_round,
@@ -238,14 +239,6 @@ def forgets_the_age(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("mistake", [hides_one_more, counts_from_what_is_left, forgets_the_age])
-def test_a_mistake_is_found(
-    mistake: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    mistake(monkeypatch)
-
-    def all_seeds() -> None:
-        for seed in range(6):
-            test_scavenging_removes_hidden_events_and_nothing_else(seed)
-
-    with pytest.raises(AssertionError):
-        all_seeds()
+def test_a_mistake_is_found(mistake: Callable[[pytest.MonkeyPatch], None]) -> None:
+    is_found = fails(test_scavenging_removes_hidden_events_and_nothing_else)
+    assert_found(mistake, is_found, seeds=range(6))

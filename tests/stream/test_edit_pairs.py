@@ -13,6 +13,7 @@ import pytest
 from msgspec import structs
 
 from aegis_cluster.stream.deployments import migration, plan
+from tests.planted import assert_found, fails
 from tests.stream.deploying import opened_shop
 from tests.stream.edits import SOURCES, Trial
 from tests.stream.memory_shop import MemoryShop
@@ -159,7 +160,5 @@ def deletes_the_next_step_with_a_dropped_one(patch):
     "mistake",
     [fills_only_the_sources_of_the_last_new_step, deletes_the_next_step_with_a_dropped_one],
 )
-def test_a_planted_mistake_is_found(mistake, monkeypatch):
-    mistake(monkeypatch)
-    with pytest.raises(AssertionError):
-        try_all_pairs("two sources", NEW_IN_CI["two sources"])
+def test_a_planted_mistake_is_found(mistake):
+    assert_found(mistake, fails(lambda: try_all_pairs("two sources", NEW_IN_CI["two sources"])))

@@ -7,6 +7,7 @@ import pytest
 from aegis_cluster.stream.deployments import decisions
 from aegis_cluster.stream.runtime import task
 from aegis_cluster.stream.runtime.fill import FillTask
+from tests.planted import assert_found, fails, replacing
 from tests.stream.deploying import opened_shop
 from tests.stream.edits import SOURCES, Trial
 
@@ -75,11 +76,6 @@ MISTAKES = {
 @pytest.mark.release
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_planted_mistake_is_found(tmp_path, monkeypatch, mistake):
-    def search():
-        for seed in range(40):
-            try_seed(tmp_path, seed)
-
-    monkeypatch.setattr(*MISTAKES[mistake])
-    with pytest.raises(AssertionError):
-        search()
+def test_a_planted_mistake_is_found(tmp_path_factory, mistake):
+    is_found = fails(lambda seed: try_seed(tmp_path_factory.mktemp("run"), seed))
+    assert_found(replacing(*MISTAKES[mistake]), is_found, seeds=range(40))

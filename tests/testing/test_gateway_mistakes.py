@@ -97,8 +97,7 @@ OF_PIPELINES = [
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("mistake", OF_PIPELINES, ids=lambda mistake: mistake.__name__)
-def test_pipelining_producers_find_the_planted_mistake_under_random_faults(mistake, monkeypatch):
-    mistake(monkeypatch)
+def test_pipelining_producers_find_the_planted_mistake_under_random_faults(mistake):
     find(mistake, lambda seed: run_pipelines(seed).verdict is Verdict.SAFETY)
 
 
@@ -116,9 +115,7 @@ def test_these_runs_find_nothing_without_a_mistake(name):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(("mistake", "name"), CASES, ids=[one.__name__ for one, _ in CASES])
-def test_some_seed_finds_the_planted_mistake(mistake, name, monkeypatch):
-    mistake(monkeypatch)
-
+def test_some_seed_finds_the_planted_mistake(mistake, name):
     def is_found(seed):
         report = run(seed, name)
         assert not [one for one in report.problems if one.startswith("the gateway at")]

@@ -6,18 +6,19 @@ import random
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-import pytest
-
 from aegis_cluster.errors import InvariantBroken, OffsetOutOfRange, invariant
 from aegis_cluster.ids import LogIndex
 from aegis_cluster.storage.log.partition_log import PartitionLog
 from aegis_cluster.testing.simulator.scheduler import SECOND, Scheduler
 from aegis_cluster.testing.simulator.threads import Interruptions
+from tests.planted import assert_found, fails, replacing
 from tests.storage.support import commit_round, frames_after, run_checkpoint
 from tests.storage.test_log import LOG_ID, NO_CACHE, a_log
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    import pytest
 
 LINES = 80
 
@@ -65,6 +66,5 @@ def test_a_planted_mistake_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
             invariant(first >= oldest, "a segment holds every index kept", index=first)
         return right(self, first, last, bytes_max)
 
-    monkeypatch.setattr(PartitionLog, "plan_read", plan_read)
-    with pytest.raises(InvariantBroken):
-        sum(read_while_segments_go(line, monkeypatch) for line in range(1, LINES))
+    is_found = fails(lambda line: read_while_segments_go(line, monkeypatch), InvariantBroken)
+    assert_found(replacing(PartitionLog, "plan_read", plan_read), is_found, range(1, LINES))

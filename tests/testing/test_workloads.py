@@ -121,11 +121,7 @@ MISTAKES: Final[list[tuple[Mistake, str]]] = [
 @pytest.mark.parametrize(
     ("mistake", "name"), MISTAKES, ids=[mistake.__name__ for mistake, _ in MISTAKES]
 )
-def test_some_seed_finds_the_planted_mistake(
-    mistake: Mistake, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    mistake(monkeypatch)
-
+def test_some_seed_finds_the_planted_mistake(mistake: Mistake, name: str) -> None:
     def is_found(seed: int) -> bool:
         """A crash does not count, because a mistake that no longer fits the code causes one."""
         return run(seed, name).verdict not in (Verdict.OK, Verdict.CRASH)

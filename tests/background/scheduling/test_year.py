@@ -54,6 +54,5 @@ def ticks_by_one_clock(patch):
         (ticks_by_one_clock, "too often"),
     ],
 )
-def test_a_planted_mistake_is_found(mistake, symptom, monkeypatch):
-    mistake(monkeypatch)
+def test_a_planted_mistake_is_found(mistake, symptom):
     planted.find(mistake, lambda seed: symptom in str(problems_of(seed, 20)), seeds=10)

@@ -66,8 +66,7 @@ MISTAKES = [
 @pytest.mark.parametrize(
     ("mistake", "workload", "says"), MISTAKES, ids=[m[0].__name__ for m in MISTAKES]
 )
-def test_some_seed_finds_the_planted_mistake(mistake, workload, says, monkeypatch):
-    mistake(monkeypatch)
+def test_some_seed_finds_the_planted_mistake(mistake, workload, says):
     find(mistake, lambda seed: any(says in text for text in run_seed(seed, workload).problems))
 
 

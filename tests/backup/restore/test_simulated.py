@@ -24,7 +24,7 @@ from aegis_cluster.wire.protocol import encode_fields
 from chaos.backups.memory_archive import MemoryArchive
 from chaos.restore import run
 from chaos.restore.shop import Broken, require
-from tests.planted import find
+from tests.planted import assert_found, fails, find
 
 taken = functools.cache(run.back_up)
 
@@ -118,7 +118,7 @@ def aborted_records_come_into_a_restored_topic(patch):
         aborted_records_come_into_a_restored_topic,
     ],
 )
-def test_a_planted_mistake_is_found(mistake, monkeypatch):
+def test_a_planted_mistake_is_found(mistake):
     def is_found(seed):
         try:
             run.restore_and_go_on(seed, taken(seed))
@@ -126,7 +126,6 @@ def test_a_planted_mistake_is_found(mistake, monkeypatch):
             return True
         return False
 
-    mistake(monkeypatch)
     find(mistake, is_found)
 
 
@@ -136,7 +135,5 @@ def test_a_planted_mistake_is_found(mistake, monkeypatch):
     "mistake",
     [restored_segments_are_not_synced, node_files_appear_first, moved_files_are_forgotten],
 )
-def test_a_planted_mistake_is_found_by_the_kills(mistake, monkeypatch):
-    mistake(monkeypatch)
-    with pytest.raises(Broken):
-        kill_at_every_step()
+def test_a_planted_mistake_is_found_by_the_kills(mistake):
+    assert_found(mistake, fails(kill_at_every_step, Broken))

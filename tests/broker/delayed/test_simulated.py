@@ -40,8 +40,7 @@ MISTAKES = [
 @pytest.mark.sampled
 @pytest.mark.mistakes
 @pytest.mark.parametrize(("mistake", "says"), MISTAKES, ids=[m.__name__ for m, _ in MISTAKES])
-def test_some_seed_finds_the_planted_mistake(mistake, says, monkeypatch):
-    mistake(monkeypatch)
+def test_some_seed_finds_the_planted_mistake(mistake, says):
     find(mistake, lambda seed: any(says in problem for problem in run_seed(seed).problems))
 
 

@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from aegis_cluster.broker.events import known_ids
 from aegis_cluster.broker.events.backing import Backing, RowBudget
 from aegis_cluster.broker.events.disk_dict import DiskDict
 from aegis_cluster.broker.events.rows import NOTHING_SET
@@ -20,6 +21,7 @@ from aegis_cluster.testing.simulator.disk import SimulatedDisk
 from aegis_cluster.wire.event_frames import ANY, encode_annotation
 from aegis_cluster.wire.messages.events import StreamAppend
 from tests.broker.events.test_state_machine import MARKS, apply, ids
+from tests.planted import assert_found, fails, replacing
 
 DIRECTORY = "/log"
 NAMES = [f"stream-{number}" for number in range(25)]
@@ -189,10 +191,9 @@ def test_the_tables_agree_with_dictionaries(seed: int) -> None:
         (DiskDict, "_trim_cache", lambda self, _: self._cache.clear()),
     ],
 )
-def test_the_model_finds_a_mistake(owner, name, mistake, monkeypatch) -> None:
-    monkeypatch.setattr(owner, name, mistake)
-    with pytest.raises((AssertionError, CorruptLog)):
-        run_model(0)
+def test_the_model_finds_a_mistake(owner, name, mistake) -> None:
+    is_found = fails(lambda: run_model(0), AssertionError, CorruptLog)
+    assert_found(replacing(owner, name, mistake), is_found)
 
 
 def test_names_with_the_same_hash_stay_apart() -> None:
@@ -242,3 +243,20 @@ def test_every_damaged_byte_of_a_run_is_noticed() -> None:
             read_all()
         assert replica.damages.pop()
         replica.disk.flip_bit(path, position)
+
+
+def test_ids_with_the_same_checksum_are_told_apart(monkeypatch) -> None:
+    monkeypatch.setattr(known_ids, "crc32", lambda _: 7)
+    run_model(0)
+
+
+@pytest.mark.parametrize("lowest_rank", range(4))
+def test_a_run_stays_until_its_last_row_has_expired(lowest_rank) -> None:
+    rows = DiskDict(Replica().backing, runs.key_of_rank, str, cache_share=0)
+    rows.put(1, "first")
+    rows.put(2, "last")
+    while rows.changed:
+        assert rows.free_memory()
+    rows.lowest_rank = lowest_rank
+    rows.step()
+    assert rows.get(2) == ("last" if lowest_rank <= 2 else None)

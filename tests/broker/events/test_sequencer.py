@@ -10,7 +10,7 @@ from aegis_cluster.broker.events.sequencer import Sequencer
 from aegis_cluster.errors import Throttled
 from aegis_cluster.wire.event_frames import STAMP_AHEAD_MAX
 from tests.broker.events.sequencers import World
-from tests.planted import find
+from tests.planted import fails, find
 
 SEEDS = 1_000
 STEPS = 60
@@ -83,14 +83,5 @@ def begins_at_the_last_written_stamp(patch):
         begins_at_the_last_written_stamp,
     ],
 )
-def test_a_planted_mistake_is_found(mistake, monkeypatch):
-    mistake(monkeypatch)
-
-    def is_found(seed):
-        try:
-            World(seed).run(STEPS)
-        except AssertionError:
-            return True
-        return False
-
-    find(mistake, is_found)
+def test_a_planted_mistake_is_found(mistake):
+    find(mistake, fails(lambda seed: World(seed).run(STEPS)))

@@ -7,7 +7,7 @@ import pytest
 from aegis_cluster.cluster.recovery_plan import Survivors
 from chaos.recovery.run import Case, run_seed
 from tests.broker.recovery.mistakes import MISTAKES
-from tests.planted import find
+from tests.planted import assert_found, find, replacing
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
@@ -50,19 +50,19 @@ def test_everything_goes_on_when_replicas_have_moved(case, moves):
 @pytest.mark.parametrize(
     ("mistake", "case", "words"), MISTAKES, ids=[m[0].__name__ for m in MISTAKES]
 )
-def test_a_planted_mistake_is_found(monkeypatch, mistake, case, words):
-    mistake(monkeypatch)
+def test_a_planted_mistake_is_found(mistake, case, words):
     find(mistake, lambda seed: any(words in problem for problem in run_seed(seed, case)))
 
 
 @pytest.mark.release
 @pytest.mark.mistakes
-def test_a_replica_that_has_moved_away_must_not_count_as_damaged(monkeypatch):
+def test_a_replica_that_has_moved_away_must_not_count_as_damaged():
     damaged = Survivors.damaged
 
     def wrong(self, log_id):
         moved = {member for member, each in self.logs[log_id] if log_id and each.is_incomplete}
         return damaged(self, log_id) | moved
 
-    monkeypatch.setattr(Survivors, "damaged", wrong)
-    assert "without a leader" in str(run_seed(1, Case(4, 3, 3, kills=False, moves="after")))
+    case = Case(4, 3, 3, kills=False, moves="after")
+    mistake = replacing(Survivors, "damaged", wrong)
+    assert_found(mistake, lambda: "without a leader" in str(run_seed(1, case)))

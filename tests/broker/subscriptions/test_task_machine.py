@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 from itertools import combinations
 
 import pytest
@@ -13,6 +14,7 @@ from aegis_cluster.broker.subscriptions.tasks.machine import TaskMachine
 from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
 from aegis_cluster.wire.messages.tasks import NamedTask
 from tests.broker.subscriptions.task_model import OPERATIONS, OPTIONS, ToyCluster
+from tests.planted import assert_found, fails, replacing
 
 RUNNING = "arrive report start"
 FAILED = f"{RUNNING} fail start fail"
@@ -145,8 +147,6 @@ MISTAKES = [
 @pytest.mark.parametrize(
     ("owner", "name", "wrong", "state", "says"), MISTAKES, ids=[row[1] for row in MISTAKES]
 )
-def test_a_planted_mistake_is_found(owner, name, wrong, state, says, monkeypatch):
-    """The tests above are the controls: they run the same cases without the mistake."""
-    monkeypatch.setattr(owner, name, wrong)
-    with pytest.raises(AssertionError, match=says):
-        run_all_walks() if state is None else run_all_cases(state)
+def test_a_planted_mistake_is_found(owner, name, wrong, state, says):
+    run = run_all_walks if state is None else partial(run_all_cases, state)
+    assert_found(replacing(owner, name, wrong), fails(run, match=says))

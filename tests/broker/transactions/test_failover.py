@@ -33,6 +33,7 @@ from aegis_cluster.wire.messages.transactions import Phase
 from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.protocol import Acks, Api, Isolation
 from tests.broker.harness import WALL_MS, Client, Cluster, Host
+from tests.planted import assert_found, fails
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -579,20 +580,8 @@ CHECKS: list[tuple[Callable[[Cluster], None], Callable[[pytest.MonkeyPatch], Non
 
 
 @pytest.mark.parametrize(("check", "mistake"), CHECKS, ids=[m.__name__ for _, m in CHECKS])
-def test_each_transaction_check_fails_with_its_planted_mistake(
-    cluster: Cluster,
-    monkeypatch: pytest.MonkeyPatch,
-    check: Callable[[Cluster], None],
-    mistake: Callable[[pytest.MonkeyPatch], None],
+def test_each_transaction_check_fails_only_with_its_planted_mistake(
+    check: Callable[[Cluster], None], mistake: Callable[[pytest.MonkeyPatch], None]
 ) -> None:
-    with monkeypatch.context() as patch:
-        mistake(patch)
-        with pytest.raises(AssertionError):
-            check(cluster)
-
-
-@pytest.mark.parametrize("check", [check for check, _ in CHECKS], ids=lambda c: c.__name__)
-def test_each_transaction_check_passes_without_the_mistake(
-    cluster: Cluster, check: Callable[[Cluster], None]
-) -> None:
-    check(cluster)
+    clusters = [ready(Cluster(3)), ready(Cluster(3))]  # both are prepared without the mistake
+    assert_found(mistake, fails(lambda: check(clusters.pop())))

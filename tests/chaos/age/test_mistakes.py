@@ -118,9 +118,7 @@ MISTAKES = [
     [(*row, row[2].partition(":")[0]) for row in MISTAKES],
     ids=[row[0].__name__ for row in MISTAKES],
 )
-def test_a_planted_mistake_is_found(mistake, plan, says, checker, monkeypatch):
-    mistake(monkeypatch)
-
+def test_a_planted_mistake_is_found(mistake, plan, says, checker):
     def is_found(seed):
         report = run_seed(seed, plan)
         is_named = any(re.match(says, problem) for problem in report.problems)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
@@ -22,6 +23,7 @@ from chaos.processes.schedule import (
     Plan,
     Step,
 )
+from tests.planted import assert_found, replacing
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -87,15 +89,17 @@ def test_transactions_keep_every_promise(tmp_path: Path) -> None:
 
 
 @pytest.mark.release
-def test_a_planted_mistake_is_found(tmp_path: Path) -> None:
+def test_a_planted_mistake_is_found(tmp_path_factory: pytest.TempPathFactory) -> None:
     """The leader acknowledges writes before their commit, so it loses them when it is cut off."""
-    found, _ = run(
-        tmp_path,
-        "unique-ids",
-        *(Step(2.0, (Fault("cut", pairs=around(node)),)) for node in NODES),
-        keys=False,
-        mistake="tests.chaos.mistakes:acknowledged_before_the_commit",
-    )
-    invalid = {one.check for one in found if one.verdict is Verdict.INVALID}
-    assert "lost_write" in invalid, describe(found)
-    assert "crash" not in invalid, describe(found)
+    steps = [Step(2.0, (Fault("cut", pairs=around(node)),)) for node in NODES]
+    nodes = SimpleNamespace(mistake="")
+
+    def loses_writes() -> bool:
+        directory = tmp_path_factory.mktemp("run")
+        found, _ = run(directory, "unique-ids", *steps, keys=False, mistake=nodes.mistake)
+        invalid = {one.check for one in found if one.verdict is Verdict.INVALID}
+        assert "crash" not in invalid, describe(found)
+        return "lost_write" in invalid
+
+    mistake = replacing(nodes, "mistake", "tests.chaos.mistakes:acknowledged_before_the_commit")
+    assert_found(mistake, loses_writes)

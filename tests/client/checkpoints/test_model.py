@@ -14,6 +14,7 @@ from aegis_cluster.client.read.continuity import classify_point
 from aegis_cluster.wire import fingerprint
 from aegis_cluster.wire.frame import FrameHeader, FrameKind
 from aegis_cluster.wire.messages.records import FoundHistory
+from tests.planted import assert_found, fails, replacing
 
 
 def histories(rng, *, clock_stands):
@@ -72,10 +73,9 @@ def test_a_verdict_is_that_of_the_whole_histories(clock_stands):
 
 
 @pytest.mark.parametrize(("name", "result"), [("fits", True), ("differ", False)])
-def test_a_check_without_times_or_without_chains_is_found(monkeypatch, name, result):
-    monkeypatch.setattr(fingerprint, name, lambda *_: result)
-    with pytest.raises(AssertionError):
-        compare(clock_stands=name == "differ")
+def test_a_check_without_times_or_without_chains_is_found(name, result):
+    mistake = replacing(fingerprint, name, lambda *_: result)
+    assert_found(mistake, fails(lambda: compare(clock_stands=name == "differ")))
 
 
 def test_a_node_of_an_earlier_release_reports_what_offsets_can():

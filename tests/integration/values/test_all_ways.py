@@ -23,6 +23,7 @@ from tests.integration.values.ways import (
     WAYS_THROUGH,
     Case,
 )
+from tests.planted import assert_found, replacing
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -79,15 +80,17 @@ def test_a_value_stays_what_it_is(failures_of, way_in, seed):
     assert not failures, "\n".join(f"--- {name}: {why}" for name, why in failures.items())
 
 
-def test_a_rounded_decimal_is_found(failures_of, monkeypatch):
+def test_a_rounded_decimal_is_found(failures_of):
     rounding = types.TYPES["decimal"]._replace(from_text=lambda text: Decimal(float(text)))
-    monkeypatch.setitem(types.TYPES, "decimal", rounding)
-    assert {"stored bytes", "processor", "events"} <= failures_of("dict", 0, {}).keys()
+    assert_found(
+        lambda patch: patch.setitem(types.TYPES, "decimal", rounding),
+        lambda: {"stored bytes", "processor", "events"} <= failures_of("dict", 0, {}).keys(),
+    )
 
 
-def test_another_member_is_found(failures_of, monkeypatch):
-    monkeypatch.setattr(Members, "_models", lambda _, indexes, value: indexes[:1])
-    assert "type=dataclass" in failures_of("http", 0, {})
+def test_another_member_is_found(failures_of):
+    mistake = replacing(Members, "_models", lambda _, indexes, value: indexes[:1])
+    assert_found(mistake, lambda: "type=dataclass" in failures_of("http", 0, {}))
 
 
 def test_every_type_of_the_table_is_generated():

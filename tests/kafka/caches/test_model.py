@@ -13,6 +13,7 @@ from aegis_cluster.testing import simulated
 from tests.kafka.caches.clients import Group, Transactions, User
 from tests.kafka.caches.model import USERS, Model
 from tests.kafka.caches.readers import InSession, Librdkafka, Reader
+from tests.planted import assert_found, fails, replacing
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet")]
 
@@ -77,7 +78,5 @@ def test_each_answer_equals_that_of_the_model(seed, nodes):
         (TopicRules, "_drop_changed", lambda self: setattr(self, "_index", self._metadata.index)),
     ],
 )
-def test_something_that_is_remembered_for_too_long_is_found(monkeypatch, owner, name, stale):
-    monkeypatch.setattr(owner, name, stale)
-    with pytest.raises(AssertionError):
-        list(map(play, range(5), [1] * 5))
+def test_something_that_is_remembered_for_too_long_is_found(owner, name, stale):
+    assert_found(replacing(owner, name, stale), fails(lambda seed: play(seed, 1)), seeds=range(5))

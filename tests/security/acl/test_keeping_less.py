@@ -23,6 +23,7 @@ from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.descriptions import TopicSettings
 from aegis_cluster.wire.messages.records import AlterTopic, ChangeTopics
 from tests.kafka.guarded import GuardedBroker
+from tests.planted import assert_found, replacing
 from tests.security.acl.world import allow, keyed
 
 HOUR, GIGA = 3_600_000, 10**9
@@ -265,6 +266,8 @@ RIGHT = TopicSettings.keeps_less_than
 
 @pytest.mark.mistakes
 @pytest.mark.parametrize("mistake", [overlooks_limits_that_begin_to_count, overlooks_a_lower_size])
-def test_a_planted_mistake_is_found(mistake, monkeypatch):
-    monkeypatch.setattr(TopicSettings, "keeps_less_than", mistake)
-    assert any(loses_records(old, new) for old, new in wrong_pairs())
+def test_a_planted_mistake_is_found(mistake):
+    assert_found(
+        replacing(TopicSettings, "keeps_less_than", mistake),
+        lambda: any(loses_records(old, new) for old, new in wrong_pairs()),
+    )

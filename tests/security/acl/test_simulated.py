@@ -161,8 +161,7 @@ def a_gate_remembers_withdrawn_rights(patch):
 
 
 @pytest.mark.mistakes
-def test_a_gate_that_remembers_withdrawn_rights_is_found(monkeypatch):
-    a_gate_remembers_withdrawn_rights(monkeypatch)
+def test_a_gate_that_remembers_withdrawn_rights_is_found():
     find(
         a_gate_remembers_withdrawn_rights,
         lambda seed: any(fault.startswith("read at") for fault in faults_of(seed)),

@@ -30,6 +30,7 @@ from aegis_cluster.stream.tables.shapes import Shapes, steps_with_types
 from aegis_cluster.stream.topology import Topology
 from aegis_cluster.testing import TopologyTestDriver
 from aegis_cluster.wire.feed_writers import CatalogNote, catalog_note
+from tests.planted import assert_found, fails, replacing
 
 
 def table(name, key="id", *, by=None, schema="public", parents=(), columns=None, **more):
@@ -118,13 +119,12 @@ def test_a_table_has_the_rows_of_its_parts_by_its_primary_key(monkeypatch):
         follow_a_family(seed)
 
 
-def test_that_comparison_finds_rows_that_stay_after_a_detach(monkeypatch):
+def test_that_comparison_finds_rows_that_stay_after_a_detach():
     async def forget(*_):
         pass
 
-    monkeypatch.setattr(CapturedStep, "_empty", forget)
-    with pytest.raises((AssertionError, ProcessingFailed)):
-        [follow_a_family(seed) for seed in range(5)]
+    is_found = fails(follow_a_family, AssertionError, ProcessingFailed)
+    assert_found(replacing(CapturedStep, "_empty", forget), is_found, seeds=range(5))
 
 
 def test_two_heirs_with_one_key_stop_the_processor():

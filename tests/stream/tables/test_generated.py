@@ -20,6 +20,7 @@ from aegis_cluster.testing import TopologyTestDriver
 from chaos.tables import queries, writes
 from chaos.tables.simulation import CHANGES, simulate
 from chaos.tables.trial import is_same
+from tests.planted import assert_found, fails, replacing
 
 
 def rows_of(database):
@@ -77,10 +78,12 @@ def test_results_stay_right_through_kills(tmp_path, seed, partitions, nodes):
 
 @pytest.mark.release
 @pytest.mark.usefixtures("quiet")
-def test_the_judge_finds_results_from_within_a_transaction(tmp_path, monkeypatch):
-    monkeypatch.setattr(Consistency, "is_reached", True)
-    with pytest.raises(AssertionError, match="never gave"):
-        simulate(0, tmp_path, nodes=1)
+def test_the_judge_finds_results_from_within_a_transaction(tmp_path_factory):
+    def run():
+        simulate(0, tmp_path_factory.mktemp("run"), nodes=1)
+
+    mistake = replacing(Consistency, "is_reached", True)
+    assert_found(mistake, fails(run, match="never gave"))
 
 
 @pytest.fixture
@@ -130,9 +133,14 @@ MISTAKES = {
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("quiet", "long_rebuilds")
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_the_judge_finds_mistakes_of_a_rebuild(tmp_path, monkeypatch, mistake):
-    change, *planted = MISTAKES[mistake]
-    for patch in planted:
-        monkeypatch.setattr(*patch)
-    with pytest.raises(AssertionError, match="never gave"):
-        simulate(0, tmp_path, nodes=1, changes=[change])
+def test_the_judge_finds_mistakes_of_a_rebuild(tmp_path_factory, mistake):
+    change, *replacements = MISTAKES[mistake]
+
+    def plant(patch):
+        for replacement in replacements:
+            patch.setattr(*replacement)
+
+    def run():
+        simulate(0, tmp_path_factory.mktemp("run"), nodes=1, changes=[change])
+
+    assert_found(plant, fails(run, match="never gave"))

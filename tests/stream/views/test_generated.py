@@ -11,6 +11,7 @@ from aegis_cluster.testing.postgres_server import postgres
 from chaos.tables.processes import play
 from chaos.tables.simulation import CHANGES, simulate
 from tests.needs import needs_postgres
+from tests.planted import assert_found, fails, replacing
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("quiet")]
 
@@ -26,10 +27,12 @@ def test_on_simulated_nodes(tmp_path, seed, partitions, nodes, changes):
 
 
 @pytest.mark.release
-def test_the_judge_finds_results_from_within_a_transaction(tmp_path, monkeypatch):
-    monkeypatch.setattr(Consistency, "is_reached", property(lambda it: not it.is_reading))
-    with pytest.raises(AssertionError, match="never gave"):
-        simulate(0, tmp_path, nodes=1, in_sql=True)
+def test_the_judge_finds_results_from_within_a_transaction(tmp_path_factory):
+    def run():
+        simulate(0, tmp_path_factory.mktemp("run"), nodes=1, in_sql=True)
+
+    mistake = replacing(Consistency, "is_reached", property(lambda it: not it.is_reading))
+    assert_found(mistake, fails(run, match="never gave"))
 
 
 @pytest.mark.release

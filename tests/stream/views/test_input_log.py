@@ -13,6 +13,7 @@ from aegis_cluster.stream.views.database import ViewDatabase
 from aegis_cluster.stream.views.input_log import InputLog, LogPosition
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.values import Incoming
+from tests.planted import assert_found, fails, replacing
 
 TABLE = TableInput((Incoming("n", "BIGINT"),))
 KEYS = [*range(6), "1", 'a,":', -1, 2**70]
@@ -88,11 +89,9 @@ def test_a_table_equals_its_model(seed, tmp_path):
     assert play(seed, tmp_path)
 
 
-def test_a_file_that_continues_across_a_compaction_is_found(tmp_path, monkeypatch):
-    monkeypatch.setattr(InputLog, "continues", lambda *_: True)
-    with pytest.raises(AssertionError, match="commit"):  # noqa: PT012 - one seed is enough
-        for seed in range(12):
-            play(seed, tmp_path / str(seed))
+def test_a_file_that_continues_across_a_compaction_is_found(tmp_path_factory):
+    is_found = fails(lambda seed: play(seed, tmp_path_factory.mktemp("run")), match="commit")
+    assert_found(replacing(InputLog, "continues", lambda *_: True), is_found, seeds=range(12))
 
 
 def test_a_position_of_another_history_does_not_continue():

@@ -20,14 +20,16 @@ from aegis_cluster.stream.views.input_log import numbered
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.statements import view_of
 from aegis_cluster.stream.views.values import Incoming
+from tests.planted import assert_found, fails, replacing
 from tests.stream.views.feeding import FedView
 from tests.stream.views.queries import TABLES, Queries, some_changes
 
 
-def follow(query, seed=0, commits=12, path=None):
+def follow(query, seed=0, commits=12, path=None, script=None):
     """Compare a view with its query through generated commits. Returns the notes of its plan.
 
     path: of a file, from which the view is opened again after each commit.
+    script: the changes of each commit, instead of generated ones.
     """
     rng, view = Random(seed), view_of("v", query, {})
     names = [source.table for source in view.sources]
@@ -38,9 +40,10 @@ def follow(query, seed=0, commits=12, path=None):
         fed = opened.enter_context(closing(FedView(view, inputs, path)))
         judge.execute("CREATE SCHEMA shop")
         rows = {name: {} for name in TABLES}
-        for commit in range(commits):
+        sizes = (rng.choice((1, 1, 2, 6)) if commit else 20 for commit in range(commits))
+        for commit, changed in enumerate(script or (some_changes(rng, size) for size in sizes)):
             changes = {name: [] for name in TABLES}
-            for name, number, row in some_changes(rng, rng.choice((1, 1, 2, 6)) if commit else 20):
+            for name, number, row in changed:
                 changes[name].append((number, row))
                 rows[name][number] = row
             for side, name in enumerate(names):
@@ -255,12 +258,10 @@ def test_a_planted_mistake_is_found(mistake, monkeypatch):
     def mistaken(*arguments):
         return original(*arguments).replace(right, wrong)
 
-    monkeypatch.setattr(owner, method, mistaken)
-    with pytest.raises(AssertionError, match="commit"):
-        follow(query, SEEDS.get(query, 0), commits=60)
+    is_found = fails(lambda: follow(query, SEEDS.get(query, 0), commits=60), match="commit")
+    assert_found(replacing(owner, method, mistaken), is_found)
 
 
-def test_a_function_of_a_row_that_may_be_missing_links_nothing(monkeypatch):
-    monkeypatch.setattr(scopes, "_is_strict", lambda *_: True)
-    with pytest.raises(AssertionError, match="commit"):
-        follow(BEHIND_A_NULL, commits=60)
+def test_a_function_of_a_row_that_may_be_missing_links_nothing():
+    is_found = fails(lambda: follow(BEHIND_A_NULL, commits=60), match="commit")
+    assert_found(replacing(scopes, "_is_strict", lambda *_: True), is_found)
