@@ -49,14 +49,18 @@ class Stuck(Exception):
 
 
 class Forming(Simulation):
-    """rollbacks: how often a disk goes back."""
+    """One run.
+
+    rollbacks: how often a disk goes back.
+    nodes: their number; by default, the seed chooses.
+    """
 
     node_kind = FormingNode
 
-    def __init__(self, seed: int, rollbacks: int = ROLLBACKS) -> None:
+    def __init__(self, seed: int, rollbacks: int = ROLLBACKS, nodes: int = 0) -> None:
         self._chance = rng = random.Random(f"founding {seed}")
         plan = Plan(
-            nodes=rng.choice((3, 3, 3, 5)),
+            nodes=nodes or rng.choice((3, 3, 3, 5)),
             shards=rng.choice((1, 1, 2)),
             partitions=2,
             producers=1,
@@ -223,7 +227,17 @@ class Forming(Simulation):
         if rng.random() < 0.5:
             victim.kill("it runs again after the copy")
         self._pass(SEEN_US)
-        away = [] if rng.random() < 0.25 else [behind, ahead]
+        self._restore(victim, copies, away=[] if rng.random() < 0.25 else [behind, ahead])
+
+    def _restore(
+        self, victim: SimulatedNode, copies: list[DiskCopy], away: list[SimulatedNode]
+    ) -> None:
+        """Start a node from one of these copies.
+
+        away: nodes that are down meanwhile. The first leaves earlier, and returns earlier.
+        """
+        rng = self._chance
+        behind = away[0] if away else None
         for node in away:
             node.held_down = True
             node.lose_power("it is away while a disk goes back")

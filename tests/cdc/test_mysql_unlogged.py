@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import socket
+import threading
 from contextlib import closing
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import pytest
@@ -14,6 +16,7 @@ import pytest
 from aegis_cluster.cdc import Truncate
 from aegis_cluster.cdc.mysql import binlog, catalogue
 from aegis_cluster.cdc.mysql.connection import Address, connect
+from aegis_cluster.cdc.mysql.snapshots import Snapshots
 from aegis_cluster.cdc.mysql.stream import ChangeStream
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from chaos.servers.mariadb_server import MariaDBServer, mariadb
@@ -131,6 +134,39 @@ def test_children_of_cascading_keys_get_their_changes_without_a_truncate(
             server.run("DELETE FROM other.p", "ALTER TABLE a DROP FOREIGN KEY a_ibfk_1")
             await feed.news()
             assert not feed.differences("t", "a", "b", "c")
+
+    asyncio.run(play())
+
+
+@pytest.mark.parametrize("step", ["_read", "_arrive"])
+@pytest.mark.parametrize("chunk", [1, 2])
+def test_a_cascade_arrives_while_the_rows_of_its_child_are_still_being_learnt(
+    server: MySQLServer, monkeypatch: pytest.MonkeyPatch, step: str, chunk: int
+) -> None:
+    """The cascade commits before a chunk is read, or between the reading and the use of a chunk."""
+    monkeypatch.setattr("aegis_cluster.cdc.mysql.snapshots.ROWS_AT_FIRST", 1)
+    original = getattr(Snapshots, step)
+    chunks = itertools.count(1)
+    has_cascaded = threading.Event()
+
+    def after_a_cascade(*arguments: Any) -> Any:
+        if next(chunks) == chunk:
+            server.run("DELETE FROM t WHERE id = 1", "UPDATE t SET id = 7 WHERE id = 2")
+            has_cascaded.set()
+        return original(*arguments)
+
+    async def play() -> None:
+        server.run(*child("c", "t", "ON DELETE CASCADE ON UPDATE CASCADE"))
+        async with Feed(server) as feed:
+            await feed.news()
+            if "c" not in feed.runner.source._opened()._schema.children:
+                does_not_apply("this server logs cascades")
+            await feed.crash()
+            monkeypatch.setattr(Snapshots, step, after_a_cascade)
+            while not has_cascaded.is_set():
+                await feed.news()
+            await feed.news()
+            assert not feed.differences("t", "c")
 
     asyncio.run(play())
 

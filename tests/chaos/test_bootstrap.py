@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 
 from aegis_cluster.testing.report import Verdict
+from chaos.bootstrap.copies import ROLES, CopiedDisk
 from chaos.bootstrap.run import run_seed
 from chaos.soak import describe
 from tests.chaos import bootstrap_mistakes as mistakes
-from tests.planted import find
+from tests.planted import assert_found, find
 
 pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]
 
@@ -35,6 +36,33 @@ def test_one_cluster_forms_and_keeps_its_writes(seed):
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_a_planted_mistake_is_found(monkeypatch, mistake, rollbacks, finding):
-    mistake(monkeypatch)
+def test_a_planted_mistake_is_found(mistake, rollbacks, finding):
     find(mistake, lambda seed: any(finding in it for it in run_seed(seed, rollbacks).problems))
+
+
+STAGES = [
+    (file, part) for file in ("candidate", "addresses", "identity") for part in ("content", "name")
+]
+"""The syncs of a node that enters a cluster."""
+
+
+@pytest.mark.simulation
+@pytest.mark.sampled("role", "stage")
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("role", ROLES)
+@pytest.mark.parametrize("stage", STAGES, ids="-".join)
+def test_a_copy_from_any_stage_of_the_bootstrap_loses_nothing(role, stage, seed):
+    run = CopiedDisk(seed, role, STAGES.index(stage))
+    report = run.run()
+    assert report.verdict is Verdict.OK, describe(report)
+    assert len(run.copies) == len(STAGES)
+
+
+@pytest.mark.mistakes
+def test_a_copy_of_a_waiting_disk_that_is_trusted_is_found():
+    stage = STAGES.index(("candidate", "name"))
+    assert_found(
+        mistakes.an_old_disk_is_trusted,
+        lambda seed: CopiedDisk(seed, "initial member", stage).run().verdict is Verdict.SAFETY,
+        seeds=range(10),
+    )

@@ -57,6 +57,15 @@ def test_dead_letters_have_the_records_and_the_group_goes_past_them(engine, read
     assert "CorruptRecord" in letters[0].headers["error"]
 
 
+def test_the_headers_of_a_record_do_not_hide_the_origin_of_its_dead_letter(engine):
+    engine.publish("orders", {"total": "six"}, headers={"offset": "+02:00", "trace": "t"})
+    engine.publish("orders", {"total": 7})
+    with engine.subscribe("orders", start="earliest", type=Order, on_error="dead_letter") as orders:
+        assert by_iterating(orders, 4) == [1, 3, 5, 7]
+    (letter,) = engine.history("orders.dead", 1)
+    assert (letter.headers["offset"], letter.headers["trace"]) == ("5", "t")
+
+
 def test_a_failing_filter_follows_on_error(engine):
     large = EventFilter(where=lambda message: message.payload["total"] > 1)
     with engine.subscribe("orders", start="earliest", filter=large) as orders:

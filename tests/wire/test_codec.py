@@ -67,6 +67,19 @@ def can_compile():
 # ---- equal results
 
 
+@codecs
+@pytest.mark.parametrize("value_bytes", [0, 100, 10_000])
+def test_a_batch_is_filled_exactly_to_each_of_its_limits(codec, value_bytes):
+    rows = [(0, b"key", bytes(value_bytes), [])] * 3
+    ample = 2**20
+    writer = codec.RecordWriter()
+    _, buffered = writer.fill(rows, 0, ample, 2, ample)
+    for lacking in (0, 1):
+        by_size = codec.RecordWriter().fill(rows, 0, writer.size - lacking, 3, ample)
+        by_buffer = codec.RecordWriter().fill(rows, 0, ample, 3, buffered - lacking)
+        assert by_size[0] == by_buffer[0] == 2 - lacking
+
+
 @pytest.mark.slow
 def test_the_codecs_agree_on_generated_and_damaged_input(compiled):
     counts = sum((fuzzer.run_case(compiled, seed) for seed in range(300)), Counter())

@@ -64,6 +64,21 @@ def test_only_an_unused_group_goes_and_restarts_do_not_delay_it():
         world.run(main())
 
 
+def test_the_group_of_a_processor_goes_once_its_state_is_deleted():
+    async def main():
+        async with StreamingEngine.connect(world.bootstrap) as engine:
+            await use(engine, "counter")
+            await engine.create_topic("counter.t.changelog")
+            await asyncio.sleep(1.5 * RETENTION_S)
+            assert await groups(engine) == {"counter"}
+            await engine.delete_topic("counter.t.changelog")
+            await asyncio.sleep(0.3 * RETENTION_S)
+            assert not await groups(engine)
+
+    with cluster() as world:
+        world.run(main())
+
+
 def test_a_group_with_offsets_in_an_open_transaction_stays():
     async def main():
         async with StreamingEngine.connect(world.bootstrap) as engine:
