@@ -65,7 +65,6 @@ def write_and_delete(feed):
         feed.put(key, value)
 
 
-@pytest.mark.sampled("trouble")
 @pytest.mark.parametrize("limit", ["segment.ms", "max.compaction.lag.ms", "the usual one"])
 @pytest.mark.parametrize("trouble", TROUBLES)
 def test_a_value_and_then_its_tombstone_go(limit, trouble, monkeypatch):
@@ -154,7 +153,6 @@ def test_many_partitions_do_not_wait_a_check_each_and_then_rest(monkeypatch):
     write_and_compact()
 
 
-@pytest.mark.sampled("cleanup")
 @pytest.mark.parametrize("trouble", [*TROUBLES[1:], "none", "a later record"])
 @pytest.mark.parametrize("cleanup", ["delete", "compact,delete"])
 def test_nothing_that_follows_a_record_puts_off_its_retention(cleanup, trouble):
@@ -173,7 +171,6 @@ def test_nothing_that_follows_a_record_puts_off_its_retention(cleanup, trouble):
     assert offsets(cluster, feed.log_id) == [*range(1, feed.count)]
 
 
-@pytest.mark.sampled("setting")
 @pytest.mark.parametrize("trouble", TROUBLES[::-1])
 @pytest.mark.parametrize(
     ("setting", "value", "left"), [(DELETED, True, 0), (MAX_COUNT, 1, 1), (MAX_AGE_MS, 5_000, 0)]
@@ -196,7 +193,6 @@ def test_hidden_events_leave_the_disk(setting, value, left, trouble, monkeypatch
     assert [records(host, log_id) for host in cluster.alive] == [51 + left] * 3
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("trouble", ["a follower restarts", "all restart"])
 def test_events_that_expire_after_a_pass_leave_the_disk(trouble, monkeypatch):
     day_ms, age_ms = 10 * SECOND, 60 * SECOND

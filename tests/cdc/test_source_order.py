@@ -29,7 +29,7 @@ from aegis_cluster.cdc.source import PartitionPoint, SourceBatch
 from tests.cdc.test_downstream import OUTBOX, rows, run
 from tests.stream.deploying import opened_shop
 
-pytestmark = [pytest.mark.simulation, pytest.mark.sampled]
+pytestmark = pytest.mark.simulation
 TABLE = ChangeSource("shop", "", "t", "sqlite")
 ROUTES = OutboxConfig("t", "out", key="v", payload="id", headers=())
 
@@ -82,6 +82,7 @@ def mirror(cluster, schema):
     return cluster.run(Mirror(cluster.engine, "shop", SQLiteTarget(path), ["*"]).__aenter__()), path
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(6))
 def test_routers_and_a_mirror_get_all_partitions_in_order(cluster, seed, monkeypatch):
     monkeypatch.setattr("aegis_cluster.cdc.publisher.POLL_RECORDS", 3)

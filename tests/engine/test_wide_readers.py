@@ -86,7 +86,6 @@ def lines_with(reader, partitions):
         return world.run(main())
 
 
-@pytest.mark.sampled
 @pytest.mark.simulation
 @pytest.mark.parametrize("reader", READERS)
 def test_quiet_partitions_are_not_visited(reader):

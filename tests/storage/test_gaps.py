@@ -126,7 +126,6 @@ def test_every_index_offset_and_time_is_found():
         assert log.offset_of_time(time) <= min(at for at, one in now.items() if one.time >= time)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("power_loss", [False, True])
 def test_a_crash_at_any_step_of_joining_leaves_a_whole_log(power_loss):
     step, is_done = 0, False

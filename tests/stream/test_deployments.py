@@ -25,7 +25,7 @@ from aegis_cluster.stream.common import reading
 from aegis_cluster.stream.runtime import membership, worker
 from tests.stream.deploying import advised, opened_shop, processed
 
-pytestmark = [pytest.mark.simulation, pytest.mark.sampled, pytest.mark.usefixtures("quiet")]
+pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 both_layouts = pytest.mark.parametrize("rekeyed", [True, False])
 both_releases = pytest.mark.parametrize("is_old", [True, False])
 

@@ -15,7 +15,7 @@ from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.runtime.own_offsets import LOG, OwnOffsets
 from tests.stream.deploying import opened_shop, processed
 
-pytestmark = [pytest.mark.simulation, pytest.mark.sampled, pytest.mark.usefixtures("quiet")]
+pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 both_layouts = pytest.mark.parametrize("rekeyed", [True, False])
 both_commands = pytest.mark.parametrize("command", [reset_application, delete_application])
 

@@ -58,7 +58,6 @@ def started(shop, app):
 
 
 @simulated
-@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["sql", "autocommit", "table", "no fence table"])
 def test_a_frozen_worker_does_not_overwrite_its_successor(shop, db, kind):
     db("CREATE TABLE t (who PRIMARY KEY, n)")
@@ -198,7 +197,6 @@ def test_a_table_gets_each_commit_whole_and_once_through_kills_and_outages(
 
 
 @simulated
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "loss",
     ["DROP TABLE t", "DROP TABLE aegis_cdc_offsets", "UPDATE aegis_cdc_offsets SET next = 0"],
@@ -230,7 +228,6 @@ def test_a_table_follows_deployments_and_its_loss_is_noticed(shop, db, loss):
 
 
 @simulated
-@pytest.mark.sampled
 @pytest.mark.parametrize("partitions", [1, 2])
 def test_a_live_table_and_its_replacement_reach_the_database(shop, db, partitions):
     def table_after(step, least, **settings):

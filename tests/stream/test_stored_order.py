@@ -151,7 +151,6 @@ class JoinModel:
         assert sorted(message.payload for message in results) == [*map(list, self.wanted.items())]
 
 
-@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("table", TABLES)
 def test_a_record_gets_the_row_of_the_moment_at_which_it_was_stored(place, tmp_path, table):

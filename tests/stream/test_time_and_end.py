@@ -12,7 +12,7 @@ from aegis_cluster.client.message import from_ms
 from aegis_cluster.stream import Count, Sum
 from tests.stream.deploying import opened_shop
 
-pytestmark = [pytest.mark.simulation, pytest.mark.sampled, pytest.mark.usefixtures("quiet")]
+pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 
 
 @pytest.fixture

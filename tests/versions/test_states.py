@@ -160,7 +160,6 @@ async def kept_snapshot(upgraded, value):
         await store.snapshot("a", await store.load_aggregate("a", Account))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("keep", "value"), [(kept_model, UUID(int=1)), (kept_snapshot, UUID(int=1)), (projected, "id")]
 )

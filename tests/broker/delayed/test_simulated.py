@@ -44,7 +44,6 @@ def test_some_seed_finds_the_planted_mistake(mistake, says):
     find(mistake, lambda seed: any(says in problem for problem in run_seed(seed).problems))
 
 
-@pytest.mark.sampled
 @pytest.mark.simulation
 @pytest.mark.parametrize("workload", ["later", "retries"])
 def test_without_a_mistake_all_promises_are_kept(workload):

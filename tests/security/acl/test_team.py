@@ -132,7 +132,6 @@ def test_a_worker_is_advised_its_dead_letters_before_a_job_fails(team):
     assert row["command"] == "aegis acl add --user ann --allow write --topic dead"
 
 
-@pytest.mark.sampled("group")
 @pytest.mark.parametrize("group", [None, "g"])
 @pytest.mark.parametrize("denied", ["read", "all"])
 def test_a_pattern_leaves_out_a_denied_topic_and_resumes_it(team, caplog, group, denied):
@@ -173,7 +172,6 @@ def test_a_backup_is_refused_at_once_and_needs_only_its_preset(team):
     assert (team.payloads("t"), team.json("user show ann")["presets"]) == ([7], ["--backup"])
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("mode", ["enable", "disable"])
 def test_a_removed_user_has_no_access_also_after_a_restore(team, mode):
     async def read(engine):

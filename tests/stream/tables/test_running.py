@@ -18,7 +18,7 @@ from aegis_cluster.stream.tables import base, snapshots
 from chaos.cdc.databases import read_tables, run
 from tests.stream.deploying import advised, opened_shop
 
-pytestmark = [pytest.mark.simulation, pytest.mark.sampled, pytest.mark.usefixtures("quiet")]
+pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 REVENUE = {"Chile": 100, "Ghana": 100, None: 100}
 
 

@@ -157,7 +157,6 @@ RECOMPUTED = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("query", [*INCREMENTAL, *RECOMPUTED])
 def test_the_plan_says_how_a_query_follows_changes(query):
     assert follow(query, commits=8) == ([RECOMPUTED[query]] if query in RECOMPUTED else [])
@@ -226,7 +225,6 @@ def test_the_rows_at_which_a_query_fails_are_found(bad):
         assert culprits(fed.plan) == {0: bad, 1: bad % 7}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("query", [f"({FIRST}) UNION ALL ({SELF}) UNION {LEFT}", SUMS, *RECOMPUTED])
 def test_a_view_continues_from_its_sorted_file(query, tmp_path, monkeypatch):
     monkeypatch.setattr(relations, "UNSORTED_ROWS", 0)

@@ -16,7 +16,11 @@ from aegis_cluster.stream import MaterializedView, StreamProcessor, Sum, TableSi
 from aegis_cluster.stream.runtime import feed_ends
 from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
 from aegis_cluster.stream.runtime.table_sinks import Databases
-from aegis_cluster.stream.views import input_log, query_plan
+from aegis_cluster.stream.views import (
+    input_log,
+    input_steps,  # noqa: F401 - a later import would keep the patched size of pages
+    query_plan,
+)
 from chaos.cdc.databases import read_tables, run
 from tests.stream.deploying import opened_shop
 from tests.stream.test_reset import enforce
@@ -203,7 +207,6 @@ def test_views_feed_views_and_other_steps(shop):
     assert shop.process(app)["sums"] == {10: 200}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("query", "key", "words"),
     [
@@ -265,7 +268,6 @@ def test_the_partitions_of_a_feed_meet_in_one_task(shop):
     assert reported(shop) == [("Ghana", 10, 100)]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("change", "words"),
     [
@@ -344,7 +346,6 @@ LARGE = {
 }
 
 
-@pytest.mark.sampled("rule")
 @pytest.mark.parametrize("remedy", ["correct the source", "alter the table", "skip the row"])
 @pytest.mark.parametrize(("rule", "words"), [("INDEX", "UNIQUE"), ("TRIGGER", "with the key 1 ")])
 def test_a_row_that_the_target_rejects_holds_only_its_table(shop, rule, words, remedy):

@@ -64,7 +64,6 @@ def shown(engine, name="v"):
     return rows(engine, f"FROM {name}")
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("partitions", [3, 1])
 def test_a_view_of_a_topic_equals_its_query_while_the_types_widen(engine, partitions):
     query = "SELECT place.city, count(*) AS n, sum(price), max(partition) FROM sales GROUP BY 1"
@@ -177,7 +176,6 @@ def test_a_query_reads_views_by_their_names_with_their_types(engine, shop):
         engine.sql("FROM app.v")
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("partitions", [2, 1])
 def test_a_query_reads_the_current_rows_of_a_captured_table(engine, shop, partitions):
     def is_equal():
