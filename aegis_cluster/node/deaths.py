@@ -83,6 +83,7 @@ class Deaths:
         with self._lock, suppress(OSError):  # on a full disk, the log has to do
             new = self._directory / NEW_DEATHS_NAME
             new.write_bytes(msgspec.json.encode([*recent_deaths(self._directory), death][-KEPT:]))
+            # If root has written the file, hand it to the owner of its directory.
             owners.give(new)
             new.replace(self._directory / DEATHS_NAME)
 

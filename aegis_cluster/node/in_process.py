@@ -183,6 +183,8 @@ class InProcessNode:
             make_directory(disk, directory)
             self._lock = lock_directory(disk, directory)
         except NotReady as error:
+            # `running_mark` identifies the live process in the directory's pid file, if there is
+            # one.
             if running_mark(self._directory) is None:
                 raise
             raise NotReady(
@@ -202,6 +204,7 @@ class InProcessNode:
             self.is_new = True
             write_identity(disk, directory, identity)
         elif gives_files:  # those that an earlier release has left
+            # Hand root's files to the owner, except the file system's own, such as lost+found.
             owners.give_all(directory, but=OF_VOLUME)
         if not identity.is_only_initial_member or has_other_nodes(self._directory):
             raise _belongs_to_others(self._directory, identity.node)
@@ -264,6 +267,7 @@ class InProcessNode:
                     raise StorageFailed(REMOVED)
             return False
 
+        # `check_lock` is the loop's stop condition, and stops it only by raising.
         loop.run(check_lock, maintains=True)
 
     def _broke_down(self, error: BaseException) -> None:
@@ -306,6 +310,7 @@ def _lead(loop: ShardLoop) -> None:
     manager = loop.shard.manager
     for partition in list(manager.partitions.values()):
         partition.replica.campaign()
+        # Have the loop's next iteration process this partition.
         manager.due(partition)
 
 
@@ -320,6 +325,7 @@ def _catch_up(loop: ShardLoop, directory: str) -> None:
     waited_ms = 0
 
     def is_registered() -> bool:
+        # `register_node` returns None if the metadata needs no update for this node.
         return register_node(shard.table, shard.context.node_info, shard.context.finalized) is None
 
     def is_over() -> bool:

@@ -108,6 +108,7 @@ def run_node(
     system.require_nodes()
     written = written or own_node_config(config_file)
     _pin(written)
+    # `identified` adds the node id that the data directory stores.
     config = identified(written)
     disk = RealDisk()
     directory = str(config.data)
@@ -116,6 +117,7 @@ def run_node(
         load_identity(disk, config)
     else:
         _make_data_directory(config)
+    # Refuse a node that was decommissioned.
     require_member(config.data)
     lock = lock_directory(disk, directory)
     was_cut_short = _was_cut_short(config.data)
@@ -131,6 +133,7 @@ def run_node(
     stack.callback(log.close)
     say = partial(log.write, "supervisor")
     try:
+        # Records unexpected exits of the node's processes.
         deaths = Deaths(config.data)
         if was_cut_short:
             say(CUT_SHORT, "WARNING")
@@ -152,6 +155,7 @@ def run_node(
         if node_at is not None:
             is_named = config.name == written.name or written.id is not None
             require_no_original(config, node_at, is_named=is_named)
+        # A new key with which the supervisor authenticates to its own shards.
         operator = new_operator(config)
         links = operator_links(config)
         prepare_node_dir(disk, directory, config.shards)
@@ -253,6 +257,7 @@ class _Announcer:
             return
         write = partial(write_run_file, self.config.data, self.mark, boot_id=self.boot_id)
         try:
+            # On a full disk, `with_space` frees reserved space and tries again.
             with_space(RealDisk(), str(self.config.data), write)
             self.is_done = True
         except OSError as error:

@@ -127,6 +127,7 @@ def open_shard(
         first_nodes=identity.first_nodes,
         client_keys=sockets.client_keys,
         timeouts=Timeouts.of(config.election_timeout_ms, config.link_timeout_ms),
+        # `memory_share` scales caches and buffers down under a memory limit.
         memory_share=config.memory_share,
         leader_return_ms=config.leader_return_ms,
     )
@@ -154,6 +155,7 @@ def open_shard(
         store_book=(lambda _: None) if embedded else partial(write_book, store.disk, config.data),
     )
     after_workers.callback(loop.shard.events.close)
+    # `later` keeps delayed messages, and `producer_memory` the state of idempotent producers.
     after_workers.callback(loop.shard.later.close)
     after_workers.callback(loop.shard.producer_memory.scratch.close)
     return loop, workers
@@ -176,6 +178,7 @@ def _lead_what_is_alone(loop: ShardLoop) -> None:
     for partition in list(manager.partitions.values()):
         if partition.integrity.is_alone:
             manager.campaigns.want(partition)
+            # Have the loop's next iteration process this partition.
             manager.due(partition)
 
 
@@ -210,6 +213,7 @@ def run(
     stack = ExitStack()  # after an error, the process ends at once and closes nothing
     loop, _ = open_shard(stack, config, identity, shard, boot_id, sockets, supervisor=supervisor)
     if keys is not None:
+        # Also accept the client keys that are registered in the cluster's metadata.
         keys.issued = lambda: loop.shard.table.issued_keys
         keys.knows_all_issued = lambda: loop.shard.metadata.is_fresh
     signal.signal(signal.SIGTERM, lambda *_: loop.stop())
@@ -247,6 +251,7 @@ def main(arguments: list[str] | None = None) -> int:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     system.raise_open_files_limit()  # each partition keeps segments open
     try:
+        # `identified` adds the node id that the data directory stores.
         config = identified(own_node_config(options.config))
         board = None if options.board_fd is None else ShardBoard(options.board_fd)
         if board is not None:  # "auto" may mean another number by now

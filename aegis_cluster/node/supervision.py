@@ -53,6 +53,7 @@ _SIGNALS: Final = {
 RESTARTS: Final = Backoff(
     limits.RESTART_BACKOFF_MS_MIN / 1_000, limits.RESTART_BACKOFF_MS_MAX / 1_000, jitter=0
 )
+# The backoff is reset once a process has run for `RESTART_CALM_MS`.
 new_restarts: Final = partial(Restarts, RESTARTS, limits.RESTART_CALM_MS / 1_000)
 
 

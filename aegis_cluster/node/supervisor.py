@@ -144,6 +144,7 @@ class Supervisor:
     def _exited(self, shard: ShardId, code: int, now_ms: int) -> None:
         if self._board is not None:
             self._board.ended(shard)
+        # These two codes mean that the node was decommissioned.
         has_died = self._core.phase is Phase.RUNNING and code not in (EXIT_LEFT, EXIT_REMOVED)
         if has_died and self._deaths is not None:
             self._deaths.died(f"shard {shard}", code)
@@ -196,6 +197,7 @@ class Supervisor:
         inherited = {} if self._board is None else {"board": self._board.descriptor}
         with contextlib.ExitStack() as stack:
             if self._view is not None:
+                # The socket on which the shard sends requests to the view.
                 inherited["supervisor"] = stack.enter_context(self._view.open_line()).fileno()
             options = (f"--{name}-fd={number}" for name, number in inherited.items())
             return children.start_server([*command, *options], list(inherited.values()))

@@ -150,8 +150,10 @@ class ViewHost:
         from aegis_cluster.node.view.transport import Setup
         from aegis_cluster.node.view.view import View
 
+        # `numbered_peers` are the peers whose positions in the list are their node ids.
         first = self._config.numbered_peers[:METADATA_VOTERS]
         identity = read_identity(ReadOnlyDisk(), str(self._config.data))
+        # This node has found its cluster by itself, so positions in `peers` are not ids.
         if identity is not None and identity.is_unnumbered:
             initial_members = identity.initial_members[:METADATA_VOTERS]
             first = tuple(
@@ -273,6 +275,7 @@ def main() -> None:
     given = parser.parse_args()
     log_to_parent()
     _leave_out_cryptography()
+    # `identified` adds the node id that the data directory stores.
     config = identified(replace(own_node_config(given.config), id=given.node))
     host = ViewHost(
         HostedNode(config, given.node, given.cluster_id, given.boot_id, given.since_ms),

@@ -57,4 +57,5 @@ def _fields(empty_node: EmptyNode, request: Request, *, is_admin: bool) -> list[
         return list(
             empty_node.create_cluster([node_from_fields(fields) for fields in initial_members])
         )
+    # `waiting` is a sentence that says why the node has no cluster yet.
     raise NotReady(empty_node.waiting, **{EMPTY_DISK: True})

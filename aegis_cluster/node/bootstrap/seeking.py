@@ -76,6 +76,7 @@ class Seeker:
         roll_calls = empty_node.roll_calls
         answers = await ask_all(client, self._endpoints)
         members = members_in(answers)
+        # `heard` joins a peer's cluster if this node is one of its initial members.
         if any(empty_node.heard(status, roll_calls) for status in members.values()):
             return ""
         if members:
@@ -111,6 +112,7 @@ class Seeker:
 
     async def _admitted(self, client: ClusterClient, me: NodeInfo) -> Added:
         """Ask to replace a node, or else to be a new one. Raises the errors of `add_node`."""
+        # A duplicate was once refused because a running node had its name.
         if not self._empty_node.is_duplicate:
             with suppress(ConfigError):
                 return await add_node(client, me, client.deadline(ADMIT_S), replaces=True)

@@ -64,6 +64,7 @@ async def _wait(config: NodeConfig, notify: Callable[[str], None]) -> bool:
         end_waiting(disk, config.data)
         notify(f"{config.name} starts from a restored backup")
 
+    # The incarnation is a random id of this data directory.
     me = replace(described(config), incarnation=own_incarnation(disk, directory, _random_id))
     empty_node = EmptyNode(
         me,
@@ -91,12 +92,14 @@ async def _wait(config: NodeConfig, notify: Callable[[str], None]) -> bool:
         endpoint = control_endpoint(listening_host(config), config.base_port)
         keys = node_keys(config)
         if keys is not None:
+            # Without metadata, this node cannot know which client keys the cluster has issued.
             keys.knows_all_issued = lambda: False
         sockets = ZeroMQSockets({Listener.CONTROL: endpoint}, keys=keys, insecure=config.insecure)
         stack.callback(sockets.close)
         for address in filter(None, (config.http, config.http_metrics)):
             stack.callback((await serve_probes(empty_node, config, address)).close)
         work = stop.wait(), seeker.seek(), wait_for_restore(), _listen(empty_node, sockets)
+        # Run them as concurrent tasks, until the first one ends.
         async with meanwhile(*work) as tasks:
             ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in ended:

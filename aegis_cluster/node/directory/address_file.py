@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk
 
 ADDRESSES_NAME: Final = "addresses"
+# The format's version is the number of the release that introduced it.
 _VERSION: Final = versions.ADDRESSES.since
 
 

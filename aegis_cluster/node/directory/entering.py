@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 def own_incarnation(disk: Disk, directory: str, draw: Callable[[], str]) -> str:
     """Return the incarnation (a random id from `draw`) of an empty directory. It is durable, so
     that a restart during the bootstrap does not look like a lost disk."""
+    # This file holds the incarnation until the node has joined a cluster.
     path = f"{directory}/{CANDIDATE_NAME}"
     version = versions.BOOTSTRAP.since
     with suppress(FileNotFoundError, CorruptLog):
@@ -73,6 +74,7 @@ def store_membership(
     is_initial_member: `nodes` are the initial members.
     """
     address = NodeAddress(me.host, me.base_port)
+    # The book is the node's stored list of all nodes' addresses.
     write_book(disk, data, of_new_node(me.node, me.name, address, listed, nodes))
     first = nodes if is_initial_member else ()
     initial_members = tuple(
@@ -87,4 +89,5 @@ def store_membership(
 def end_waiting(disk: Disk, data: Path) -> None:
     """Remove the files of a waiting node, once its directory has an identity."""
     disk.remove(f"{data}/{CANDIDATE_NAME}")
+    # Forget any refusal because a running node had the same name.
     unmark_duplicate(disk, str(data))

@@ -203,6 +203,7 @@ def read_identity(disk: Disk, directory: str) -> Identity | None:
             " node with the release that it had",
             path=path,
         )
+    # `shape_of` reports malformed content as corruption of this file.
     with shape_of(path):
         stored = msgspec.convert(body, _Body)
         initial_members = stored.first
@@ -244,6 +245,7 @@ def identified(config: NodeConfig) -> NodeConfig:
         if identity is not None and identity.is_unnumbered:
             config = replace(config, peers=(), join=config.others)
         if identity is not None and config.node_id in (0, identity.node):
+            # The address book has the name and the addresses that the last run stored.
             book = read_book(config.data)
             if book is not None and config.name == default_name(*config.address):
                 config = replace(config, name=book.name)
@@ -431,6 +433,7 @@ def _sync_names(disk: Disk, configs: Sequence[NodeConfig], plan_path: str) -> No
 
 def _new_plan(configs: Sequence[NodeConfig]) -> FormatPlan:
     for config in configs:
+        # `numbered_peers` are the peers whose positions in the list are their node ids.
         if not config.node_id or not config.numbered_peers:
             raise ConfigError(
                 f"{config.name} was added to a cluster, and founds none. Add it to a running"

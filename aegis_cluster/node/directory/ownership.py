@@ -17,6 +17,7 @@ def is_guest(directory: str) -> bool:
     """Whether this is root in another user's directory. Raises `ConfigError` for any other user,
     who could not give its files to the owner."""
     try:
+        # The identity file, which has the node's ids, decides who the owner is.
         owner = owners.owner_of(directory, IDENTITY_NAME)
     except OSError:
         return False
@@ -45,6 +46,7 @@ def _makes_files_of(owner: int, directory: str) -> bool:
 def require_own_files(directory: str) -> None:
     """Raise `ConfigError` if another user has left a file that this one cannot use."""
     for parent, folders, files in os.walk(directory):
+        # Skip the file system's own entries, such as lost+found.
         folders[:] = [name for name in folders if name not in OF_VOLUME]
         for path in (os.path.join(parent, name) for name in (*folders, *files)):
             with suppress(OSError):

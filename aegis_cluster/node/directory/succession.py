@@ -33,6 +33,7 @@ _NAME: Final = re.compile(r"standby-(\d+)-\w+")
 
 def rank_here(*, is_guest: bool) -> int:
     """Any process of the owner is better than root's; then the fewer tasks, the better."""
+    # `task_load` grades how much of a task queue's work this process runs.
     return is_guest * len(TaskLoad) + task_load()
 
 

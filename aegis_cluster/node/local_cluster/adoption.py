@@ -45,6 +45,7 @@ def check(directory: Path, source: Path, new: Sequence[NodeConfig]) -> None:
         _require_fit(directory, source, new)
     elif source not in (node.config.data.resolve() for node in load_nodes(directory)):
         raise _another_cluster(directory / NODES_DIRECTORY, source)
+    # `running_mark` identifies the live process in the directory's pid file, if there is one.
     elif running_mark(source) is None:
         _require_unused(source)
 
@@ -76,6 +77,7 @@ def _require_fit(directory: Path, source: Path, new: Sequence[NodeConfig]) -> No
 
 
 def _require_unused(source: Path) -> None:
+    # Every process that shares the embedded node holds a lock on `users`.
     for name in (LOCK_NAME, f"{SHARED_NAME}/users"):  # nobody has the first during a takeover
         with contextlib.suppress(FileNotFoundError), (source / name).open("r+b") as lock:
             if not system.try_lock(lock.fileno()):

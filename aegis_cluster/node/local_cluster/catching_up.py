@@ -27,6 +27,7 @@ class CatchingUp:
         view: the output of `aegis cluster status --json`.
         """
         alive = {node["name"] for node in view["nodes"] if node["alive"]}
+        # Hidden topics are those that this user may not see; `group` is the Raft group's id.
         partitions = {
             f"{topic['name']}/{row['partition']}": row
             for topic in view["topics"]

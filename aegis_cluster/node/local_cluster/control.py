@@ -155,6 +155,7 @@ class LocalCluster:
             require_http_libraries()
         folder = self._directory / NODES_DIRECTORY
         owners.make_folders(folder)
+        # Lock out other commands. `wanted` has the options of this one.
         with alone_in(folder):
             try:
                 wanted = self._with_free_ports(wanted)
@@ -163,6 +164,7 @@ class LocalCluster:
                     _require_gateway_ports(config.name, new_gateways(config, wanted, new).items())
                     self._require_ports(config)
                 if wanted.source is not None:
+                    # `source` is an embedded node's directory that becomes the first node.
                     adoption.check(self._directory, wanted.source, new)
                 if not new:
                     self._move(load_nodes(self._directory), wanted)
@@ -172,6 +174,8 @@ class LocalCluster:
                     folder.rmdir()
             if wanted.source is not None:
                 adoption.begin(self._directory)
+            # `running_mark` identifies the live process in the directory's pid file, if there is
+            # one.
             dead = [node for node in nodes if running_mark(node.config.data) is None]
             self._prepare_start(nodes)
             changes = changes_for(nodes, wanted)

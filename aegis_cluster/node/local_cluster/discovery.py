@@ -51,6 +51,7 @@ def cluster_here(directory: Path) -> LocalAddresses:
 
 def embedded_engines(directory: Path) -> list[Path]:
     """Return the subdirectories in which `StreamingEngine.open` has stored data."""
+    # Each data directory has an identity file, with its cluster id and node id.
     folders = [file.parent for file in directory.glob(f"*/{IDENTITY_NAME}")]
     return sorted(folder for folder in folders if cluster_id_in(folder))
 

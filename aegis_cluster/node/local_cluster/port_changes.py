@@ -39,6 +39,7 @@ def moves_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[FileEdit]:
     if peers == tuple(config.address for _, config in nodes):
         return []
     last = nodes[-1].config.node_id
+    # Shards are the node's broker processes.
     check_wanted(
         len(nodes),
         max(node.config.shards for node in nodes),

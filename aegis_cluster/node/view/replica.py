@@ -285,6 +285,7 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
 
     def change_voters(self, wanted: Collection[int]) -> None:
         """As leader, take the next step towards these voters, unless one is under way."""
+        # The table's `epoch` is the last term whose leader has committed its first command.
         is_settled = self.table.epoch == self.raftCurrentTerm  # so earlier leaders' steps count
         if not (self.leads and is_settled):
             self._changed_at = 0

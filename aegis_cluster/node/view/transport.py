@@ -153,6 +153,7 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
             keys = setup.keys
             size_max = _ViewSocket.part_bytes_max
             beat_ms = _ViewSocket.heartbeat_ms
+            # `PEERS_DOMAIN` is the ZAP domain that admits only the keys of nodes.
             self._router = listen(
                 context, endpoint, size_max, keys, PEERS_DOMAIN, heartbeat_ms=beat_ms
             )

@@ -155,6 +155,7 @@ class View:
         if replica.leader or self._wanted in ((), replica.voters):
             self._led_at = now
         elif now - self._led_at >= STRANDED_S or not replica.table.epoch:
+            # Force the new voters, and move to a term above any that the old ones may have had.
             replica.count_with(self._wanted)
             replica.pass_unknown_terms()
         if self._wanted:
@@ -172,6 +173,7 @@ class View:
         reading = keys.peers.read()
         if reading is not None:
             self._zap.lists_changed()
+            # `take` installs the list of keys, and returns whether one was withdrawn.
             if keys.peers.take(reading):
                 self._discard("a key was withdrawn, so its links are made again", now)
 
@@ -317,6 +319,7 @@ class View:
             return f"the library fails ({replica.failure})"
         if not replica.leader:
             return "no leader is known" if replica.hasQuorum else "too few of its nodes are heard"
+        # A blank replica has restarted without state, and may not vote yet.
         if replica.blank or not replica.table.epoch:
             return "it is starting"
         return ""
