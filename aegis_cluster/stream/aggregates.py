@@ -100,6 +100,7 @@ class _By(Aggregator):
 
     def _term_of(self, value: Any) -> Any:
         by = self._by
+        # `call_plain` calls a user's synchronous function, and `as_value` copies its result.
         return call_plain(as_value, by, value) if callable(by) else self._read(value)
 
     def _fields_read(self, role: str) -> dict[str, str]:

@@ -24,7 +24,7 @@ _NAME_CHARS: Final = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUV
 
 
 class TopologyBuilder:
-    """A list of steps that only grows. The number of a step is its place in the list."""
+    """A list of steps that only grows. The number of a step is its index in the list."""
 
     def __init__(self) -> None:
         self.nodes: list[Node] = []
@@ -39,6 +39,7 @@ class TopologyBuilder:
         self.nodes.append(Node(number, chosen, what, inputs, is_named=bool(name)))
         return Port(number)
 
+    # A `SpecialTopic` reads records that need conversion, such as CDC changes.
     def table(self, table_spec: Any, reader: spec.SpecialTopic, name: str) -> Port:
         """Add a step that stores the rows of a source, unless it is there already."""
         for node in self.nodes:
@@ -50,6 +51,7 @@ class TopologyBuilder:
     def accept_deletions(self, port: Port) -> None:
         """Let None fit the type of a source that is read as a table."""
         node = self.nodes[port.node]
+        # A source's `model` is the declared type of its values.
         if isinstance(node.spec, spec.Source) and node.spec.model is not None:
             source = replace(node.spec, model=node.spec.model.or_none())
             self.nodes[port.node] = replace(node, spec=source)

@@ -38,6 +38,7 @@ class DatabaseSink:
         `Record`.
     """
 
+    # A `Place` is the location of a database, such as a path or a URL.
     connect: Callable[[], Any] | Place = field(repr=False)
     statement: str
     row: Callable[..., Sequence[Any]]

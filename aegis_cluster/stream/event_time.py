@@ -44,6 +44,7 @@ def time_reader(timestamp: object) -> Callable[[Any], int] | None:
         return _field_reader(timestamp)
     if callable(timestamp) and not is_async(timestamp):
         function: Callable[[Any], Any] = timestamp
+        # `call_plain` calls a user's synchronous function, and `as_is` takes its result uncopied.
         return lambda value: milliseconds(
             call_plain(as_is, function, value), "what timestamp() returned"
         )
@@ -56,6 +57,8 @@ def _field_reader(name: str) -> Callable[[Any], int]:
     what = f"field {name!r}"
 
     def read(value: Any) -> int:
+        # `Fields` is a partly decoded JSON object, and a model is a record class such as a
+        # dataclass.
         if (isinstance(value, dict) and name in value) or isinstance(value, Fields):
             return milliseconds(value[name], what)
         if is_model(type(value)) and hasattr(value, name):

@@ -222,6 +222,7 @@ class MaterializedView:
 
     async def _backlog(self, partition: TopicPartition, offset: int) -> tuple[int, float]:
         """Return the offsets from one on, and the age of the first record there."""
+        # `settled` ends at the last stable offset, before any open transaction.
         kept = await stored_offsets(self._engine, partition, settled=True)
         left = range(max(offset, kept.start), kept.stop)
         batches, _ = await read_some(self._engine, partition, left, records=1)
@@ -274,10 +275,12 @@ async def _until_shown(
     def is_behind(partition: TopicPartition) -> bool:
         if (now := shown.get(partition)) is None:
             return True
+        # `current_ms` is the time of the result, if the source database computes it.
         is_old = now.current_ms is not None and now.current_ms < begun_ms
         return is_old or now.offset < ends[partition] or now.generation < place.rebuilt
 
     while any(map(is_behind, logs)):
+        # The view is known to fail up to the offset `failed_at`, in the generation `failed_in`.
         for failed in (
             entry for at, entry in shown.items() if entry.error and entry.failed_at >= ends[at]
         ):
@@ -301,6 +304,7 @@ async def _connector_lag(engine: StreamingEngine, feed: str) -> float:
     from aegis_cluster.cdc import commands, control_topic
 
     message = (await control_topic.newest(engine, control_topic.STATUS, feed)).get(feed)
+    # An exclusive engine has an embedded node that no other process can open.
     if message is None or engine.is_exclusive:  # then its connector publishes none
         return 0.0
     status = commands.status_in(message)

@@ -143,6 +143,7 @@ class StreamProcessor(BackgroundPart):
                 " map().",
                 key="type",
             )
+        # A model decodes values to the declared type.
         model = None if type is None else model_of(type)
         time_reader(timestamp)
         self.builder.check_one_time(listed, timestamp)
@@ -192,6 +193,7 @@ class StreamProcessor(BackgroundPart):
 
     def _view_source(self, source: specs.ViewSource) -> _LiveTable:
         if source.table:
+            # `NO_TABLE` is the placeholder input of a view that reads no table.
             return _live(
                 self._captured(changes(*source), None, missing_ok=source.table == specs.NO_TABLE)
             )
@@ -257,6 +259,7 @@ class StreamProcessor(BackgroundPart):
 
     def describe(self, style: str = "text") -> str:
         """Return the topology as text, or as a diagram for Mermaid (`style="mermaid"`)."""
+        # `distributed` adds the repartitions that live tables need.
         return describe.described(distributed(self.topology, {}), style)
 
     async def start(
@@ -827,6 +830,7 @@ class _LiveTable(Table):
     __hash__ = object.__hash__
 
     def __repr__(self) -> str:
+        # An input's `lineage` names the step, filters and maps that its rows come from.
         return f"<Table {self.input.lineage}>"
 
     @property
@@ -871,6 +875,7 @@ class _LiveTable(Table):
         if on is not None:
             fields = keys.fields_in("on", on)
             is_text = self.has_message_keys
+            # A row's route is its foreign key or group key.
             left = self.input._replace(route=keys.route_reader(fields, self._key_names, match))
             detail = f"{how} on {keys.described(fields)}"
         inputs = left, other.input._replace(match=match)

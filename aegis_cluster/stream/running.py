@@ -41,6 +41,7 @@ class Running(StreamWorker):
     async def __aexit__(self, *_: object) -> None:
         await self.stop()
 
+    # `fixes` copies the argument at the call, before the coroutine runs.
     @fixes(key=copy_value)
     async def query(
         self, key: Any, step: str | None = None, *, timeout: Timeout = None
@@ -114,11 +115,13 @@ async def start(
     on_restore: Callable[[str, Progress], object] | None = None,
 ) -> Running:
     """Start a processor. Raises the errors of `StreamProcessor.start`."""
+    # Steps that use a process pool need a program with a `__main__` guard.
     if topology.has_pool:
         check_program()
     with engine.session.reporter.starting(
         subject_of(topology), lambda: report_of(topology, settings)
     ):
+        # Check and store the topology, and create its internal topics.
         layout = await deployed(engine, topology, settings)
     state_folder = StateFolder(state_directory(engine, topology.application_id, settings.state_dir))
     running = Running(engine, layout, settings, folder=state_folder, on_restore=on_restore)

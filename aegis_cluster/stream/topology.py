@@ -79,6 +79,7 @@ class Node:
 
     number: int
     name: str
+    # The kind of the operator, with its options.
     spec: Any
     inputs: tuple[Port, ...]
     is_named: bool = False
@@ -92,6 +93,7 @@ class Node:
     def is_known_by_place(self) -> bool:
         """Whether its state could be taken for that of another step. A rebuild follows any change
         of a live table."""
+        # A step without a name is identified only by its position in the topology.
         return not self.is_named and not is_live(self.spec)
 
     @property
@@ -107,6 +109,7 @@ class Node:
         spec = self.spec
         kind = type(spec).__name__
         if isinstance(spec, WindowAggregate):
+            # An aggregate's `form` names the layout of its state, such as "Count".
             form = "values" if self.aggregator is None else self.aggregator.form
             return f"{kind} {spec.window} grace {spec.grace_ms} ms of {form}"
         if isinstance(spec, RunningAggregate):
@@ -217,6 +220,8 @@ class Topology:
     @cached_property
     def may_lag(self) -> bool:
         """Whether live tables may fall behind. A stream that joins one would get outdated rows."""
+        # A `TableOutput` sends a live table's changes, and a `TableLookup` joins a stream with a
+        # table.
         later = self.behind(node for node in self.nodes if isinstance(node.spec, TableOutput))
         return not any(isinstance(node.spec, TableLookup) for node in later)
 
@@ -225,6 +230,7 @@ class Topology:
         """The nodes for whose rows a later live table or join waits."""
         numbers: set[int] = set()
         for node in reversed(self.nodes):
+            # A derived step computes its state from the rows of other tables.
             if (
                 node.number in numbers
                 or is_derived(node.spec)
@@ -236,6 +242,7 @@ class Topology:
     def carries_rows(self, node: Node) -> bool:
         """Whether a node is a repartition between two steps of live tables."""
         is_repartition = isinstance(node.spec, Repartition)
+        # A `Route` step keys a table's rows by their foreign key or group.
         return is_repartition and isinstance(self.nodes[node.inputs[-1].node].spec, Route)
 
     def feeds_state(self, topic: str) -> bool:

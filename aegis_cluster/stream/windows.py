@@ -40,6 +40,7 @@ def span_ms(value: Seconds, name: str, *, least: int = 1) -> int:
     allowed = f"{SECONDS_ALLOWED}, {least} ms or more"
     try:
         milliseconds = duration_ms(value)
+    # The duration is ambiguous.
     except TwoReadings as error:
         raise ConfigError(f"{name}: {error}.", key=name) from error
     except ValueError as error:

@@ -78,6 +78,7 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
         warnings = [*plan.warnings, *catalogs.warnings]
         warnings += topology_warnings(topology, compacted_sinks(engine, topology))
         plan = replace(plan, steps=tuple(steps), warnings=tuple(warnings))
+        # A loss is a partition that no longer continues at its task's offset.
         refusals = await losses(app, comparison.topology, comparison.deployment)
     except (TopologyChanged, TopicNotFound, ConfigError, UnsupportedVersion) as error:
         refusals = [str(error)]
@@ -111,6 +112,7 @@ async def deployed(
         Need(Operation.WRITE, Kind.TOPIC, t) for t in (*sinks, *dead, topology.topology_topic)
     ]
     await report(engine.cluster, needs)  # an audit may end before the first failure or result
+    # A permission error in this block gets advice on the ACL preset for processors.
     async with advising(
         engine.cluster, "processor", name, topic=sources, output=sinks, dead_letter=dead
     ):
@@ -139,6 +141,7 @@ async def _deployed(
             raise
         # Without state, it needs no ACL for topics of its own.
         LOG.warning("%s runs without storing its topology. %s", app.id, error)
+        # `laid_out` checks the topics, and creates the internal ones.
         return await laid_out(engine, topology, settings)
     return layout
 
@@ -161,6 +164,7 @@ async def _deploy(
                 ", like another application_id, processes what the sources still have once more."
             )
         raise TopologyChanged(f"The topology of {app.id} does not fit its state. {text}")
+    # Only to validate the memory limit of the views.
     memory_of_each(comparison.topology, settings)
     for warning in comparison.plan.warnings:
         LOG.warning("%s: %s", app.id, warning)
@@ -221,10 +225,12 @@ class _Inspection:
         has_feeds = any(
             n.spec.reader and n.spec.reader.is_feed for n in self._topology.nodes if not n.inputs
         )
+        # Whether the cluster's release allows the steps that shield streams from CDC snapshots.
         may_add = has_feeds and await may_store(
             self._engine, versions.SNAPSHOT_STEPS, deadline, is_preview=is_preview
         )
         if any(isinstance(node.spec, TableSpec) for node in self._given.nodes):
+            # Add the repartitions that the tables need with these numbers of partitions.
             self._topology = distributed(
                 self._given, await sources_of(self._engine, self._topology)
             )
@@ -247,6 +253,7 @@ class _Inspection:
             read = set()
         elif not stored.is_deployed:
             sinks = await self._used_sinks()
+            # Infer the steps from the changelogs, since releases up to 0.3 store no deployment.
             stored = await adopted(self._app, self._topology, stored, self._positions, sinks)
             if stored.steps:
                 read = {at.topic for at in self._positions} | {step.topic for step in stored.steps}
@@ -335,6 +342,7 @@ class _Inspection:
 
     async def _expired(self, topics: Iterable[str]) -> frozenset[str]:
         partitions = self._app.logs(sorted(topics))
+        # A `HOLE` after offset 0 means that the first records were deleted.
         return frozenset(
             [
                 p.topic
@@ -347,10 +355,12 @@ class _Inspection:
         topics = {step.topic for step in stored.steps}.intersection(stored.repartitions)
         if has_workers:
             return frozenset(topics)
+        # A step's `shape` is its kind, with the settings on which its state depends.
         joins = {step.topic for step in stored.steps if step.shape in ("TableLookup", "TableJoin")}
         busy = set()
         if joins:
             for topic in sorted(topics):
+                # `RANKS` is the state key that shows whether a join still buffers records.
                 if any(map(holds_records, await self._app.saved(topic, RANKS))):
                     busy.add(topic)
         for partition, kept in (await self._offsets(topics - busy)).items():

@@ -81,8 +81,10 @@ async def reset_application(
     """
     start = Offset.of(to)
     app = await _Stopped.of(engine, application_id)
+    # `number` counts the stored deployments, so 0 means that there is none.
     if not (app.stored.number or app.committed or app.state_topics):
         raise GroupNotFound(f"There is no stream processor {app.id!r}.", group=app.id)
+    # `stored.tables` are the sources that are read as tables.
     tables = [topic for topic in app.sources if topic in app.stored.tables]
     positions = await app.offsets([t for t in app.sources if t not in tables], start)
     positions |= await app.offsets(tables, Offset.EARLIEST)
@@ -101,6 +103,8 @@ async def reset_application(
         names = {step.name for step in outputs}
         generation = stored.next_generation(now_ms())
         others = (step.name for step in stored.steps if step.name not in names)
+        # `behind` names the steps and sinks downstream, and `skips` has the ids of failures to
+        # skip.
         await app.note(
             Deployment(
                 stored.number,
@@ -129,6 +133,7 @@ async def _skip(app: _Stopped, least: dict[TopicPartition, int], *, dry_run: boo
     least |= await app.offsets(app.repartitions, Offset.EARLIEST)
     now = {partition: position.offset for partition, position in app.committed.items()}
     for partition, entry in (await read_entries(app, app.logs(app.sources))).items():
+        # An offset `is_reset` if a tool has committed it, and no member of the group.
         if entry.offset is not None and (partition not in now or app.committed[partition].is_reset):
             now[partition] = entry.offset
     positions = {p: max(offset, now.get(p, 0)) for p, offset in sorted(least.items())}
@@ -156,6 +161,7 @@ async def delete_application(
     app = await _Stopped.of(engine, application_id)
     names = app.names
     before = app.stored
+    # The topics for watermarks, state queries, the progress of views, and deployments.
     others = names.progress_topic, names.questions_topic, names.shown_topic, names.topology_topic
     topics = [
         *app.state_topics,
@@ -212,6 +218,7 @@ class _Stopped(Application):
         counts = {topic: len(self.logs([topic])) for topic in self.sources}
         most = max(counts.values(), default=0)
         for topic, name in self.names.possible_repartitions.items():
+            # `SINGLE` begins the name of a repartition into one partition.
             if name.startswith(SINGLE):
                 counts[topic] = 1
         return tuple(

@@ -48,7 +48,7 @@ class RawTags(msgspec.Struct, frozen=True, gc=False):
 
 
 class RawEnvelope(msgspec.Struct, gc=False):
-    """One change for a view, whose row stays JSON."""
+    """One change for an SQL view, whose row stays JSON."""
 
     op: str
     source: Origin

@@ -18,9 +18,11 @@ def message_key(key: Any) -> str | bytes | None:
     """Return a key in a form that a message can carry. Raises `UnsupportedPayload`."""
     if key is None or isinstance(key, str | bytes):
         return key
+    # A UUID becomes its text, and an enum member its value.
     key = plain_key(key)
     if isinstance(key, str):
         return key
+    # Types that JSON lacks, such as times and decimals, have a text form.
     if type_of(key) is not None:
         return text_of(key)
     try:

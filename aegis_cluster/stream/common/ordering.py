@@ -34,6 +34,7 @@ def canonical(key: Any) -> Any:
         return key.astimezone(UTC)
     if isinstance(key, dict | set):
         raise TypeError(f"a {type(key).__name__} cannot be a key; take a value out of it")
+    # A UUID becomes its text, and an enum member its value.
     return plain_key(key)
 
 

@@ -139,6 +139,7 @@ def _each(function: Callable[[Any], Any], values: Sequence[Any]) -> list[Outcome
 
 
 def _result_of(function: Callable[[Any], Any], value: Any) -> Any:
+    # `begin` calls the function without awaiting it, and `as_value` copies a result.
     result = begin(function, value)
     if isawaitable(result):
         return asyncio.run(call(as_value, lambda: result))
@@ -152,6 +153,7 @@ def _sendable(error: Exception) -> Exception:
         sent: Exception = RuntimeError(f"{type(error).__name__}: {error}")
     else:
         sent = error
+    # Pickling loses the traceback, so keep the line at which the error was raised.
     keep_line(error, sent)
     return sent
 

@@ -46,6 +46,7 @@ async def adopted(
     read = sorted({partition.topic for partition in positions})
     repartitions, changelogs = await app.topics([*read, *topology.task_topics])
     saved = {topic: await _saved_steps(app, topic) for topic in changelogs}
+    # An offset `is_reset` if a tool has committed it, and no member of the group.
     committed = {p: at.offset for p, at in positions.items() if at.offset and not at.is_reset}
     if any(saved.values()):
         _require_unmoved(app, topology, stored, positions)
@@ -54,6 +55,8 @@ async def adopted(
     steps = _steps_in_use(app, topology, saved)
     unused = {step.name for found in saved.values() for step in found} - steps.keys()
     used = {*read, *(topic for topic in saved if saved[topic]), *(s.topic for s in steps.values())}
+    # `behind` lists what is downstream of a step. `dropped` has the version of the deployment that
+    # has removed each step.
     return structs.replace(
         stored,
         steps=tuple(structs.replace(step, behind=sinks) for step in steps.values()),
@@ -66,6 +69,7 @@ async def adopted(
 
 
 async def _saved_steps(app: Application, topic: str) -> list[StoredStep]:
+    # `SAVED` is the state key of a task's checkpoint, whose fourth field has the labels.
     labels = {
         (int(number), label)
         for saved in await app.saved(topic, SAVED)

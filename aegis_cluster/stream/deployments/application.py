@@ -135,6 +135,7 @@ class Application:
         deadline = self.engine.deadline(None)
         if not await coordinators.exists(cluster, deadline, GROUPS_TOPIC):
             return {}
+        # `noted` also asks for each commit's details, such as whether it was a reset.
         return await coordinators.positions_of(cluster, self.id, None, deadline, noted=True)
 
     # ---- its topics
@@ -177,6 +178,8 @@ class Application:
                 with suppress(TopicNotFound):
                     await self.engine.delete_topic(topic)
             except Forbidden:
+                # The `HEADER` record lists a view's columns, and an empty list means that the view
+                # is gone.
                 await self.engine.publish(topic, header_of([]), key=HEADER.decode())
 
     def is_internal(self, topic: str) -> bool:
@@ -189,6 +192,7 @@ class Application:
         cluster = self.engine.cluster
         deadline = self.engine.deadline(None)
         info = await cluster.topic(partition.topic, deadline)
+        # Find out whether the log continues after this offset, has a gap there, or has diverged.
         status = await check(cluster, info, Checkpoint({partition.partition: point}), deadline)
         return status.continuity
 
@@ -207,6 +211,7 @@ class Application:
     async def has_rebuilt(self, task: TopicPartition, epoch: int) -> bool:
         """Whether a task with state has committed the end of a rebuild."""
         # Each commit has the first of these keys, while the second may be far from the end.
+        # `SAVED` is the task's checkpoint, which has a guard entry during a rebuild.
         if (saved := await self.last_value(task, SAVED)) is None or has_guard(saved):
             return False
         return Progress.decoded(await self.last_value(task, PROGRESS)).has_ended(epoch)

@@ -46,6 +46,7 @@ class DeploymentStatus(NamedTuple):
     is_filling: bool = False
     has_workers: bool = False
     now_ms: int = 0
+    # Whether the cluster's upgrade is finalized, so that newer kinds of steps may be added.
     is_finalized: bool = False
     blank: frozenset[str] = frozenset()
     """The table sinks whose databases lack their rows."""
@@ -113,6 +114,7 @@ def _live(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
             f" name, and add drop=[{name!r}]."
         )
         return StepDecision("rejected", misfit, refusal)
+    # A derived step computes its state from the current rows of other tables.
     elif not (diff.is_rebuilt and is_derived(node.spec)):
         return StepDecision("kept")
     return StepDecision("filled", "from the current rows")
@@ -167,6 +169,7 @@ def _missed_by(diff: Diff, status: DeploymentStatus, old: StoredStep, new: Store
     outputs = [name for name, step in diff.new.items() if step.is_output]
     if outputs and not fill_paths.paths_to(diff.topology, node, status.read, outputs):
         return []
+    # An origin is a topic, a space, and a pattern of its tables or streams.
     return [
         origin.removesuffix(" *")
         for before, now in zip(old.inputs[first:], new.inputs[first:], strict=False)
@@ -189,12 +192,14 @@ def _add(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
         return StepDecision("rejected", "it needs a name", refusal)
     node = diff.nodes[name]
     edges = fill_paths.paths_to(diff.topology, node, status.read, diff.new_outputs)
+    # `AwaitTable` only buffers changes during a CDC snapshot, so it needs no old records.
     if not edges or isinstance(node.spec, AwaitTable):
         return StepDecision("filled", "as its sources are read")
     if obstacle := _obstacle(diff, edges):
         return _partial(name, diff, status, f"it cannot be filled, because {obstacle}", Fill())
     sources = fill_paths.sources_of(diff.topology, edges)
     topics = status.read & {topic for source in sources for topic in source.topics}
+    # `SeenKeys` only detects the rows that a snapshot repeats.
     sinks = set() if isinstance(node.spec, SeenKeys) else _sinks_of(diff, name, edges)
     fill = Fill((name,), tuple(sorted(topics)), tuple(sorted(sinks)))
     if expired := topics & status.expired:
@@ -205,9 +210,10 @@ def _add(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
 
 
 def _confusable_with(diff: Diff, name: str) -> str | None:
-    """Return a kept step whose place, and so whose state, a new step may have taken."""
+    """Return a kept step whose position, and so whose state, a new step may have taken."""
     new = diff.new[name]
     for other in map(diff.new.__getitem__, diff.kept):
+        # Steps without a name are identified by their position in the topology.
         by_place = all(diff.nodes[n].is_known_by_place for n in (name, other.name))
         if by_place and (other.topic == new.topic or can_become(other.shape, new.shape)):
             return other.name

@@ -146,12 +146,14 @@ def superseded(application_id: str) -> TopologyChanged:
 
 
 def is_live_shape(shape: str) -> bool:
+    # A `CapturedTable` copies a database's table, and `DERIVED` steps compute from other tables.
     return shape.partition(" ")[0] in {kind.__name__ for kind in (*DERIVED, CapturedTable)}
 
 
 def stored_steps(topology: Topology) -> tuple[StoredStep, ...]:
     """Describe the steps with state. Those of each topic are in the order in which they run."""
     origins = origins_of(topology)
+    # A port is the output of an earlier node that feeds an input.
     return tuple(
         StoredStep(
             node.name,

@@ -84,6 +84,7 @@ def diff(
             and any(_is_edited(old[name], nodes[name]) for name in old if name in new)
         )
     )
+    # `_live_places` has the name, shape and topic of each step of a live table.
     has_changed_tables = is_revised or _live_places(old) != _live_places(new)
 
     # Each of these three reasons to give up state follows from those before it.
@@ -145,6 +146,7 @@ def mismatch(old: StoredStep, new: StoredStep) -> str | None:
 
 
 def feeds_live_tables(topology: Topology, step: Node) -> bool:
+    # A derived step computes from other tables. `Port(n)` is the main output of node n.
     return any(is_derived(node.spec) for node in topology.fed_by(Port(step.number)))
 
 

@@ -123,8 +123,10 @@ async def laid_out(
             await _check_partitions(engine, topology, topic, count)
     ordered = topology.ordered
     deadline = engine.cluster.deadline(engine.request_timeout)
+    # A newer format may be written only once the cluster's upgrade is finalized.
     if ordered and not await engine.cluster.may_write(versions.HELD_RECORDS, deadline):
         ordered = {}
+    # Let joins within a partitioned CDC topic wait a moment for rows that are stored later.
     waiting = with_feed_waits(topology, partitions)
     if waiting is not topology and await engine.cluster.may_write(
         versions.WAITING_LOOKUPS, deadline
@@ -186,7 +188,7 @@ async def make_progress_topic(engine: StreamingEngine, topology: Topology) -> No
 async def may_store(
     engine: StreamingEngine, addition: versions.Addition, deadline: float, *, is_preview: bool
 ) -> bool:
-    """Whether a start may write a format that a newer release has added.
+    """Whether a start may write an `Addition`: a format feature of a newer release.
 
     On a single node this finalizes the upgrade, which rules out a rollback. A preview does not.
     """

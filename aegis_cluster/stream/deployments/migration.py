@@ -76,8 +76,12 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
     if generation == deployment.generation or not (topology.stateful(topic) or has_tables):
         return
     delete_steps(state, COPIES)
+    # A rebuild's `epoch` is the generation that began it, and `stale` has the numbers of the steps
+    # whose state it has yet to delete.
     progress = Progress.of(state)
     saved = state.get(SAVED)
+    # The task's checkpoint: its next offset, its watermark, the watermarks of the upstream tasks
+    # (`writers`), and its labels.
     position, watermark, writers, labels, *more = unpack(saved or pack([0, NO_TIME, {}, {}]))
     labels = {number: label for number, label in labels.items() if number not in GUARDS}
     if is_reset := deployment.reset > generation:  # it has left the state of outputs
@@ -93,8 +97,10 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
     for number, label in list(labels.items()):
         node = steps.get(name_in(label))
         is_gone = deployment.dropped.get(name_in(label), 0) > generation
+        # An output is the step that sends a table's changes, and remembers what it has sent.
         is_gone |= is_reset and not (node and isinstance(node.spec, TableOutput))
         is_gone |= deployment.rebuilt > generation and _is_rebuilt(topology, label, node)
+        # A captured table is the copy of a database's table, read from its CDC topic.
         if node is not None and isinstance(node.spec, CapturedTable) and not is_gone:
             is_gone = not _fit_log(state, topology, node, int(number))
         if is_gone and is_rebuilt:
@@ -107,6 +113,7 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
         kept = {*map(name_in, labels.values())}
         progress = _begun(progress, topology, topic, deployment, kept)
         progress.is_repeat = position > 0
+        # Queries read old results from `former` state, which was given up, or from `intact` steps.
         progress.former = {name: number for name, number in old.items() if name not in kept}
         progress.intact = sorted(old.keys() & kept)
     elif not has_tables:
@@ -145,6 +152,8 @@ def _old_results(
 def _fit_log(state: TaskState, topology: Topology, table: Node, number: int) -> bool:
     """Delete the log of a captured table that no view reads any more. Returns False if the table
     has its rows only there, while other steps need them."""
+    # That log is in the task's state, and has the table's changes in batches for SQL views. The
+    # `LOG_ONLY` entry says that the rows are not also stored by key.
     if state.get(prefix_of(number, logged.LOG_ONLY)) is not None:
         return logged.is_only_for_views(topology, table)
     if not logged.views_of(topology, table):
@@ -159,6 +168,7 @@ def _is_rebuilt(topology: Topology, label: str, node: Node | None) -> bool:
     if node is None or not is_live(node.spec):
         return is_live_shape(label.partition(": ")[2])
     if isinstance(node.spec, TableOutput):
+        # A derived step computes its state from the current rows of other tables.
         return any(is_derived(later.spec) for later in topology.fed_by(Port(node.number)))
     return is_derived(node.spec)
 
@@ -177,6 +187,7 @@ def _begun(
             if base.is_stateful and not is_derived(base.spec):
                 sides[base.name] = max(side, sides.get(base.name, 0))
     captured = [n.name for n in topology.stateful(topic) if isinstance(n.spec, CapturedTable)]
+    # The captured tables that an unfinished rebuild was still reading from their topic.
     loading = before.load.steps if before.load else []
     filled = {*kept, *deployment.fill.steps}
     progress = Progress(
@@ -216,6 +227,7 @@ def _retime(state: TaskState, nodes: list[Node], labels: dict[str, str], waterma
             for tag in _DUE_AFTER_GRACE:
                 _shift(state, prefix_of(number, tag), longer[n])
             mark = max(watermark - delays[n], state.closed_until(number, watermark)) + longer[n]
+            # `CLOSED` stores the event time up to which the step has closed its windows.
             state.put(prefix_of(number, CLOSED), pack([lowered, mark]))
     return lowered
 

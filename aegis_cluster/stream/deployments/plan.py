@@ -142,9 +142,11 @@ def _warnings(diff: Diff) -> tuple[str, ...]:
 
 def _blank_sinks(diff: Diff, report: SinkReport) -> Iterator[str]:
     """Yield a refusal for each kept table sink whose database has lost its rows."""
+    # `blank` sinks lack their rows, and the tables of the `lost` ones were dropped.
     for name, why in report.blank.items():
         if name not in diff.kept or view_before(diff.topology, diff.nodes[name]):
             continue  # the sink of a view writes all its rows again
+        # A sink's digest is a hash of its database's address.
         is_moved = diff.old[name].digest not in ("", diff.new[name].digest)
         if is_moved or name in report.lost:
             writer = diff.topology.nodes[diff.nodes[name].inputs[0].node]
@@ -192,6 +194,7 @@ def _deployment(diff: Diff, status: DeploymentStatus, fill: Fill) -> Deployment:
 
 def _resent(diff: Diff, status: DeploymentStatus) -> list[str]:
     """Return the outputs whose sinks may have been emptied along with a reset."""
+    # A `whole` topic has never lost a record. `behind` names the sinks downstream of a step.
     whole = {f"topic {topic}" for topic in status.whole}
     outputs = [] if diff.stored.is_deployed else map(diff.new.__getitem__, diff.kept)
     return [step.name for step in outputs if step.is_output and not {*step.behind} <= whole]
@@ -202,6 +205,7 @@ def _unfinished_work(
 ) -> Iterator[str]:
     """Yield a refusal for all that the previous version has to finish first."""
     stored = diff.stored
+    # `busy` repartition topics may have unprocessed records.
     if stranded := [topic for topic in sorted(status.busy) if _is_rerouted(diff, fill, topic)]:
         yield (
             f"Records in {listed(stranded)} would miss their steps. Run the previous version"
@@ -215,6 +219,7 @@ def _unfinished_work(
             " until it has processed all records."
         )
     # Release 0.4 stores no digests, and would take the records of a rebuild for its own.
+    # A `Route` step rekeys a table's rows before a repartition.
     routes = [step for step in stored.steps if step.shape.startswith("Route")]
     has_old_routes = diff.is_rebuilt and any(not step.digest for step in routes)
     if status.has_workers and (has_old_routes or not stored.is_deployed):

@@ -64,6 +64,7 @@ def _require_usable(node: Node, app: str) -> None:
     sink = node.spec.target
     with closing(table_writer.target_of(sink.address)) as target:
         try:
+            # For SQLite, `place` is the path of the file.
             if not sink.address.is_postgres and _is_new_file(sink.address.place):
                 return
             target.open_to_read()
@@ -103,6 +104,7 @@ def _check(topology: Topology, node: Node, stored: Deployment, report: SinkRepor
                 may_have_rows = history is not None or sink.keep_rows
                 if not may_have_rows and table_writer.has_rows(target, sink.table):
                     raise table_writer.foreign_rows(target, sink.table, app)
+                # `with_record` marks a sink that gets the results of windows.
                 if node.spec.with_record:
                     table_writer.require_windows(target, sink.table, app)
                 _check_key(topology, node, target)
@@ -121,6 +123,7 @@ def _check_key(topology: Topology, node: Node, target: Any) -> None:
     may_change = sink.migrate and view is not None and not view.spec.topics
     if not sink.key or (may_change and own_tables.is_created(target, sink.table)):
         return
+    # A key that is too long for a unique constraint has hash indexes instead.
     hashed = frozenset(own_tables.hashed_key(target, sink.table) or ())
     keys = [key for key in (hashed, *target.unique_keys(sink.table)) if key]
     if frozenset(map(target.spelled, sink.key)) not in keys:
@@ -136,12 +139,14 @@ def _check_columns(topology: Topology, node: Node, target: Any) -> None:
     """A sink adds columns to its own tables only. Those of an aggregate are known beforehand."""
     sink = node.spec.target
     output = topology.nodes[node.inputs[0].node]
+    # A `TableOutput` sends a table's changes, after its filters and maps (`transforms`).
     if not isinstance(output.spec, TableOutput) or output.spec.inputs[0].transforms:
         return
     table = topology.nodes[output.inputs[0].node].spec
     if isinstance(table, GroupBy) and sink.address.is_postgres:
         from aegis_cluster.stream.sinks.sql_types import is_own
 
+        # `Together` combines several named aggregates, each of which becomes a column.
         names = table.aggregate.parts if isinstance(table.aggregate, Together) else ()
         if not is_own(target, sink.table):
             target.prepare(sink.table, [*names], ())

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 def with_stored_names(topology: Topology, stored: Deployment, *, is_finalized: bool) -> Topology:
     """Return the topology to run in place of a stored one."""
     names = {step.name for step in stored.steps}
+    # Add the steps that shield streams from CDC snapshots. New ones need a finalized upgrade.
     topology = with_snapshot_steps(topology, names, may_add=is_finalized)
     return with_stored_topics(_with_stored_outputs(topology, stored), stored)
 
@@ -43,11 +44,13 @@ def with_stored_topics(topology: Topology, stored: Deployment) -> Topology:
         """
         if step.name not in stored_topics or step.name.rpartition("/")[2].startswith("input-"):
             return 3
+        # `is_live`: the step belongs to a materialized table.
         return 0 if not is_live(step.spec) else 1 if isinstance(step.spec, TableOutput) else 2
 
     steps = {topic: sorted(topology.stateful(topic), key=claim) for topic in topology.repartitions}
     for topic in sorted(steps, key=lambda topic: min(map(claim, steps[topic]), default=3)):
         node = topology.repartitions[topic]
+        # The name prefixes of repartitions into one partition, and of those by key.
         kind = SINGLE if node.spec.is_single else BY_KEYS
         fitting = [other for other, name in free.items() if name.startswith(kind)]
         found = [

@@ -151,8 +151,10 @@ class Context:
     awaiting_views: dict[int, Collection[int]] = field(default_factory=dict)
     """For each view without a result, the later steps that wait for one."""
     has_pages: bool = False
-    """Whether the inputs of views are kept as pages, which release 0.5 cannot read."""
+    """Whether views store their inputs in batches ("pages"), which release 0.5 cannot read."""
+    # The directory and the memory limit for the DuckDB databases of SQL views.
     workspace: Workspace | None = None
+    # The progress of a rebuild, and whether the task is at a transaction boundary.
     rebuild: Rebuild = field(init=False)
     consistency: Consistency = field(init=False)
 
@@ -188,6 +190,7 @@ class Context:
             text = f"{node.name} failed at {where}: {_described(error)}."
             if window is not None:
                 failure_id = result_id(node.name, *window)
+            # `behind_tables` are the nodes downstream of materialized tables.
             elif row is not None or node.number in self.topology.behind_tables:
                 # The origin of a table's row is only the end of some batch.
                 failure_id = result_id(node.name, row[0] if row else key, type(error).__name__)
@@ -243,6 +246,7 @@ class Context:
         if self.time.by_clock:
             return mark
         mark = max([mark, *(due for due in dues if due - length_ms <= self.time.latest)])
+        # The `CLOSED` entry keeps that watermark through restarts.
         self.state.put(self.state.prefix_of(node.number, CLOSED), pack([NO_TIME, mark]))
         return mark
 
@@ -250,6 +254,7 @@ class Context:
         """Count records that came after their window's result."""
         self.late[node.name] += count
         self.count("late", count)
+        # Output 1 of a step has its late records.
         if not self.topology.fed_by(Port(node.number, 1)):
             self.output.dropped[node.name] += count
 

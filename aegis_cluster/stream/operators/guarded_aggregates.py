@@ -14,6 +14,7 @@ def guarded(aggregate: Any) -> Any:
 
     A built-in aggregate, and a function of a whole window, are returned as they are.
     """
+    # `Together` combines several named aggregates.
     if type(aggregate) is Together:
         return Together({name: guarded(part) for name, part in aggregate.parts.items()})
     if type(aggregate) in (Avg, Count, Max, Min, Sum) or not isinstance(aggregate, Aggregator):
@@ -28,6 +29,8 @@ class _Guarded(Aggregator):
         self._aggregate = aggregate
 
     def initial(self) -> Any:
+        # `call_plain` calls a synchronous function. `as_value` copies its result, and `as_is` does
+        # not.
         return call_plain(as_value, self._aggregate.initial)
 
     def add(self, state: Any, value: Any) -> Any:

@@ -59,6 +59,7 @@ class Expiry:
         """Note a record of this key, unless a newer one is known."""
         if self._ttl_ms is None:
             return
+        # `time.latest` is the highest plausible event time. Later ones come from a wrong clock.
         latest = self._context.time.latest + self._ttl_ms
         due = min(time + self._ttl_ms, latest)
         before = self._dues.get(name)
@@ -96,6 +97,7 @@ class TableStep(Step):
         super().__init__(node, context)
         self._latest = Cached(context.state, node.number, b"t", has_rows=True)
         self._expiry = Expiry(context, node.number, node.spec.ttl_ms)
+        # `kept` lists the caches that are flushed before each commit.
         self.kept = [self._latest, self._expiry]
 
     async def process(self, batch: Columns, index: int) -> None:
@@ -149,6 +151,7 @@ def _has_unchanged(value: Any) -> bool:
     if type(value) is not dict:
         return False
     for item in value.values():
+        # `UNCHANGED` stands for a TOAST value that PostgreSQL has left out of a change.
         if item is UNCHANGED or (type(item) is dict and _has_unchanged(item)):
             return True
     return False
@@ -183,6 +186,7 @@ class RunningAggregateStep(Step):
         self._states = Cached(context.state, node.number, b"a")
         self._expiry = Expiry(context, node.number, node.spec.ttl_ms)
         self.kept = [self._states, self._expiry]
+        # `guarded` copies the values that a user's aggregate gets and returns.
         self._aggregate = guarded(node.spec.aggregate)
         self._batch_aggregator = (
             None if node.spec.ttl_ms else batch_aggregator_of(node.spec.aggregate)
@@ -196,6 +200,7 @@ class RunningAggregateStep(Step):
         may fail."""
         aggregate = self._aggregate
         batch_aggregator = self._batch_aggregator
+        # A term is the number that the aggregate takes from a record; None if that may fail.
         if batch_aggregator is None or None in batch_aggregator.terms(batch.values):
             return None
         results = []
@@ -266,6 +271,7 @@ class _PairingStep(GatheringStep):
 
         mark: this step's watermark.
         """
+        # A side is the index of the input from which a record came.
         batch, sides = self.take()
         for index, side in enumerate(sides):
             origin = batch.origins[index]

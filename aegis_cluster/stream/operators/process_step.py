@@ -37,6 +37,7 @@ class ProcessStep(Step):
         self._states = Cached(context.state, node.number, b"k")
         """For each key, its value, and the due times of its timers by name."""
         self._timers = Agenda(context.state, node.number, b"m")
+        # `kept` lists the caches that are flushed before each commit.
         self.kept = [self._states, self._timers]
         self._mark = NO_TIME
         self._out = Columns.empty()

@@ -61,7 +61,9 @@ class SourceStep(Step):
         super().__init__(node, context)
         self._schemas = schemas
         self._time_of = time_reader(node.spec.timestamp)
+        # A reader converts the records of a CDC topic or an event store.
         self.reader: SpecialTopic | None = node.spec.reader
+        # The roots are all source nodes that read this topic.
         roots = context.topology.roots(context.source.topic)
         is_table = node.spec.timestamp is None and any(root.spec.timestamp for root in roots)
         feeds_no_timed_step = node.spec.timestamp and not moves_time(context.topology, node, roots)
@@ -79,6 +81,7 @@ class SourceStep(Step):
 
         copies: other sources get the same values.
         """
+        # Steps for SQL views take the stored records (`needs_records`), and others decoded rows.
         whole = [step for step, _ in self.next.get(0, ()) if step.needs_records]
         for step in whole:
             await step.prepare()
@@ -86,6 +89,7 @@ class SourceStep(Step):
             batch = await self.read(records, before, now_ms)
             await self.emit(batch.copied() if copies else batch)
         elif not self._is_timeless:
+            # `time.latest` is the highest plausible event time. Later ones come from a wrong clock.
             newest = max(records.timestamps)
             self._marks(
                 [newest] if newest <= self.context.time.latest else records.timestamps, before
@@ -109,6 +113,7 @@ class SourceStep(Step):
             batch = Columns(keys, records.values, times, [], records.offsets)
             if self.has_metadata:
                 batch.headers = [decoded_headers(stored) for _, stored in _encoded(records)]
+            # A source's `model` is the declared type of its values.
             if source.model is not None:
                 batch = await self._typed(batch, records)
         if source.timestamp is PROCESSING_TIME:  # the previous worker's clock may have been ahead

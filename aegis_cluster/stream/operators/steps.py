@@ -52,7 +52,7 @@ class Step:
     adds_delay = 0
     """The most milliseconds by which its results may be behind its own watermark."""
     counts_states = False
-    """Whether `Output.states` has all the states that it changes."""
+    """Whether it counts each state that it changes in `Output.states`, to size commits."""
     needs_rows = True
     needs_records = False
     """Whether it gets decoded rows by `process`, and stored records by `take_records`."""
@@ -136,6 +136,8 @@ class Caller:
     ) -> None:
         self._step = step
         self._function = function
+        # A `Use` checks and converts the function's result: to a copied value, to a condition, and
+        # so on.
         self._use = use
         self._with_key = with_key
         self._with_record = getattr(step.node.spec, "with_record", False)

@@ -25,6 +25,7 @@ def followed_topics(topology: Topology, topic: str) -> dict[int | None, set[str]
     timed = [node for node in steps if node.follows_event_time]
     after_timed = topology.behind(timed)
     # The rows of a table expire by the time of the records that look them up.
+    # `TableOf` keeps the latest value of each key, and `TableLookup` joins a stream with it.
     after_ttl = topology.behind(node for node in timed if isinstance(node.spec, TableOf))
     ends = {}
     for end in (node for node in steps if isinstance(node.spec, Repartition)):
@@ -47,6 +48,7 @@ def moves_time(topology: Topology, source: Node, roots: Iterable[Node]) -> bool:
 
 def _sources(topology: Topology, nodes: Iterable[Node]) -> set[int]:
     """Return the source nodes whose event times the results of these nodes have."""
+    # A port is a node's number and the index of one of its outputs.
     ports = {(node.number, 0) for node in nodes}
     sources = set()
     for node in reversed(topology.nodes):

@@ -73,6 +73,7 @@ class WindowingStep(Step):
         self.adds_delay = spec.grace_ms
         self._grace: int = spec.grace_ms
         self._limit: int = spec.limit
+        # `guarded` copies the values that a user's aggregate gets and returns.
         self._aggregate = guarded(spec.aggregate)
         self._mark = context.state.closed_until(node.number, context.time.watermark)
         self._values = Values(context, node.number, b"v")
@@ -238,6 +239,7 @@ class AlignedStep(WindowingStep):
         if isinstance(kind, Hopping):
             self._every = span_ms(kind.every, "every")
         self._slides = isinstance(kind, Sliding)
+        # A `Calendar` finds the bounds of windows that have an offset or a time zone.
         self._calendar: Calendar | None = None
         if isinstance(kind, Tumbling) and (kind.offset or kind.zone):
             self._calendar = Calendar(kind)
@@ -254,6 +256,7 @@ class AlignedStep(WindowingStep):
         """For sliding windows, the times after which no window needs a key's values of a given
         time."""
         self._batch_aggregator = batch_aggregator_of(self._incremental)
+        # The worker sizes its commits by the number of changed states, if steps count them.
         self.counts_states = self._batch_aggregator is not None
         self._collected: dict[int, Collected] = {}
         """The terms that are not in `_open` yet, by end plus grace."""
@@ -270,6 +273,7 @@ class AlignedStep(WindowingStep):
                 self._apply_terms_until(NEVER)
             self._terms += len(batch) * (self._size // self._every)
             with suppress(Exception):  # a bad key or state fails again, with its record
+                # A name is an encoded key.
                 columns = batch, names_of(batch.keys), self._batch_aggregator.terms(batch.values)
                 return () if self._collect_all(*columns) else self._collect(*columns)
         return super()._single_rows(batch)
@@ -379,6 +383,7 @@ class AlignedStep(WindowingStep):
             return False
         name = key_bytes(key)
         if due < self._failed.next_due or not self._failed.get(due, name):
+            # A slot has the states of one due time. Its `fresh` ones have yet to be flushed.
             slot = self._open.at(due)
             slot.fresh[name] = self._grown(slot, due, name, value)
         return True
@@ -491,6 +496,7 @@ class SessionStep(WindowingStep):
         order."""
         self._ends = Agenda(context.state, node.number, b"e")
         """For each end plus grace, the keys and first times of the sessions."""
+        # `kept` lists the caches that are flushed before each commit.
         self.kept = [self._sessions, self._ends]
 
     def _next_due(self) -> int:

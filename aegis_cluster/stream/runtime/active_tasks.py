@@ -61,6 +61,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
 
     def __init__(self, files: StateFiles, settings: ProcessorSettings) -> None:
         self.engine = files.engine
+        # The layout has the topology, its stored version (the deployment) and its partition counts.
         self.layout = files.layout
         self.files = files
         self.settings = settings
@@ -75,6 +76,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         self._writers: dict[TopicPartition, FencedWriter] = {}
         self.catalogs = Catalogs(self.engine, self.layout.topology)
         memory_bytes = memory_of_each(self.layout.topology, settings)
+        # The directory and the memory limit for the DuckDB databases of SQL views.
         self._workspace = Workspace(files.folder.path / "views", memory_bytes, self.engine.session)
         self._workspace.tidy(self.layout.topology)
         self.cycle = Cycle(self.layout)
@@ -98,6 +100,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
             if self.layout.topology.stateful(partition.topic):
                 store = await self.files.open(partition)
             task = self._task(partition, store)
+            # Move the consumer to the offset at which the task's state ends.
             await self.offsets.place(subscriber, task)
             self.touch(partition)
             async with self.lock:
@@ -114,6 +117,8 @@ class ActiveTasks(dict[TopicPartition, Task]):
         info = self.engine.cluster.metadata.topics.get(partition.topic)
         logs = [] if info is None else [placed.log_id for placed in info.partitions]
         left = self.offsets.to_fill(partition)
+        # `writers` are the upstream tasks, and `ordered` the topics that joins sort by append time.
+        # `may_page` lets views store their inputs in batches, a newer format.
         task: Task = (Task if left is None else partial(FillTask, left))(
             self.layout.topology,
             *partition,
@@ -133,6 +138,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         writer = FencedWriter(self.database_sinks, self.member, partition, written)
         self._writers[partition] = writer
         task.context.write_rows = writer.write
+        # After a gap in its CDC topic, a task has to load its tables again.
         if partition in self.offsets.gaps:
             task.reload()
         task.context.spill = partial(self._spill, partition)
@@ -247,7 +253,9 @@ class ActiveTasks(dict[TopicPartition, Task]):
         await self.catalogs.give_for(task, new.offsets[-1] + 1, fetched)
         task.context.consistency.has_more = has_more or self.is_gathering(task, new.offsets[-1])
         await task.process(new, self.now_ms(), new.columns.appended_ms)
+        # The fingerprint of the last batch later reveals a log that has diverged.
         task.last = Point(task.position, batch.columns.fingerprint)
+        # Absorbed records add nothing to the commit's size. `held` ones were buffered for a join.
         self.cycle.absorbed += task.absorbed(len(new))
         self.cycle.add(task, new)
         self.cycle.records += max(len(new), len(task.held.taken) if task.held else 0)
@@ -258,6 +266,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
 
         offset: up to which the task has records.
         """
+        # `shown` begins with the offset up to which the task has sent all results.
         if task.task_views is None or task.shown is None:
             return False
         is_flowing = asyncio.get_running_loop().time() < self.read_at.get(task.source, 0) + QUIET_S
@@ -307,6 +316,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         if not self.layout.deployment.fill.topics or subscriber.consumer.transactional.must_go_back:
             return None
         fills = []
+        # `coming` partitions are still being assigned.
         for partition in sorted(
             self.keys() & subscriber.consumer.buffer.paused - subscriber.consumer.buffer.coming
         ):
@@ -318,6 +328,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
                 self[partition] = self._task(partition, self.stores.get(partition))
             elif not task.is_done:
                 fills.append(task)
+        # A stamp is the log append time that a task has reached.
         return min(fills, key=lambda fill: (fill.context.stamp, fill.time.watermark), default=None)
 
     def answer(self, query: StateQuery) -> Answer:
@@ -346,5 +357,7 @@ def _can_answer(task: Task, step: str | None) -> bool:
             if isinstance(queried, QueriedStep) and step in (None, queried.node.name)
         )
     consistency = task.context.consistency
+    # `captured` are the task's CDC tables. It `is_postponed` while it reads on for the correction
+    # of a row that fails.
     is_settled = consistency.is_settled or not (task.captured or consistency.is_postponed)
     return is_settled and not isinstance(task, FillTask)

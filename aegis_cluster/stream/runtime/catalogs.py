@@ -97,6 +97,7 @@ class Catalogs:
 
     @property
     def refusals(self) -> list[Refusal]:
+        # A catalog is `hidden` if it exists but cannot be read. `source.parts` are table patterns.
         unreadable = [
             Refusal(
                 f"Table {name} of feed {source.topic} seems to have partitions, heirs or a replica"
@@ -166,6 +167,8 @@ class Catalogs:
 
     @property
     def _is_released(self) -> bool:
+        # Reading tables by their catalog changes the state's format, so it needs a finalized
+        # upgrade.
         return versions.may_write(versions.DECLARED_TABLES, self._cluster.metadata.release)
 
     async def look(self) -> None:
@@ -290,16 +293,19 @@ class Catalogs:
         for sink in task.table_sinks:
             sink.shape = self._shapes.of_input(sink.node)
         consistency = task.context.consistency
+        # A refused task holds its results back.
         consistency.is_refused = bool((task.captured or task.views) and self._common_refusals)
         if task.views:
             task.context.catalogs = {**self._catalogs}
             task.context.refusals = {
                 view: refusal.text for refusal in self.refusals for view in refusal.views
             }
+            # Make the views compute their results again.
             consistency.is_settled = False
         if feed not in self._readers:
             return False
         catalog = self._catalogs.get(feed)
+        # A rebuild of the task's tables `is_suspended` while a backfill runs.
         await task.adopt(
             catalog,
             self._readings,

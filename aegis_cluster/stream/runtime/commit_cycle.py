@@ -187,6 +187,8 @@ class Cycle:
         is_table = self._layout.topology.carries_rows(sent.node)
         if not is_table:
             self._note_numbers(sent, kinds)
+        # Rows carry the epoch of the rebuild (recomputation) of their table, so that older ones can
+        # be dropped.
         epoch = task.rebuild.progress.epoch if is_table else 0
         limit = self._layout.message_bytes[topic]
         encoded = key_in_topic if is_table else pack_key
@@ -217,6 +219,7 @@ class Cycle:
 
     def _mark(self, writer: str, marked: Marked) -> None:
         topic = self._layout.topology.repartition_topic(marked.node)
+        # `ready` announces that the writer has sent all rows of that rebuild.
         if marked.ready is not None:
             name = ready_name(writer, marked.ready)
             if topic in self._layout.ordered:
@@ -240,6 +243,7 @@ class Cycle:
         limit = self._layout.message_bytes[topic]
         # The group of nulls is a key like others, so its changes have to stay in one partition.
         writer = self._layout.topology.nodes[sent.node.inputs[0].node]
+        # A `TableOutput` is the step that sends a materialized table's changes.
         has_null = isinstance(writer.spec, TableOutput) and None in sent.batch.keys
         has_headers = sent.node.spec.with_record and any(sent.batch.headers or ())
         parts = None if has_null or has_headers else result_columns(sent.batch)
@@ -337,6 +341,7 @@ def _text_key(encoded: Callable[[Any], bytes], key: str) -> bytes:
 def _original(task: Task, dead: Dead, records: Records | None) -> Message:
     """Return the record at which a step failed. It is empty if the step failed because event time
     advanced."""
+    # `held.taken` has the buffered records that the task has just processed.
     if dead.window is None and task.held and dead.offset in task.held.taken:
         value, stamp = task.held.taken[dead.offset]
         key, payload = unpacked_record(value) or (None, None)

@@ -67,10 +67,12 @@ class Committer:
         self._commit_at = self._checkpoint_at = 0.0
         self._took_s = 0.0
         self.count = 0
+        # `Notices` keeps the worker's totals, and warns of dropped records.
         self.notices = Notices(tasks.application_id, tasks.settings.max_ahead)
         self.zones = Zones()
         release = self._engine.cluster.metadata.release
         self.zones.are_kept = versions.may_write(versions.LOCAL_TIMES, release)
+        # Models are an application's record classes, whose fields may be unset.
         self.zones.keeps_unset = versions.may_write(versions.STORED_TYPES, release)
 
     def connect(self, subscriber: Subscriber) -> Producer:
@@ -135,6 +137,7 @@ class Committer:
         for partition, store in tasks.stores.items():
             # An idle task may have changes that no transaction has had, such as its migration.
             if partition in cycle.changed or (is_due and not tasks[partition].state.changes):
+                # The changelog's offset, with a fingerprint that later reveals a diverged log.
                 offset, fingerprint = written.get(partition, (None, 0))
                 store.commit(offset, now_ms() if is_due else None, fingerprint)
         self.count += 1
@@ -210,6 +213,7 @@ class Committer:
             else:
                 sent[topic, number] = await transaction._send_encoded(topic, rows, partition=number)
         positions = self._subscriber.consumer.transactional
+        # `in_hand` has the offsets after the delivered records; `unmoved` includes committed ones.
         await tasks.offsets.send(transaction, tasks, positions.in_hand(unmoved=True))
         await tasks.offsets.send_written(transaction, tasks.rows_written)
         if gone := tasks.cycle.changed.difference(positions.in_hand(unmoved=True)):

@@ -53,6 +53,7 @@ class EndOfInput:
         self._sources = sorted(tasks.sources())
         everything = [*self._sources, *inner]
         upstream = {topic: {*topology.upstream(topic)} for topic in counts}
+        # A task's writers are the upstream tasks that send to its topic.
         self._writers = {
             task: {str(writer) for writer in everything if writer.topic in upstream[task.topic]}
             for task in everything
@@ -61,6 +62,7 @@ class EndOfInput:
 
     async def advance(self, subscriber: Subscriber, now_ms: int) -> bool:
         """Close the tasks that are at their end. Returns whether all tasks have finished."""
+        # After an aborted transaction, the consumer first has to rewind to its committed offsets.
         if subscriber.consumer.transactional.must_go_back:
             return False
         await self._find_ends()
@@ -69,8 +71,10 @@ class EndOfInput:
             if task is None or source not in self._ends or isinstance(task, FillTask):
                 continue
             if task.rebuild.is_active:
+                # `held.wanted` is nonzero while a join buffers records.
                 if position >= self._ends[source] and task.held and task.held.wanted:
                     await task.release(at_once=True)  # no upstream task will advance
+                    # The `cycle` collects the work for the next commit.
                     self._tasks.cycle.add(task)
                 continue
             is_at_end = position >= self._ends[source] and not task.has_more_to_do

@@ -55,17 +55,23 @@ class FeedEnds:
         is_gathering = False
         for source, task in self._tasks.items():
             consistency = task.context.consistency
+            # Tables may lag behind their source unless a stream joins them.
             may_lag = task.rebuild.may_lag and not isinstance(task, FillTask)
+            # `captured` and `tables` name the CDC tables that the task waits for. If a row fails
+            # before the offset `end`, the point `is_postponed`, since a later change may correct
+            # that row.
             if consistency.captured and consistency.end is None:
                 consistency.end = (await stored_offsets(self._tasks.engine, source)).stop
             elif may_lag and not consistency.tables and not consistency.is_postponed:
                 consistency.end = NEVER
+            # An SQL view may need an update without a record, as when it reads the clock.
             if any(view.is_due for view in task.views):
                 consistency.is_settled = False
             if consistency.is_settled or isinstance(task, FillTask):
                 self._warn_at.pop(source, None)
             elif self._tasks.is_gathering(task, task.position):
                 is_gathering = True
+            # `must_go_back`: the consumer has yet to rewind after an aborted transaction.
             elif is_time and not subscriber.consumer.transactional.must_go_back:
                 await self._settle(task, subscriber.consumer.buffer.positions().get(source, -1))
                 self._warn(task, now)
@@ -73,12 +79,14 @@ class FeedEnds:
             # A slow view must leave time for the records that wait.
             took_s = self._cluster.now() - now if subscriber.consumer.buffer.has_more else 0.0
             self._ask_at = self._cluster.now() + max(ASK_EVERY_S, took_s)
+        # The `cycle` has the work since the last commit.
         if now >= self._backlogs_at and not self._tasks.cycle.changed:
             await self._find_ends()
             self._backlogs_at = self._cluster.now() + ASK_EVERY_S
 
     async def _find_ends(self) -> None:
         """Inform the tasks with failing rows how far to read before these count."""
+        # A `Backlog` finds the offset at which all present upstream work has arrived.
         self._backlogs = {
             task: self._backlogs.get(task) or Backlog(self._tasks, source)
             for source, task in self._tasks.items()
@@ -96,6 +104,8 @@ class FeedEnds:
         read: the offset up to which its partition was read.
         """
         consistency = task.context.consistency
+        # `is_reading`: a snapshot is under way. `is_merging`: the task skips points, to process
+        # several transactions as one batch.
         was_reading = consistency.is_reading
         consistency.is_merging = False
         if read >= (consistency.end or 0):
@@ -104,8 +114,10 @@ class FeedEnds:
         if not consistency.is_at_point and (consistency.captured or was_reading):
             with suppress(AegisError):  # the next round retries
                 await self._ask(task, read)
+        # A point `is_reached` unless a rebuild (a recomputation of the tables) holds results back.
         if consistency.is_reached or consistency.is_reading != was_reading:
             if was_reading and self._tasks.layout.partitions[task.source.topic] > 1:
+                # Advance the log append time by which joins order this task's records.
                 task.reach(now_ms())  # other partitions may have got their rows later
             await task.settle()
             if task.has_done_something or was_reading:
@@ -122,6 +134,7 @@ class FeedEnds:
             feed = await ask_partition(
                 cluster, info, number, request, deadline, try_s=ASK_TIMEOUT_S
             )
+            # `writer` is the text that the connector has registered, which includes that offset.
             noted = consistent_at(feed.writer)
         if noted is None:
             if read >= (await stored_offsets(self._tasks.engine, task.source)).stop:
@@ -135,6 +148,7 @@ class FeedEnds:
         is_waiting = consistency.is_reading or (
             consistency.captured and not consistency.is_at_point
         )
+        # `load` is set while a rebuild reads the tables from the feed.
         if not (is_waiting and task.position) or task.rebuild.progress.load:
             self._warn_at.pop(task.source, None)
             return

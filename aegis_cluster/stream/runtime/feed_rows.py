@@ -158,8 +158,10 @@ class FeedRows:
             probe = range(at, min(at + PROBE_RECORDS, offsets.stop))
             for columns in (await read_some(self._engine, self._source, probe))[0]:
                 with suppress(Corruption):
+                    # Decode the fetched batch.
                     values += Block(self._source, columns).take_rest().values
         ops = [value.get("op") for value in values if self._is_own(value)]
+        # Debezium's operations: snapshot read, create and delete.
         rows = max(0, ops.count("r") + ops.count("c") - ops.count("d"))
         work = len(ops) + OTHER_COST * (len(values) - len(ops))
         wasted = (work - rows) / max(1, len(values)) * len(offsets)
@@ -178,6 +180,7 @@ class FeedRows:
         """Return the note of each table that has one; none if the control topic is hidden."""
         engine = self._engine
         feed = self._source.topic
+        # The control topic has the connector's status, notes and commands.
         topic = await control_topic.topic_of(engine, feed)
         if self._control is None or self._control.topic != topic:
             self._control = control_topic.ControlTopic(topic)
@@ -236,6 +239,7 @@ class FeedRows:
         if (connector := running_connector(self._engine, feed)) is not None:
             for wish in wishes:
                 connector.snapshots.wish(wish)
+        # An exclusive engine has an embedded node that no other process can open.
         elif self._engine.is_exclusive:
             return False
         else:

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Topology
     from aegis_cluster.wire.records import RecordColumns
 
+# `COPIES` is the range of step numbers that is reserved for the copies' state.
 _TIMES: Final = prefix_of(COPIES[-1], b"t")
 """The key of the fill's own watermark, and of the time at which its last record was stored."""
 
@@ -45,6 +46,7 @@ class FillTask(Task):
     ) -> None:
         self.left = left
         self.is_done = False
+        # The deployment is the stored topology. Its `fill` names the new steps and their sinks.
         fill = deployment.fill
         self._edges = paths_of(topology, fill)
         self._paused = (0, NO_TIME, 0)
@@ -56,10 +58,12 @@ class FillTask(Task):
         kept = [node for node in topology.nodes if node.is_stateful and node.name not in fill.steps]
         self._closed = {n.number: self.state.closed_until(n.number, self._paused[1]) for n in kept}
         self.state.numbers = {**self.state.numbers, **{n.number: COPIES[n.number] for n in kept}}
+        # Materialized tables send nothing from these steps, and are not rebuilt meanwhile.
         self.context.consistency.filling = fill.steps
         self.rebuild.is_suspended = True
         self._build()
         sinks = [node for node in topology.nodes if sink_name(node) not in ("", *fill.sinks)]
+        # Failures in `repeating` steps were reported when these first got the records.
         repeating = self.context.repeating = {node.number for node in kept + sinks}
         for node in reversed(topology.nodes):
             if node.name in fill.steps:
@@ -75,6 +79,7 @@ class FillTask(Task):
         for columns in stored:
             for batch in decodable(Block(self.source, columns)):
                 await self.process(batch, columns.appended_ms or 0, columns.appended_ms)
+                # The `cycle` collects the work for the next commit.
                 cycle.add(self, batch)
                 cycle.records += len(batch)
         if not left:
@@ -121,6 +126,7 @@ class FillTask(Task):
                 followers[:] = [(s, i) for s, i in followers if (s.node.number, i) in self._edges]
             # The copies must not send what the kept steps have yet to send.
             if isinstance(step, SourceStep) and self._paused[1] != NO_TIME:
+                # The ceiling is the highest watermark that the source gives a record.
                 step.ceiling = self._paused[1]
         running = {edge.node for edge in self._edges}
         return {n: step for n, step in steps.items() if n in running or not step.node.inputs}

@@ -56,15 +56,19 @@ def pending_by_topic(
     """
     others = [*elsewhere]
     here: dict[str, Pending] = {}
+    # Downstream tasks come first. A task's `roots` are its first steps.
     for task in sorted(tasks, key=lambda task: task.roots[0].node.number, reverse=True):
         parts = [here.get(task.source.topic)]
+        # A step's `delay` is how far its watermark lags the task's.
         parts += [
             Pending(*dues).delayed(step.delay) for step in task.steps if (dues := step.due_times())
         ]
+        # `ends` are the steps that write to repartition topics.
         for step in task.ends.steps:
             topic = task.context.topology.repartition_topic(step.node)
             if later := combined(known.get(topic) for known in (here, *others)):
                 parts.append(later.delayed(step.delay))
+        # A task that goes `by_clock` uses processing time, which advances by itself.
         if not task.time.by_clock and (pending := combined(parts)):
             here[task.source.topic] = pending
     return here

@@ -43,6 +43,7 @@ class KeyChecks:
     """The checks of one worker. They share the recent keys of all its tasks."""
 
     def __init__(self, layout: Layout) -> None:
+        # The layout has the topology, the partition counts, and the compacted sink topics.
         self.layout = layout
         self.owners: dict[tuple[int, Any], _Owner] = {}
         self._warned: set[int] = set()
@@ -109,6 +110,7 @@ class _KeyCheck(Step):
                 f" results in {self._sink}. Publish with keys, or put a key_by() before this step;"
                 ' key_by(lambda _: "all") gives one result for all records'
             )
+            # An origin is the offset of the source record.
             for key, origin in zip(batch.keys, batch.origins, strict=True):
                 if key is None:
                     self.context.failed(self.node, origin, error)
@@ -178,6 +180,7 @@ def _paths(topology: Topology, step: Node) -> Iterator[_Path]:
     """Yield the sinks that get the results of a step, without another step that combines them."""
     # Other steps, and those before a flat_map, may pass single records on under their own keys.
     is_total = isinstance(step.spec, _AGGREGATES)
+    # A `Port` is one output of a node. Windows have final results at 0, and early ones at 2.
     outputs = (0, 2) if isinstance(step.spec, spec.WindowAggregate) else (0,)
     reached = {Port(step.number, output): (False, is_total) for output in outputs}
     for node in topology.nodes[step.number + 1 :]:

@@ -132,6 +132,7 @@ class Membership:
         tasks = self._tasks
         topology = self._tasks.layout.topology
         if self._may_order():
+            # `ordered` are the repartition topics whose records joins sort by log append time.
             tasks.layout = replace(tasks.layout, ordered=topology.ordered)
             tasks.begin_cycle()
         subscriber = self._engine.subscribe(

@@ -24,6 +24,7 @@ def needed_fields(topology: Topology) -> dict[str, frozenset[str]]:
     found = {}
     for topic in topology.source_topics:
         needs = joined_fields(_of_source(topology, root) for root in topology.roots(topic))
+        # Sources of CDC changes, and those of SQL views (`reads_messages`), decode by themselves.
         if topology.is_read_as_changes(topic) or all(map(reads_messages, topology.roots(topic))):
             found[topic] = UNDECODED
         elif needs is not None:
@@ -33,6 +34,7 @@ def needed_fields(topology: Topology) -> dict[str, frozenset[str]]:
 
 def _of_source(topology: Topology, node: Node) -> Needs:
     source = node.spec
+    # A `model` is a declared type, and a `reader` converts CDC changes or events.
     if source.model is not None:  # it reads the stored bytes
         return frozenset()
     if source.reader is not None:
@@ -44,6 +46,7 @@ def _of_source(topology: Topology, node: Node) -> Needs:
 
 
 def _of_followers(topology: Topology, node: Node) -> Iterable[Needs]:
+    # A `Port` is one output of a node. Output 1 of a window has its late records.
     return (_of_step(topology, step) for step in topology.fed_by(Port(node.number)))
 
 
@@ -57,6 +60,7 @@ def _of_step(topology: Topology, node: Node) -> Needs:
     if isinstance(spec, Call):
         used = _of_function(spec.function, position=int(spec.with_key))
         if spec.key_field:
+            # `DictKeys` are fields whose values have to be decoded as dicts.
             used = DictKeys([spec.key_field])
         replaces_values = spec.apply is Columns.with_values
         return used if replaces_values else joined_fields([used, *_of_followers(topology, node)])

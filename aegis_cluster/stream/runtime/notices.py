@@ -56,10 +56,12 @@ class Notices:
 
     def add(self, cycle: Cycle) -> None:
         """Count the records of a commit."""
+        # A cycle is the work of one commit. `ahead` counts records that are dated in the future.
         self._counts += cycle.counts
         self._late += cycle.dropped
         self._ahead += cycle.ahead
         self._unmatched += cycle.counts["unmatched"]
+        # `whole_keys` has the types, int or float, that whole numbers had as keys.
         for step, kind in cycle.whole_keys - self._whole_keys:
             self._whole_keys.add((step, kind))
             if {(step, int), (step, float)} <= self._whole_keys:

@@ -29,6 +29,7 @@ def delete_stale(task: Task) -> int:
     stale = task.rebuild.progress.stale
     former = task.rebuild.progress.former
     prefix = prefix_of(stale[-1], b"")
+    # `RESULTS` tags a step's last entries, which queries may still read.
     end = prefix + RESULTS if stale[-1] in former.values() else after(prefix)
     page = task.state.scan(prefix, end, STREAM_PAGE_ROWS)
     for key, _ in page:
@@ -44,7 +45,9 @@ async def send_rows(task: Task) -> int:
     context = task.context
     base = task.step(progress.bases[0])
     base.flush()
+    # `next` has the steps that follow, each with the index of its input (`side`).
     is_read = bool(base.next)  # views load its rows by themselves
+    # One entry counts as `row_weight` rows.
     count = max(1, STREAM_PAGE_ROWS // base.row_weight)
     page = await base.rows_from(progress.cursor, count) if is_read else []
     batch = Columns.empty()
@@ -53,6 +56,7 @@ async def send_rows(task: Task) -> int:
         if row is not None:
             batch.add(split_key(name)[0], row, mark, mark, task.position - 1)
     for step, side in base.next.get(0, ()):
+        # A derived step computes its state from the rows of other tables.
         if len(batch) and is_derived(step.node.spec):  # these do not change their rows in place
             await step.process(batch, side)
     await task.settle()
@@ -67,6 +71,7 @@ async def send_rows(task: Task) -> int:
 async def has_fewer_rows(task: Task, count: int) -> bool:
     """Whether the captured tables together have fewer rows than this."""
     for step in task.captured:
+        # Captured tables are copies of CDC tables. `logged_rows` are stored only for SQL views.
         if (count := count - step.logged_rows) <= 0:
             return False
         prefix = task.state.prefix_of(step.node.number, RESULTS)
@@ -93,6 +98,7 @@ async def begin_load(task: Task, load: Load, since: int, position: int) -> None:
     task.rebuild.progress.intact.clear()
     if position != task.position:
         task.context.consistency.forget()
+    # The offsets that the task has passed, and has to read again for these tables.
     load.behind = (min(since, position), position)
     task.position = position
     load.since = since
@@ -123,6 +129,7 @@ def end_load(task: Task, load: Load) -> None:
 def is_at_point(task: Task) -> bool:
     """Whether the task's tables are in a state that it may show."""
     consistency = task.context.consistency
+    # `is_reading`: a snapshot is under way. `is_postponed`: a failed row awaits its correction.
     is_waiting = consistency.is_reading or consistency.is_postponed
     return consistency.is_at_point if consistency.captured else not is_waiting
 
@@ -133,6 +140,7 @@ async def become_ready(task: Task) -> None:
     progress.is_ready = True
     await task.settle()
     if is_at_point(task):
+        # `ends` write to the repartition topics, and the epoch identifies this rebuild.
         task.ends.send_ready(progress.epoch)
     else:
         progress.is_ready = False
@@ -142,6 +150,7 @@ async def end_rebuild(task: Task) -> None:
     """Let the outputs send how their tables differ from what they have sent."""
     progress = task.rebuild.progress
     progress.is_active = False
+    # `writers` are the upstream tasks that have reported to be ready.
     progress.writers = []
     await task.settle()
     progress.is_active = not is_at_point(task)

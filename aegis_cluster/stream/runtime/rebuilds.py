@@ -68,6 +68,7 @@ class Rebuilds:
         self._tasks = tasks
         self._engine = tasks.engine
         self._app = Application(tasks.engine, tasks.application_id)
+        # The feeds that are read only for copies of their tables ("captured" tables).
         self._table_feeds = table_feeds(tasks.layout.topology)
         self._known: dict[Task, _Known] = {}
         self._look_at = 0.0
@@ -89,6 +90,7 @@ class Rebuilds:
         buffer = subscriber.consumer.buffer
         self._is_time = self._engine.cluster.now() >= self._look_at
         for task in active:
+            # `coming` partitions are still being assigned.
             position = None if task.source in buffer.coming else buffer.position(task.source)
             if position is not None and not self._tasks.cycle.is_full:
                 is_busy |= await self._advance(task, subscriber, position)
@@ -104,6 +106,7 @@ class Rebuilds:
         is_undecided = (
             self._may_pass_unread(task) and await self._pass_unread(task, position) is None
         )
+        # A load reads the offsets from `since` to `until`. The task had passed those in `behind`.
         load = progress.load
         if load is not None and load.until is None and self._is_time:
             await self._find_rows(task, load, subscriber, position)
@@ -113,6 +116,7 @@ class Rebuilds:
         if task.rebuild.is_pausing:
             subscriber.consumer.buffer.pause(task.source)  # a catalog may begin a load at any time
             self._tasks.touch(task.source)
+        # `stale` lists the steps whose old state has yet to be deleted.
         if progress.stale:
             cycle.records += work.delete_stale(task)
         elif is_undecided or (load is not None and load.since is None):
@@ -134,6 +138,7 @@ class Rebuilds:
 
         full_name = self._tasks.catalogs.full_name
         tables = {step.node.spec.table: partial(full_name, step.node) for step in steps}
+        # A table's parts are its partitions and inheritance children.
         parts = [part for step in steps for part in step.parts]
         return FeedRows(self._engine, self._app.id, task.source, tables, parts, may_skip=may_skip)
 
@@ -141,6 +146,7 @@ class Rebuilds:
         rebuild = task.rebuild
         is_free = task.source.topic in self._table_feeds
         is_reading = rebuild.progress.load is not None or not rebuild.progress.bases
+        # Tables may lag behind their source unless a stream joins them.
         return is_free and rebuild.may_lag and not is_reading
 
     async def _pass_unread(self, task: Task, position: int) -> bool | None:
@@ -186,6 +192,7 @@ class Rebuilds:
         offsets = range(*load.behind)
         cycle = self._tasks.cycle
         stored, left = await read_some(self._engine, task.source, offsets)
+        # A `HOLE` means that these records were deleted meanwhile.
         if await self._app.continuity(task.source, Point(offsets.start)) is Continuity.HOLE:
             task.rebuild.progress.reload([])
             self._known[task] = _Known()
@@ -214,6 +221,7 @@ class Rebuilds:
         if progress.is_ready:
             return
         if task.is_behind_repartition:
+            # All upstream tasks (`writers`) have to have sent their rows.
             is_ready = task.time.writers.keys() <= {*progress.writers}
         else:
             if known.end is None:
@@ -230,6 +238,7 @@ class Rebuilds:
             for task in tasks:
                 await work.end_rebuild(task)
                 self._tasks.cycle.add(task)
+            # `is_repeat` is False for the first load.
             if any(task.rebuild.progress.is_repeat for task in tasks):
                 LOG.info("%s has rebuilt its tables of %s.", self._app.id, tasks[0].source.topic)
 
@@ -250,5 +259,6 @@ class Rebuilds:
             if not stored.is_guarded or stored.generation != tasks.layout.deployment.generation:
                 self._is_guarded = False
             elif await tasks.have_rebuilt(rebuilding):
+                # The deployment is the stored topology, and its generation is its version.
                 lifted = await self._app.store(structs.replace(stored, is_guarded=False))
                 self._is_guarded = lifted is None

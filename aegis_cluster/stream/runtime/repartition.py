@@ -96,7 +96,9 @@ class Repartitions:
         """Return the watermarks that these steps have not sent yet."""
         watermark = self._context.watermark
         stamp = self._context.stamp
+        # A step's `delay` is how far its watermark lags the task's.
         times = (max(watermark - s.delay, self.followed.get(s.node.number, NO_TIME)) for s in steps)
+        # `Marked` is a watermark that waits in the task's output.
         marks = (Marked(step.node, time, stamp) for step, time in zip(steps, times, strict=True))
         return [new for new in marks if new.mark > self._marks.get(new.node.number, NO_TIME)]
 
@@ -108,6 +110,7 @@ class Repartitions:
     def send_ready(self, epoch: int) -> None:
         """Notify the tasks of later tables that they have all rows of this one."""
         context = self._context
+        # `before_tables` are the nodes that feed materialized tables.
         nodes = (s.node for s in self.steps if s.node.number in context.topology.before_tables)
         context.output.sent += [Marked(node, NO_TIME, context.stamp, epoch) for node in nodes]
 

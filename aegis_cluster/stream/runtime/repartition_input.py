@@ -43,14 +43,17 @@ class RepartitionInput:
     def read(self, node: Node, offsets: list[int], values: list[bytes]) -> list[Columns]:
         """Return one batch for each input of the repartition's node."""
         parts = [Columns.empty() for _ in node.inputs]
+        # Whether the topic lies between two steps of materialized tables.
         has_rows = self._context.topology.carries_rows(node)
         start = 0
         for (kind, size), run in groupby(unpack_all(values), lambda row: (row[0], len(row))):
             rows = list(run)
             origins = offsets[start : start + len(rows)]
             start += len(rows)
+            # The kind is `MARK` for a watermark, and otherwise the index of an input.
             if kind == MARK:
                 self._take_marks(rows)
+            # Longer records also have a window, headers and perhaps an epoch.
             elif size > PLAIN_FIELDS:
                 self._take_with_metadata(rows, origins, parts[kind], has_rows=has_rows)
             elif not has_rows or self._is_current(0):
@@ -79,6 +82,7 @@ class RepartitionInput:
         """Whether a record is not from before the task's rebuild. Release 0.4 writes no epoch."""
         progress = self._context.rebuild.progress
         if epoch > max(progress.epoch, self._generation):
+            # A newer version of the topology was deployed.
             raise superseded(self._context.topology.application_id)
         return epoch == progress.epoch or not progress.is_active
 
@@ -91,5 +95,6 @@ def hold_back(records: Records, held: HeldRuns, node: Node) -> None:
         if value == ONLY_A_STAMP:
             held.note(writer, stamp)
         else:
+            # A join's first input is the stream, whose records look rows up.
             is_lookup = is_join and value.startswith(OF_FIRST_INPUT)
             held.add(writer, stamp, offset, value, is_lookup=is_lookup)

@@ -19,11 +19,12 @@ if TYPE_CHECKING:
 
 
 def subject_of(topology: Topology) -> Subject:
+    # A subject identifies what a report is about.
     return Subject("processor", "", topology.application_id)
 
 
 def definition_of(topology: Topology) -> Iterator[object]:
-    """Yield the steps with their functions and settings, for `running_code`."""
+    """Yield the steps with their functions and settings, to detect changed code."""
     for node in topology.nodes:
         yield node.label, node.inputs
         yield from (getattr(node.spec, field.name) for field in fields(node.spec))
@@ -38,6 +39,7 @@ def report_of(topology: Topology, settings: ProcessorSettings) -> Report:
     sinks = {name_of(spec.target.address) for spec in specs if isinstance(spec, WriteTable)}
     for target in (spec.target for spec in specs if isinstance(spec, WriteRows)):
         sinks.add(name_of(getattr(target, "connect", target)))
+    # Under load, up to `BUSY_INTERVALS` commit intervals pass between two commits.
     return Report(
         reads=tuple(topology.source_topics),
         writes=tuple(writes),

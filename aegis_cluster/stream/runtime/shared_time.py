@@ -95,6 +95,7 @@ class WatermarkExchange:
         while True:
             times = [[*partition, *partition_time] for partition, partition_time in mine().items()]
             now_ms = self._tasks.now_ms()
+            # `held` has the records that a task buffers for a join.
             wanted = max((t.wanted_at(now_ms) for t in self._tasks.values() if t.held), default=0)
             pending = self._pending_to_share()
             if times or wanted or self.finished or pending:
@@ -111,6 +112,7 @@ class WatermarkExchange:
     def _pending_to_share(self) -> dict[str, list[int]]:
         """Return what waits for the tasks of other workers."""
         here = {task.name for task in self._tasks.values()}
+        # A topic's writers are the upstream tasks that send to it.
         return {
             topic: [*pending]
             for topic, pending in self.pending.items()
@@ -245,6 +247,7 @@ class EventTime:
 
     async def _move(self, task: Task, end: int | None, mark: int) -> None:
         if end is not None:
+            # The ceiling is the watermark of the first record that the task still holds back.
             task.ends.followed[end] = min(mark, task.context.consistency.ceiling)
         await self._move_on(task, mark if end is None else NO_TIME)
 
@@ -289,6 +292,7 @@ class EventTime:
         if the task has new results or state."""
         await task.follow(mark, self.present_ms())
         if task.has_done_something:
+            # The `cycle` collects the work for the next commit.
             self._tasks.cycle.add(task)
 
     def present_ms(self) -> int:

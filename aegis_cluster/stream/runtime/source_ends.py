@@ -43,6 +43,7 @@ class JoinOrder:
 
     async def release(self, task: Task) -> None:
         """Process more of a task's due records, unless the next commit is full."""
+        # The `cycle` collects the work for the next commit.
         if task.held and not self._tasks.cycle.is_full:
             await task.release()
             self._tasks.cycle.add(task)
@@ -54,11 +55,14 @@ class JoinOrder:
         now_ms = tasks.now_ms()
         wanted = max([self._board.wanted, *(task.wanted_at(now_ms) for task in tasks.values())])
         stamps = {p: task.context.stamp for p, task in tasks.items() if task.is_stamping_source}
+        # Ask for the end offsets of the sources whose stamps are below the wanted one.
         await self._find_ends(self._ends.lacking(stamps, wanted), wanted)
         for partition, stamp in self._ends.reached(subscriber.consumer.buffer.positions()).items():
             tasks[partition].reach(stamp)
+            # A table that is loaded before the join begins (`load_first`) is complete now.
             tasks[partition].is_loading = False
             tasks.cycle.add(tasks[partition])
+        # `awaited` is the slowest upstream task, with its progress.
         waits = {task.name: task.held.awaited for task in tasks.values() if task.held}
         awaited = {name: wait for name, wait in waits.items() if wait is not None}
         self._notices.log_waits(awaited, tasks.engine.cluster.now())

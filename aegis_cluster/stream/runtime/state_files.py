@@ -37,6 +37,7 @@ class StateFiles:
     """
 
     engine: StreamingEngine
+    # The topology, with the partition counts of its topics.
     layout: Layout
     folder: StateFolder
     on_restore: Callable[[str, Progress], object] | None
@@ -74,6 +75,7 @@ class StateFiles:
         path = self.folder.path / bounded_name(
             partition.topic, ending, bytes_max=STREAM_FILE_NAME_BYTES_MAX
         )
+        # With SQL views, so many committed bytes may stay in memory before they are written.
         store = SqliteStore(path, identity, STREAM_VIEW_BEHIND_BYTES if topology.views else 0)
         name = str(partition)
 
@@ -83,6 +85,7 @@ class StateFiles:
                 await call(as_nothing, self.on_restore, name, progress)
 
         try:
+            # `adopt` upgrades a file of a release up to 0.3, if it is current.
             await adopt(self.engine, changelog, store)
             await restore(cluster, changelog, store, report, timeout)
         except BaseException:

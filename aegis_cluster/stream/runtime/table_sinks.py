@@ -56,11 +56,13 @@ class Databases:
         self._application = application_id
         self._histories = histories
         self._writers: dict[Address, TableWriter] = {}
+        # The last written pages, kept to write them again if a database loses commits.
         self._recent: positions.Recent[bytes] = positions.Recent()
 
     @staticmethod
     def unwritten(tasks: Iterable[Task]) -> list[WriteTableStep]:
         steps = (step for task in tasks for step in task.table_sinks)
+        # The database has the pages before `written`, and the task those before `end`.
         return [step for step in steps if step.written < step.end and not step.is_rejected]
 
     async def write(self, steps: list[WriteTableStep], confirm: Confirm) -> bool:
@@ -88,6 +90,7 @@ def _writing(task: Task) -> list[WriteTableStep]:
     table, which has to be in the transaction that brings the new rows."""
     if not task.rebuild.progress.is_active or not task.table_sinks:
         return task.table_sinks
+    # The nodes downstream of live tables.
     held = task.context.topology.behind_tables
     return [step for step in task.table_sinks if step.node.number not in held]
 
@@ -154,6 +157,7 @@ class TableSinks:
         if step.view is None or not step.is_rejected:
             return False
         with_news, without = self._pauses[step]
+        # `untried` names the sinks that have got changes since their rejection.
         return self._now() < (with_news if step.node.name in step.view.untried else without)
 
     async def _write_apart(self, steps: list[WriteTableStep]) -> bool:
@@ -260,6 +264,7 @@ class TableSinks:
                 others += [step for step in task.table_sinks if step.node is node_steps[0].node]
             for steps in ([*node_steps, *others], node_steps):
                 for step in steps:
+                    # The shape is the columns and key of the sink's rows.
                     step.shape = node_steps[0].shape
                     step.may_empty = steps is not node_steps
                 with suppress(NeedsAllTasks):

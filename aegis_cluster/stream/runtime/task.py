@@ -77,9 +77,9 @@ class Task:
     log: the Raft log of the partition, if known; it changes when the topic is deleted and created
         again.
     max_ahead_ms: None: every record moves event time.
-    ordered, deployment: see `Layout`.
+    ordered: the repartition topics that are sorted by stamp. deployment: the stored topology.
     key_checks: those of its worker.
-    may_page: whether the cluster's release allows `Context.has_pages`.
+    may_page: whether the cluster's release lets SQL views store their inputs in batches.
 
     Raises `TopologyChanged` if the state in the store is from another topology.
     """
@@ -130,6 +130,7 @@ class Task:
         self.context = Context(topology, self.source, state, self.time, on_error)
         self.context.has_pages = may_page or state.get(logged.HAS_PAGES) is not None
         self.context.skips = deployment.skips if deployment else ()
+        # A rebuild computes the live tables again from their current rows.
         self.rebuild = self.context.rebuild
         self._load()
         self._labels = labels_of(topology, topic, state.numbers)
@@ -177,6 +178,7 @@ class Task:
         Raises `ProcessingFailed` to stop the processor. Then everything since the last commit is
         void.
         """
+        # With new records, no step has the result from before a rebuild (`intact`) any more.
         self.rebuild.progress.intact.clear()
         if appended_ms is not None:
             self.time.stored_ms = max(self.time.stored_ms, appended_ms)
@@ -184,6 +186,7 @@ class Task:
         if self._reads_changes and records.columns is not None:
             records = self.decoded(records)  # once for all sources
         if not self.context.consistency.tables:
+            # `merge` may skip the next consistent point, so that views get larger batches.
             self.context.consistency.merge(records.offsets[-1] + 1)
         if self.context.consistency.tables:
             await self._process_feed(records, now_ms, appended_ms or 0)
@@ -204,8 +207,11 @@ class Task:
         parts = [records]
         count = len(records.offsets)
         if records.offsets[0] == 0 and not consistency.filling:  # it may have been created again
+            # `noted` is the offset of a consistent point that no record marks. A task is settled
+            # once it has sent all results.
             consistency.noted = 0
             consistency.is_settled = False
+            # Captured tables are the task's copies of the feed's tables.
             for table in self.captured:
                 await table.truncate()
         if records.columns is None:  # in the test driver, each batch is a transaction
@@ -250,8 +256,10 @@ class Task:
                     root.node.spec.reader, catalog, root_parts, has_types=has_types
                 )
         self._readers = {root.node.number: getattr(root, "reader", None) for root in self.roots}
+        # Early steps use a catalog that the feed may not have reached, so results wait for `since`.
         is_early = any(step.is_early for step in self.captured)
         is_early |= bool(self.views)
+        # `is_moving`: the table's key has got other columns.
         is_early |= any(output.keys.is_moving for output in self.outputs)
         read = [name for reader in self._readers.values() if reader for name in reader.parts]
         self.context.consistency.expect(since if is_early else 0, self.position, read)
@@ -266,6 +274,7 @@ class Task:
         self.context.origin = records.offsets[-1]
         before = self.time.watermark
         self.context.count("read", len(records.offsets))
+        # `ends` are the steps that write to repartition topics.
         if self.ends.ordered:
             # Half of any time is before all others, and keeps the records apart.
             self.reach(appended_ms // 2 if self.is_loading else appended_ms)
@@ -299,6 +308,7 @@ class Task:
 
     def _limit_time(self) -> None:
         if self._waiting or self._lookups:
+            # A ceiling is the watermark of the first record that a step holds back.
             ceilings = [step.ceiling for step in self._waiting]
             ceilings += [step.ceiling for step in self._lookups]
             self.context.consistency.ceiling = min(ceilings)
@@ -430,6 +440,8 @@ class Task:
         feed = self.context.consistency
         is_unsettled = not feed.is_settled and (feed.captured or not feed.tables)
         is_busy = self.rebuild.is_active or (self.held and self.held.has_due)
+        # `is_reading`: a snapshot is under way. `untried`: a sink that has rejected a row has new
+        # changes.
         is_waiting = feed.is_reading or any(output.keys.is_waiting for output in self.outputs)
         is_waiting |= any(view.is_outdated or view.untried for view in self.views)
         return bool(is_waiting or is_unsettled or is_busy)

@@ -68,6 +68,7 @@ class ShownOffsets:
     async def note(self, subscriber: Subscriber) -> None:
         """Call it between a commit's write to the table sinks and the next records."""
         tasks = self._tasks
+        # `must_go_back`: the consumer has yet to rewind after an aborted transaction.
         if not self._routes or subscriber.consumer.transactional.must_go_back:
             return
         if (now := tasks.engine.cluster.now()) >= self._repeat_at:
@@ -88,10 +89,12 @@ class ShownOffsets:
 
         read: the offset up to which its partition was read, with the ends of transactions.
         """
+        # The `cycle` has the work since the last commit.
         is_pending = task.source in self._tasks.cycle.changed or Databases.unwritten([task])
         if task.shown is None or task.log is None or read is None or is_pending:
             return None
         offset, commit = task.shown
+        # A settled task has sent all results, and a rebuild computes its tables again.
         is_idle = task.context.consistency.is_settled and not task.rebuild.progress.is_active
         generation = self._tasks.layout.deployment.generation
         return Shown(task.log, max(offset, read) if is_idle else offset, commit, generation)
@@ -110,9 +113,12 @@ class ShownOffsets:
         return shown
 
     def _held(self, view: ViewStep, before: Shown, shown: Shown) -> Shown:
+        # `untried` names the sinks that have rejected a row, and have got changes since.
         reached = None if view.is_outdated or view.untried else shown
         if view.is_computed:
             requests = self._requests.setdefault(view, {})
+            # `requested` and `served` number the last request to the source, and the last one
+            # answered.
             requests[view.requested] = reached or requests.get(view.requested)
             served = [number for number in requests if number <= view.served]
             reached = [None, *filter(None, map(requests.pop, served))][-1]

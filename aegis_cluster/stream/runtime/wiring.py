@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node
     from aegis_cluster.stream.views.task_views import TaskViews
 
+# A spec describes an operator, and a step runs it. `specs` has those of materialized tables.
 _STEPS: Final[dict[type[Any], Callable[[Any, Any], Step]]] = {
     spec.Call: stateless.CallStep,
     spec.FlatMap: stateless.FlatMapStep,
@@ -91,11 +92,13 @@ class Wiring:
         topology = context.topology
         steps: dict[int, Step] = {}
         for node in topology.steps(context.source.topic):
+            # A port is the output of an earlier node that feeds an input.
             inputs = [(i, port) for i, port in enumerate(node.inputs) if port.node in steps]
             if not inputs:
                 root = Step if node.inputs else partial(SourceStep, schemas=self._schemas)
                 step = steps[node.number] = root(node, context)
                 if isinstance(step, SourceStep):
+                    # A reader converts the records of a CDC topic or an event store.
                     step.reader = readers.get(node.number, step.reader)
                 continue
             step = steps[node.number] = self._step_for(node, steps)
@@ -103,6 +106,7 @@ class Wiring:
             step.delay = max(delays.values())
             step.shifts = [step.delay - delays.get(i, step.delay) for i in range(len(node.inputs))]
             entry = self._key_checks.before(step) if self._key_checks else step
+            # A step takes decoded rows, stored records, or neither if it reads its inputs' state.
             for index, port in inputs if step.needs_rows or step.needs_records else ():
                 steps[port.node].next.setdefault(port.output, []).append((entry, index))
         return steps

@@ -107,8 +107,10 @@ class StreamWorker(Work):
         self._board = board = WatermarkExchange(tasks)
         self._time = EventTime(tasks, board)
         self._joins = JoinOrder(tasks, board, self._committer.notices)
+        # `FeedEnds` finds the transaction boundaries of idle feeds.
         self._feeds = FeedEnds(tasks, board.finished)
         self._rebuilds = Rebuilds(tasks)
+        # `KeyMoves` orders the results after a table's primary key has changed.
         self._key_moves = KeyMoves(tasks)
         self._query_router = QueryRouter(
             engine, layout.topology.questions_topic, folder.identity, self._answer
@@ -116,6 +118,7 @@ class StreamWorker(Work):
         self._table_sinks = TableSinks(tasks, self._committer.notices)
         self._shown = ShownOffsets(tasks)
         self._end: EndOfInput | None = None
+        # For the monitoring: the processor's identity, and what it reads and writes.
         self._subject = subject_of(layout.topology)
         self._links = report_of(layout.topology, settings)
         self._paused = self._is_filling = False
@@ -276,6 +279,7 @@ class StreamWorker(Work):
         tasks = self._tasks.values()
         if self._tasks.cycle.changed or Databases.unwritten(tasks):
             return False
+        # Whether records of a join have waited too long for their rows, and have yet to time out.
         if any(task.wanted_at(self._tasks.now_ms()) > task.wanted for task in tasks):
             return False
         return not any(
@@ -295,6 +299,8 @@ class StreamWorker(Work):
     # ---- its work
 
     async def _run(self) -> None:
+        # Choose the encodings of state, such as times with zones, that the cluster's release
+        # allows.
         ZONES.set(self._committer.zones)
         try:
             session = self._tasks.engine.session
@@ -335,6 +341,7 @@ class StreamWorker(Work):
             yield self._query_router.serve()
         if self._tasks.layout.topology.views:
             yield self._shown.publish()
+            # A view has an `origin` if its query is in its source database's dialect.
             if any(view.spec.origin for view in self._tasks.layout.topology.views):
                 from aegis_cluster.stream.runtime.view_verification import verify_first_loads
 
@@ -344,6 +351,7 @@ class StreamWorker(Work):
             yield app.watch(self._tasks.layout.deployment)
         if replicas := self._tasks.settings.standby_replicas:
             yield self._tasks.files.keep_standbys(subscriber, replicas)
+        # Joins sort their input by append time only once the cluster's upgrade is finalized.
         if self._tasks.layout.ordered != self._tasks.layout.topology.ordered:
             yield self._member.order_once_finalized()
 
@@ -360,6 +368,7 @@ class StreamWorker(Work):
                 if member.broken is not None:
                     raise member.broken
                 await self._tasks.look_for_lost_rows()
+                # `must_go_back`: the consumer has yet to rewind after an aborted transaction.
                 if not (self._paused or subscriber.consumer.transactional.must_go_back):
                     await self._tasks.follow_catalogs()
                 is_paused = not await self._write_tables() or self._paused

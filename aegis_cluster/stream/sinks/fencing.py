@@ -112,6 +112,7 @@ class _Fenced(BatchWriter):
 
     def _locked_rows(self) -> dict[str, tuple[str | None, int]]:
         keys = [self._task, self._count]
+        # The connector wraps the sink's database connection.
         if self.connector.is_postgres:  # one round trip, and no dead row
             return _rows(self.connector, keys, " ORDER BY task FOR UPDATE")
         self.connector.execute(f"UPDATE {FENCES} SET token = token WHERE task = '{self._task}'")
@@ -186,6 +187,7 @@ class DatabaseSinks:
 
     def __init__(self, application_id: str, sinks: Iterable[DatabaseSink]) -> None:
         self.application_id = application_id
+        # The last written batches, kept to write them again if a database loses commits.
         self.recent: positions.Recent[tuple[list[Any], dict[int, Exception]]] = positions.Recent()
         self.outage: Outage | None = None
         self.by_name: dict[str, DatabaseSink] = {}
@@ -211,6 +213,7 @@ class DatabaseSinks:
         is_urgent = is_last or self.has_lost
         self.has_lost = False
         is_due = is_urgent or now >= self._look_at
+        # `LOOK_S` is the interval between two checks for lost rows.
         self._look_at = now + positions.LOOK_S if is_due else self._look_at
         for name, sink in self.by_name.items():
             is_polled = is_due and (is_urgent or not self.connectors[id(sink)].is_file)

@@ -95,6 +95,7 @@ def change_key(target: Target, sink: TableSink, fields: Mapping[str, Field]) -> 
     """Give an empty table the key of its sink."""
     LOG.info("Table %s gets the key (%s).", sink.table, ", ".join(sink.key))
     if isinstance(target, PostgresTarget):
+        # Add the columns that the table lacks.
         sql_types.fitted(target, sink, [], (), fields, more=[*fields])
         _drop_key(target, sink.table)
         sql_types.alter(target, sink.table, f"ADD UNIQUE ({', '.join(map(quoted, sink.key))})")
@@ -124,12 +125,14 @@ def drop_columns(
         written = [*written, *sql_types.marked_columns(target, table)]
     spelled = {*map(target.spelled, kept)}
     gone = [name for name in dict.fromkeys(written) if target.spelled(name) not in spelled]
+    # `present` returns those of the columns that the table has.
     for column in target.present(table, gone) if gone else ():
         target.execute("SAVEPOINT aegis_column", ())
         try:
             _drop_column(target, table, column)
             LOG.info("Table %s no longer has the column %s.", table, column)
         except Exception as error:
+            # `is_drivers`: the database's driver has raised the error.
             if not is_drivers(error) or is_unavailable(error):
                 raise
             target.execute("ROLLBACK TO aegis_column", ())

@@ -234,6 +234,7 @@ class _Table:
         ((table,),) = self._target.ask(f"SELECT to_regclass({PLACEHOLDER})::oid", self._name)
         views = catalog.views_on([(RELATIONS, table)], column)
         names = ", ".join(catalog.named(views))
+        # Save the views' definitions. Restoring them raises `Lost` for one that cannot be kept.
         parts = catalog.parts(views)
         try:
             self._run(_SHORT_LOCK_TIMEOUT)
@@ -295,6 +296,7 @@ def _fits(value: Any, declared: str, is_certain: bool) -> bool:
         return declared == "numeric" or abs(value) < 2**53
     if declared.endswith("[]") or declared == "jsonb":
         return is_certain
+    # `AS_TEXT` are the types whose values CDC delivers as text.
     is_text = declared in ("uuid", *AS_TEXT)
     return is_text and (type(value) is TypedText or (is_certain and type(value) is str))
 

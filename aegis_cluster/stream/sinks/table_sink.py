@@ -63,6 +63,7 @@ class TableSink:
     migrate: bool = False
 
     def __post_init__(self) -> None:
+        # `place` is the database's path or URL.
         if (address := Address.of(self.database)) is None or address.place == ":memory:":
             text = f"The database of a TableSink is {ALLOWED}; for others, use a DatabaseSink."
             raise ConfigError(text, key="database")
@@ -120,6 +121,7 @@ def row_of(
 
     Raises what is wrong with it.
     """
+    # A model is an application's record class, such as a dataclass.
     value = fields_of(value) if is_model(type(value)) else value
     row = value if isinstance(value, dict | None) else {sink.value: value}
     if window:

@@ -202,6 +202,7 @@ class TableWriter:
 
     def _find_lost(self, step: WriteTableStep, history: int | None, number: int) -> None:
         is_same = history == self._histories.get(step.node.name, 0)
+        # A step stores the pages from `first` to `end`; the database had those before `written`.
         lost = range(number if is_same else 0, max(step.first, step.written))
         if not step.is_rejected and (pages := self._recent.covering(_writer_of(step), lost)):
             self._again[step] = pages
@@ -310,6 +311,7 @@ class TableWriter:
 
     def _is_unchecked(self, step: WriteTableStep) -> bool:
         """Whether the table of a view may have the key or the columns of an earlier query."""
+        # `may_migrate`: the sink may alter its table after an edit of the view's query.
         return step.may_migrate and self._migrated.get(step.sink.table) != step.shape
 
     def _drop_columns(self, step: WriteTableStep, *more: str) -> None:
@@ -374,6 +376,7 @@ class TableWriter:
         if is_foreign and not step.sink.keep_rows:
             raise foreign_rows(target, table, self._application)
         if before is not None and not step.may_empty and has_rows(target, table):
+            # Emptying the table has to wait for the rows of the other workers.
             raise NeedsAllTasks(step)
         self._create_if_known(step)
         if before is not None:
@@ -389,6 +392,7 @@ class TableWriter:
         shape = step.shape
         names = sink.key or self._target.key_of(sink.table) or _default_names(len(shape.key or ()))
         expected = step.expected(names)
+        # `is_whole`: all columns are known. A field with a `connector` has a known SQL type.
         is_described = shape.is_whole or shape.value is not None
         unique = self._unique_key(step, names)
         if (
@@ -503,6 +507,7 @@ class TableWriter:
     def _finish(self, step: WriteTableStep) -> None:
         if step in self._rewrites:
             self._target.move_offset(self._key(step.sink), step.context.source.partition, step.end)
+        # `is_typed`: each value has the declared type of its column, as in an SQL view.
         if step in self._changed and step.shape.is_typed:
             sql_types.retype(self._target, step.sink, step.shape.fields)
         self._changed.discard(step)

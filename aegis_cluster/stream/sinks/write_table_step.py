@@ -85,6 +85,8 @@ class WriteTableStep(Step):
 
     @property
     def may_migrate(self) -> bool:
+        # `migrate` lets the sink alter its table, and `is_typed` says that all column types are
+        # known.
         return self.sink.migrate and self.can_rewrite and self.shape.is_typed
 
     @property
@@ -127,6 +129,7 @@ class WriteTableStep(Step):
         if type(key) is not tuple:
             return key
         first, *others = self.shape.key or (None, None)
+        # `A_FUNCTION` names a key that a function computes, whose tuple is a composite key.
         is_array = first is not None and not others and first.column.name != A_FUNCTION
         return (key,) if is_array else key
 

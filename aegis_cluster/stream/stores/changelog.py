@@ -78,6 +78,7 @@ async def restore(
     now = now_ms()
     info = await cluster.topic(changelog.topic, deadline)
     is_unsaved = not (store.checkpoint or store.is_empty)  # as the file of an idle task is
+    # `known_ms` is a time at which the file had seen all deletions.
     if is_unsaved or abs(now - store.known_ms) > info.settings.tombstone_retention_ms // 2:
         store.clear(now)
     elif reason := await _mismatch(cluster, info, changelog.partition, store, deadline):
@@ -123,6 +124,7 @@ async def adopt(engine: StreamingEngine, changelog: TopicPartition, store: Sqlit
     That has the offset and the times of the last record, which another history does not repeat."""
     if store.fingerprint:
         return
+    # The state keys of the task's checkpoint, and of its last record's append time.
     bookkeeping = {record_key(key): value for key in (SAVED, STORED) if (value := store.get(key))}
     if not bookkeeping:
         return

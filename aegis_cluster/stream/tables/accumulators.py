@@ -62,6 +62,7 @@ class _Total(Accumulator):
         return [0, {}]
 
     def _term(self, value: Any) -> Any:
+        # An interval of PostgreSQL, which arrives as text.
         if is_interval(value):
             return value
         value = value if type(value) in (int, Decimal) else base_value(value)
@@ -184,6 +185,7 @@ def accumulator_for(aggregator: Any, store: TaskState, prefix: bytes) -> Accumul
     kind = type(aggregator)
     if kind not in (Avg, Count, Max, Min, Sum):
         return None
+    # The function that reads the aggregated value from a row.
     read = aggregator._term_of
     if kind in (Min, Max):
         return _Extreme(read, ascending if kind is Min else descending, store, prefix)

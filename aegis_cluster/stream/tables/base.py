@@ -101,6 +101,7 @@ class LiveStep(Step):
     # ---- rows
 
     async def process(self, batch: Columns, index: int) -> None:
+        # A routed input was repartitioned: its key is the route, and its value is [key, row].
         is_routed = self._inputs[index].is_routed
         self._time = batch.times[-1]
         for key, row in zip(batch.keys, batch.values, strict=True):
@@ -112,6 +113,7 @@ class LiveStep(Step):
 
     async def finish(self, mark: int) -> None:
         await self._compute()
+        # `is_reached`: the task is at a consistent point, and may send results.
         if self._has_failed and self.context.consistency.is_reached:
             await self._retry()
         if self.context.consistency.is_reached:
@@ -236,6 +238,7 @@ class LiveStep(Step):
     def _postpone(self) -> bool:
         """Pass over this consistent point, if later changes may be on their way."""
         consistency = self.context.consistency
+        # `origin` is the last offset read, and `end` is where the known input ends.
         consistency.is_postponed = self.context.origin + 1 < (consistency.end or 0)
         consistency.is_settled &= not consistency.is_postponed
         return consistency.is_postponed

@@ -79,6 +79,7 @@ class CapturedStep(QueriedStep):
         self._columns_since = NEVER
         """The offset from which the catalog's columns replace those of the newest row."""
         if is_early:
+            # No consistent point counts before the offset `awaited`.
             context.consistency.awaited = NEVER
 
     def _begin(
@@ -111,7 +112,7 @@ class CapturedStep(QueriedStep):
 
     @property
     def logged_rows(self) -> int:
-        """At most so many rows are only in the log that views read."""
+        """At most so many rows are stored only in the batches that SQL views read."""
         return 0
 
     @property
@@ -130,6 +131,7 @@ class CapturedStep(QueriedStep):
     async def process(self, batch: Columns, index: int) -> None:
         self._time = batch.times[-1]
         is_indirect = self._is_indirect
+        # A batch's `origins` are the offsets of its records.
         for record_key, change, origin in zip(batch.keys, batch.values, batch.origins, strict=True):
             try:
                 table = change["table"]
@@ -146,6 +148,7 @@ class CapturedStep(QueriedStep):
                 await (self._empty(table) if is_indirect else self.truncate())
             elif upsert is None:
                 continue
+            # `_has_failed`: the base class keeps rows that have failed, to retry them.
             elif is_indirect or self._has_failed or not is_whole:
                 await self._store_waiting()
                 await self._store_one(table, *upsert, is_insert=change["op"] == "insert")
@@ -258,6 +261,7 @@ class CapturedStep(QueriedStep):
                     self._state.delete(prefix + name)
                 if prefix not in (self._origins, self._unplaced):
                     self._add(split_key(name)[0], None)
+                # `_page` counts a row, and now and then moves results out of memory.
                 await self._page()
         self._begin(key_names=self.key_names, columns=self._columns if self._is_indirect else None)
 
@@ -265,6 +269,7 @@ class CapturedStep(QueriedStep):
         if self.is_early:
             self._remember(self._reading, is_early=False)
         problem = await self._place_all() if self._has_unplaced else ""
+        # `_postpone` skips this point if later changes may solve the problem.
         if (problem := problem or self._problem) and not self._postpone():
             text = f"Table {self.node.spec.table} of feed {self.node.spec.feed} {problem}."
             raise ProcessingFailed(text, step=self.node.name)

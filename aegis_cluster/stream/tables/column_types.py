@@ -58,6 +58,7 @@ class Field(NamedTuple):
     """
 
     column: Column
+    # The kind of database whose type the column has; empty if that is unknown.
     connector: str = ""
     table: str = ""
     is_certain: bool = True
@@ -67,6 +68,7 @@ class Field(NamedTuple):
     def may_be_tuple(self) -> bool:
         """Whether it may be a whole composite key."""
         is_unknown = not (self.connector or self.column.name == "rowid")
+        # `base` is the name of the type without its size.
         return is_unknown or self.column.is_array or self.column.base.startswith("json")
 
     def __str__(self) -> str:

@@ -34,9 +34,11 @@ class Consistency:
         specs = [node.spec for node in topology.stateful(topic)]
         self._state = state
         self._rebuild = rebuild
+        # The tables of which the task keeps a copy.
         self.captured = [spec.table for spec in specs if isinstance(spec, CapturedTable)]
         self.tables = [*self.captured]
         """Patterns of the tables that have to be complete; none if nothing waits for a feed."""
+        # An `AwaitTable` step buffers changes until the table that they look up is complete.
         if any(isinstance(spec, AwaitTable) for spec in specs):
             readers = filter(None, (root.spec.reader for root in topology.roots(topic)))
             self.tables += [part for reader in readers for part in reader.parts]
@@ -69,6 +71,7 @@ class Consistency:
         self._has_views = bool(topology.views)
         self.commit: list[Any] | None = unpack(state.get(_COMMIT) or pack(None))
         """For views, the position, transaction and time of the last change before a point."""
+        # Tables may lag behind their source unless a stream joins them.
         self._merges = topology.may_lag and any(isinstance(spec, View) for spec in specs)
         """Whether it passes over points while records wait. A view takes about as long for one
         transaction as for a thousand."""
@@ -80,6 +83,7 @@ class Consistency:
     @property
     def is_reached(self) -> bool:
         """Whether the steps may show their changes."""
+        # A rebuild, which computes the tables again, may hold all results back.
         return self.is_at_point and not self._rebuild.holds_steps
 
     @property
@@ -102,6 +106,7 @@ class Consistency:
         changes = [value for value in values if type(value) in ENVELOPES]
         self.is_settled = self.is_postponed = self.is_merging = False
         self.read_to = end
+        # "r" is Debezium's operation for a row of a snapshot.
         self.has_snapshot_rows = "r" in map(attrgetter("op"), changes)
         if changes:
             self.incomplete = _mark_of(changes[-1])

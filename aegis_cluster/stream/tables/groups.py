@@ -41,6 +41,7 @@ class GroupStep(QueriedStep):
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
         aggregate = node.spec.aggregate
+        # `Together` combines several named aggregates.
         parts = aggregate.parts if isinstance(aggregate, Together) else {None: aggregate}
         results = {
             name: accumulator_for(part, self._state, self._prefix(b"i") + number.to_bytes(2))
@@ -48,13 +49,14 @@ class GroupStep(QueriedStep):
         }
         self._names = [*parts]
         self._built_in = {name: each for name, each in results.items() if each is not None}
+        # `guarded` copies the values that a user's aggregate gets and returns.
         self._custom = {
             name: guarded(part) for name, part in parts.items() if results[name] is None
         }
         self._terms = self._prefix(b"r")
         self._members = self._prefix(b"m")
         self._open: dict[bytes, _GroupState] = {}
-        """The groups of `_changed`."""
+        """The groups whose results have yet to be sent, which `_changed` lists."""
 
     def _group(self, name: bytes) -> _GroupState:
         if name not in self._open:

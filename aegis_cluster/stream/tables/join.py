@@ -43,6 +43,7 @@ class JoinStep(LiveStep):
 
     def _store(self, side: int, key: Any, route: Any, row: Any) -> None:
         name = key_bytes(key)
+        # Side 0 is the left input.
         if side == 0:
             self._store_left(key, name, key if self._is_by_key else route, row)
             return
@@ -50,6 +51,7 @@ class JoinStep(LiveStep):
         if self._state.replace(self._right + name, data) == data:
             return
         if self._is_by_key:
+            # `_changed` has the keys whose results the base class computes and sends next.
             self._changed[name] = key
         else:
             self._changed_right[name] = None
@@ -102,7 +104,8 @@ class JoinStep(LiveStep):
     def _add(self, key: Any, row: Any) -> None:
         if not self._is_routed:
             super()._add(key, row)
-        elif stored := self._state.get(self._left + key_bytes(key)):  # see `CollectStep`
+        elif stored := self._state.get(self._left + key_bytes(key)):  # it still exists
+            # The partner's name lets a later step drop the results of an outdated foreign key.
             super()._add(key, [_split(stored)[0], row])
 
 

@@ -42,6 +42,7 @@ def described(fields: Sequence[By]) -> str:
 
 def as_message_key(key: Any) -> Any:
     """Return a key as a topic has it, so that the foreign key 7 finds the message's key "7"."""
+    # `canonical` gives equal keys, such as 1 and 1.0, one form.
     return None if has_null(key := canonical(key)) else message_key(key)
 
 
@@ -62,6 +63,8 @@ def route_reader(
 def _reader(by: By, key_names: Sequence[str], with_key: bool) -> Callable[[Any, Any], Any]:
     if not isinstance(by, str):
         if with_key:
+            # `call_plain` calls a user's synchronous function, and `as_is` takes its result
+            # uncopied.
             return lambda key, row: call_plain(as_is, by, key, row)
         return lambda _, row: call_plain(as_is, by, row)
     get = field_getter(by)

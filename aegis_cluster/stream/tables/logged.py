@@ -30,6 +30,7 @@ Release 0.5 then refuses the state instead of finding no rows.
 
 def views_of(topology: Topology, node: Node) -> list[Node]:
     """Return the views that read a step, in its own task."""
+    # `Port(n)` is the main output of node n.
     return [
         reader for reader in topology.fed_by(Port(node.number)) if isinstance(reader.spec, View)
     ]
@@ -38,6 +39,7 @@ def views_of(topology: Topology, node: Node) -> list[Node]:
 def view_before(topology: Topology, sink: Node) -> Node | None:
     """Return the view whose rows a sink gets as they are."""
     output = topology.nodes[sink.inputs[0].node]
+    # A `TableOutput` sends a table's changes, after its filters and maps (`transforms`).
     if not isinstance(output.spec, TableOutput) or output.spec.inputs[0].transforms:
         return None
     view = topology.nodes[output.inputs[0].node]

@@ -64,6 +64,7 @@ class OutputStep(LiveStep):
         readers = context.topology.fed_by(Port(node.number))
         self._is_for_topic = {type(reader.spec) for reader in readers} == {Sink}
         self._owners = self._prefix(b"k")
+        # An output is final if no later table or join waits for its rows.
         self._is_final = is_final(context.topology, node)
         self.keys = Keys.decoded(self._state.get(self._prefix(KEYS)))
 
@@ -84,15 +85,18 @@ class OutputStep(LiveStep):
         self._is_checked = True
         progress = self.context.rebuild.progress
         is_old = self._state.replace(self._prefix(b"l"), lineage) not in (None, lineage)
+        # The epoch identifies a rebuild, which computes the table again.
         epoch = pack(progress.epoch) if progress.epoch else None
         is_new_epoch = self._state.replace(self._prefix(b"e"), epoch) != epoch
         if is_old or (is_new_epoch and progress.is_active):  # release 0.4 adds outputs without one
             for prefix in (self._failed + b"\0", self._waiting, self._sent):
                 for name, _ in entries(self._state, prefix):
+                    # `resent` names the outputs that have to send all rows again.
                     if prefix == self._sent and self.node.name in progress.resent:
                         self._state.put(prefix + name, _UNKNOWN)
                     await self._take(0, split_key(name)[0], None)
                     self.flush()
+                    # `_page` counts a row, and now and then moves results out of memory.
                     await self._page()
 
     async def process(self, batch: Columns, index: int) -> None:
@@ -137,6 +141,7 @@ class OutputStep(LiveStep):
 
     async def _settle(self) -> None:
         is_held = self._is_final and self.context.rebuild.is_active
+        # It also waits for any SQL view upstream that has no result yet.
         is_held |= any(self.node.number in later for later in self.context.awaiting_views.values())
         if is_held or self.node.name in self.context.consistency.filling:
             return

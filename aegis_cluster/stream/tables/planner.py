@@ -105,6 +105,7 @@ def _gather(copy: _Copy, node: Node, inputs: list[Port], *, is_scattered: bool) 
     if is_scattered:
         inputs = copy.repartition(*_routes(copy, node, inputs), is_single=True)
     for side, port in enumerate(inputs):
+        # A `CapturedTable` stores a feed's table already. Other inputs get a step that stores them.
         if not isinstance(copy.nodes[port.node].spec, specs.CapturedTable):
             inputs[side] = copy.add(f"{node.name}/rows-{side}", specs.ViewInput(), port)
     copy.keep(node, inputs)
@@ -115,6 +116,7 @@ def _routes(copy: _Copy, node: Node, inputs: list[Port]) -> list[Port]:
     for side, (port, given) in enumerate(zip(inputs, node.spec.inputs, strict=True)):
         is_live = isinstance(copy.nodes[port.node].spec, specs.TableSpec)
         if is_live and "" not in copy.topics([port]):  # later tasks know nothing of the feed
+            # A `TableOutput` sends changes only at the source's transaction boundaries.
             port = copy.add(f"{node.name}/input-{side}", specs.TableOutput((Input("rows"),)), port)
         route = specs.Route((given._replace(lineage=""),))
         routes.append(copy.add(f"{node.name}/route-{side}", route, port))
@@ -156,6 +158,7 @@ def with_feed_waits(topology: Topology, partitions: Mapping[str, int]) -> Topolo
     """Let changes wait for rows of their own feed. A connector appends to its partitions at the
     same time, so a row may be stored after a change that was committed later."""
     nodes = [*topology.nodes]
+    # `ordered` are the repartition topics whose records joins sort by log append time.
     ordered_steps = {node.number for topic in topology.ordered for node in topology.steps(topic)}
     for lookup in (lookup for lookups in _waits(topology).values() for lookup in lookups):
         left, right = (topics_before(topology, port) for port in lookup.inputs)
@@ -190,13 +193,17 @@ def with_snapshot_steps(topology: Topology, stored: Collection[str], *, may_add:
                 name = f"{lookups[0].name}/wait"
                 is_live = any(_captured(topology, lookup) for lookup in lookups)
                 if is_live or is_wanted(name, lookups):
+                    # `AwaitTable` buffers changes while a snapshot reads the table that they look
+                    # up.
                     inputs[side] = copy.add(name, specs.AwaitTable(is_live=is_live), port)
         port = copy.keep(node, inputs)
         if _is_stream_of_changes(node):
+            # A reader's `parts` are its patterns of table names.
             name = f"{node.spec.reader.topic}/{','.join(node.spec.reader.parts)}/keys"
             name = name.replace(":", "_")
             name += "+" * sum(other.name.startswith(name) for other in copy.nodes)
             if is_wanted(name, _aggregates_of(topology, node)):
+                # `SeenKeys` turns the rows that a snapshot repeats into updates.
                 copy.numbers[node.number] = copy.add(name, specs.SeenKeys(), port).node
     return copy.topology
 

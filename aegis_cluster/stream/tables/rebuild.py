@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 PROGRESS: Final = b"\xff\xffrebuild"
 GUARD: Final = {"rebuild": "a rebuild of release 0.5: unfinished"}
 """An extra entry in a task's saved list of steps ("labels"), so that release 0.4 refuses it."""
+# `PAGES_GUARD` is a similar entry, for the format in which SQL views store their inputs.
 GUARDS: Final = {*GUARD, *PAGES_GUARD}
 """The numbers among a task's labels that are no steps."""
 
@@ -110,6 +111,7 @@ class Rebuild:
     def __init__(self, topology: Topology, state: TaskState) -> None:
         self.progress = Progress.of(state)
         self.is_suspended = False
+        # Tables may lag behind their source unless a stream joins them.
         self.may_lag = topology.may_lag
 
     @property

@@ -36,10 +36,12 @@ class RouteStep(LiveStep):
 
     def _store(self, side: int, key: Any, route: Any, row: Any) -> None:
         if self._inputs[0].route is None:
+            # `_add` queues a result for the next step.
             self._add(key, row)
             return
         new = None if row is None else key_bytes(route)
         if (old := self._state.replace(self._routes + key_bytes(key), new)) != new:
+            # A partner's name is the encoded foreign key.
             self._moves.append((key, None if row is None else partner_name(route)))
             if old is not None:
                 self._add(split_key(old)[0], [key, None])
@@ -62,6 +64,7 @@ class CollectStep(LiveStep):
         self._joined: list[tuple[Any, Any]] = []
 
     def _store(self, side: int, key: Any, route: Any, row: Any) -> None:
+        # Input (`side`) 0 has the joined rows, and input 1 the new foreign keys.
         if side == 0:  # the other input of this batch comes later
             self._joined.append((key, row))
         elif row is None:

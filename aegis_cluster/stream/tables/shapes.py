@@ -83,6 +83,7 @@ class Shapes:
         self._topology = topology
         self._catalogs = catalogs
         self._partitions = partitions
+        # A `Port` is one output of a node.
         self._shapes: dict[Port, Shape] = {}
         self._feeds: dict[int, str] = {}
         """For each node, the feed of its first input."""
@@ -185,6 +186,7 @@ class Shapes:
             subject = "" if part is table else f"has rows in {part.full_name}, which "
             if part.obstacle:
                 yield subject + part.obstacle
+            # `record_key` has the columns by which the feed's records are keyed.
             elif not part.record_key:
                 yield (
                     f"{subject}has no primary key, or a DEFERRABLE one. Add one, or read it with"
@@ -307,6 +309,7 @@ class Shapes:
         if not all(table.columns for table in tables):  # its obstacle is reported already
             return Shape()
         try:
+            # Let DuckDB bind the query, which gives the columns of its result.
             results, way = database.bound(view, tuple(table.columns for table in tables))
         except database.ViewError as error:
             text = f"View {node.name} is wrong. {error}."
@@ -352,6 +355,7 @@ class Shapes:
     def _grouped(self, node: Node, rows: Shape) -> Shape:
         key = tuple(self._field(node, rows, by) for by in node.spec.by)
         aggregate = node.spec.aggregate
+        # `Together` combines several named aggregates.
         if not isinstance(aggregate, Together):
             return Shape(key=key, value=self._result(node, rows, "value", aggregate))
         fields = {
@@ -383,6 +387,7 @@ class Shapes:
 def _of_view(view: specs.View, results: Sequence[Field]) -> Shape:
     fields = {result.column.name: result for result in results}
     key = tuple(fields[name] for name in view.key if name in fields)
+    # `ROW` names the generated key of a view that has none.
     return Shape(fields, True, key or (Field(Column(specs.ROW, "text"), POSTGRES),), is_typed=True)
 
 

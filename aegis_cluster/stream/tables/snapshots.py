@@ -39,12 +39,14 @@ class AwaitTableStep(Step):
     async def process(self, batch: Columns, index: int) -> None:
         state = self.context.state
         consistency = self.context.consistency
+        # `is_reading`: the connector's snapshot is under way.
         in_snapshot = consistency.is_reading or consistency.has_snapshot_rows
         if not (in_snapshot or self.node.spec.is_live or self.ceiling < NEVER):
             await self.emit(batch)
             return
         first = unpack(state.get(self._counter) or pack(0))
         state.put(self._counter, pack(first + len(batch)))
+        # `marks` are the records' watermarks, and `origins` their source offsets.
         records = zip(batch.keys, batch.values, batch.times, batch.marks, strict=True)
         for at, record in enumerate(records):
             try:

@@ -130,7 +130,7 @@ class View(TableSpec):
     refresh_ms: how often it reads the clock; None: it does not use it.
     origin: the `SourceQuery` of a view in its source's dialect, whose `queries` are not DuckDB's.
     has_dialect: whether its author has chosen one, so that it needs no warning.
-    parsers: None, unless it is the translation of such a view; see `Translation`.
+    parsers: None, unless it is the translation of such a view; converters by column.
     """
 
     is_automatic: ClassVar[bool] = False
