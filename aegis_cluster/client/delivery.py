@@ -50,6 +50,7 @@ class Delivery(Generic[T]):
         """The task or thread that has got the items."""
         self.number = 0
         """Identifies the read; 0 once the program has asked for more."""
+        # The signal handlers that `interruptions` has last seen installed.
         self.known_handlers: list[Any] = []
         self._on_doubt = on_doubt
         self._is_received = True
@@ -74,6 +75,7 @@ class Delivery(Generic[T]):
         self.number = next(_READ_NUMBERS)
         self._last_error = _SYS.get("last_value")
         if self.is_blocking:
+            # `CALLER` is the thread on whose behalf the event loop reads.
             self.reader = CALLER.get(None)
             self._is_received = False
         elif (task := asyncio.current_task()) is not None:

@@ -31,6 +31,7 @@ class HomeLoop:
     def __init__(
         self, close: Callable[[], Coroutine[None, None, None]], is_sending: Callable[[], bool]
     ) -> None:
+        # Run the after-fork hooks if this process was forked without them.
         system.notice_fork()
         self._shutdown_generator: AsyncGenerator[None] | None = None
         self.loop = asyncio.get_running_loop()

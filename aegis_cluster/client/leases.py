@@ -92,6 +92,7 @@ class Lease:
         return lasts
 
     def _lasts(self) -> bool:
+        # `steady_s` is a monotonic clock that also counts while the machine sleeps.
         return not self._ended.is_set() and steady_s() < self._until
 
     def check(self) -> None:
@@ -146,6 +147,7 @@ class Lease:
         with contextlib.suppress(AegisError):  # without an answer it ends by itself
             await self.release()
         if not self._is_end_known:
+            # Raise the loss of the lease, unless the block raises an error of its own.
             end_block(kind, self._failure)
 
     async def _keep(self) -> None:
@@ -253,6 +255,7 @@ class PendingLease:
 
 def _late(cluster: ClusterClient, failures: Failures) -> AegisError:
     if failures.is_unsure:
+        # `absent` is a sentence that names the unreachable nodes.
         why = f"{failures.best}{cluster.absent()}"
         return OutcomeUnknown(f"No node could tell what became of the lease: {why}")
     if isinstance(failures.best, Unavailable):

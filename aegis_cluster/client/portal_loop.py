@@ -46,6 +46,7 @@ class PortalLoop:
     """The event loop that the portals of one engine share. It refers to none of them."""
 
     def __init__(self) -> None:
+        # Run the after-fork hooks if this process was forked without them.
         system.notice_fork()
         self.thread = LoopThread(name="aegis-sync")
         self.repair: Repair | None = None
@@ -117,10 +118,12 @@ class PortalLoop:
                 self.thread.loop.call_soon_threadsafe(start, *arguments, context=Context())
 
     def _start_closing(self, close: Close) -> None:
+        # Close as if an exception were being handled, so that the last message is not acknowledged.
         IS_FAILING.set(True)
         self._closing.start(_logged(close))
 
     def _start_ending(self, caller: object) -> None:
+        # `CALLER` is the thread on whose behalf the event loop works.
         CALLER.set(caller)
         if not self.is_closed:
             self._ending.once("end", self._end)

@@ -156,6 +156,7 @@ class Reporter:
         while self._consumers:
             is_last = self._closing.is_set()
             self._news.clear()
+            # `together` calls the function for all items concurrently.
             await together(self._send, list(self._consumers))
             if is_last:
                 return
@@ -254,6 +255,7 @@ def _fitted(report: Report, subject: Subject, cluster: ClusterClient) -> Report:
         sinks=tuple(
             _sentence(sink, GROUP_NAME_CHARS_MAX) for sink in report.sinks[:REPORT_NAMES_MAX]
         ),
+        # A topic's `identity` changes if it is deleted and created again.
         identity=info.identity if info else 0,
     )
 

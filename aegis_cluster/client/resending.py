@@ -143,6 +143,7 @@ class Partitions:
         decides, as it must in a topic with another number of partitions."""
         if new.partition is None or new.topic is None or new.topic == self._name:
             return new.partition
+        # A dead letter returns to the partition that its headers name.
         if new.headers.get(letter_headers.TOPIC) == self._name:
             with suppress(ValueError):
                 number = int(str(new.headers.get(letter_headers.PARTITION)))

@@ -78,6 +78,7 @@ class Service(BackgroundPart):
         return True
 
 
+# `Work` lets a test wait until the task is idle.
 class BlockTask(BackgroundPart, Work):
     """Work that runs in a task of its own, while its `async with` block lasts."""
 
@@ -97,6 +98,7 @@ class BlockTask(BackgroundPart, Work):
 
     async def __aexit__(self, kind: object = None, *_: object) -> None:
         await self.close()
+        # Raise a failure that nobody has seen, unless the block raises an error of its own.
         end_block(kind, *self._failures())
 
     async def close(self) -> None:
@@ -135,6 +137,7 @@ class _BlockService(Service):
     async def wait(self) -> None:
         failures = self._work._failures()
         crashes = (failure.happened.wait() for failure in failures)
+        # `meanwhile` runs the coroutines as tasks until the block ends.
         async with meanwhile(self._work.stopped(), *crashes) as tasks:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for failure in failures:

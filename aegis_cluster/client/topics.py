@@ -126,6 +126,7 @@ async def create_topic(
     from aegis_cluster.wire.descriptions import settings_to_fields
 
     try:
+        # The role distinguishes an application's topic from one that the system manages.
         await session.cluster.create_topic(
             name,
             partitions=config.partitions,

@@ -56,6 +56,7 @@ async def change_rules(
             [rule for rule, is_new in some if is_new], [rule for rule, is_new in some if not is_new]
         )
         index = (await cluster.ask_controller(request, deadline)).index
+    # Wait until the reachable nodes have applied this entry of the metadata log.
     await cluster.await_everybody(index, deadline)
 
 

@@ -28,6 +28,7 @@ async def add_node(
     cluster is not finalized; `RequestTimeout`, `OutcomeUnknown`.
     """
     await cluster.refresh([], deadline)
+    # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
     if not versions.may_write(versions.MOVES, cluster.metadata.release):
         raise versions.not_finalized("New nodes", cluster.metadata.release)
     added = await cluster.ask_controller(AddNode(node_to_fields(info), replaces, dry_run), deadline)

@@ -38,6 +38,7 @@ async def ask(cluster: ClusterClient, request: Request[R], deadline: float) -> R
     except UnsupportedVersion as error:
         if "api" not in error.details:
             raise
+        # The controller does not know the request, so a rolling upgrade is unfinished.
         raise versions.not_finalized("Moves of replicas", cluster.metadata.release) from error
 
 

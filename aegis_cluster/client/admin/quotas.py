@@ -23,6 +23,7 @@ async def set_quotas(
     if not await cluster.may_write(versions.QUOTAS, deadline):
         raise versions.not_finalized("Quotas", cluster.metadata.release)
     done = await cluster.ask_controller(ChangeQuotas(list(changes)), deadline)
+    # Wait until the reachable nodes have applied this entry of the metadata log.
     await cluster.await_everybody(done.index, deadline)
 
 

@@ -49,6 +49,7 @@ def shortfalls(snapshot: StatusSnapshot, info: NodeInfo) -> Iterator[Shortfall]:
         )
         yield Shortfall(f"{info.name} {state}", blame=Blame.UNCLEAR)
         return
+    # `identity` is the shard's report on itself; `boot_id` changes with each start.
     if shards[0].identity.get("boot_id") != info.boot_id:
         yield Shortfall(f"{info.name} has not registered since its start")
     yield from _of_links(snapshot, info)
@@ -60,6 +61,7 @@ def shortfalls(snapshot: StatusSnapshot, info: NodeInfo) -> Iterator[Shortfall]:
 
 
 def _stops(damage: dict[str, object]) -> bool:
+    # Damage is about one replica unless it names something else, such as the disk.
     return damage.get("about") in (None, "partition")
 
 
@@ -67,6 +69,7 @@ def _of_links(snapshot: StatusSnapshot, info: NodeInfo) -> Iterator[Shortfall]:
     for other, shards in snapshot.nodes.items():
         if other == info:
             continue
+        # `reached_by` lists the nodes that are connected to one that does not answer us.
         if not all(shards) and (any(shards) or snapshot.reached_by.get(other.node)):
             yield Shortfall(f"{other.name} runs, but does not answer", blame=Blame.UNCLEAR)
         for shard in filter(None, shards):
@@ -83,6 +86,7 @@ def _logs(snapshot: StatusSnapshot) -> Iterator[tuple[str, PartitionStatus]]:
     )
     for topic, rows in snapshot.topics.items():
         yield from ((f"{topic}/{number}", row) for number, row in enumerate(rows))
+    # `hidden` has the partitions whose names ACLs hide from this user.
     yield from ((f"log {row.log}", row) for row in snapshot.hidden)
 
 

@@ -130,6 +130,7 @@ class StatusSnapshot:
         )
         self.identity: Mapping[str, Any] = self._newest[0].identity if answers else {}
         """The report of the shard with the newest metadata on itself and the cluster."""
+        # A "group" is the id of a Raft log; "about" names what is damaged, if not the replica.
         self._damages = {(n, t["group"], t.get("about")) for n, s in answers for t in s.damaged}
         self._reports: dict[LogId, dict[NodeId, ReplicaReport]] = {}
         for node, shard in answers:
@@ -176,6 +177,7 @@ class StatusSnapshot:
     def unknown(self) -> str | None:
         """Why a snapshot of all topics may lack partitions."""
         reported = [shard.hidden for shard in self._newest]
+        # "rules" is the cluster's ACL mode.
         if self.identity.get("rules") != "enforce" or None not in reported or [] in reported:
             return None
         return "nodes of release 0.3 do not report on topics that this user may not describe"
@@ -212,6 +214,7 @@ class StatusSnapshot:
     def _votes_as_another(self, node: NodeId, leader_report: ReplicaReport) -> bool:
         """Whether the leader still counts an earlier disk of this node."""
         shard = next(filter(None, self._shards.get(node, ())), None)
+        # An incarnation is the random id of a node's data directory.
         incarnation = shard and shard.identity.get("incarnation")
         voters = zip(leader_report.voters, leader_report.incarnations, strict=False)
         return bool(incarnation) and any(

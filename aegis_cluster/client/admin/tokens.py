@@ -29,6 +29,7 @@ async def _change(cluster: ClusterClient, change: AddToken | RemoveToken, deadli
     if not await cluster.may_write(versions.TOKENS, deadline):
         raise versions.not_finalized("Tokens", cluster.metadata.release)
     done = await cluster.ask_controller(change, deadline)
+    # Wait until the reachable nodes have applied this entry of the metadata log.
     await cluster.await_everybody(done.index, deadline)
 
 

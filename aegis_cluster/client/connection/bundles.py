@@ -76,6 +76,7 @@ class Bundles:
             await asyncio.sleep(0)
             del self._gathering[endpoint]
             kind = OutcomeUnknown
+            # `together` calls the function for all items concurrently.
             await together(lambda bundle: self._send(endpoint, bundle), _bundled(changes))
         finally:  # if this caller is cancelled, the others try again
             if kind is Unavailable:

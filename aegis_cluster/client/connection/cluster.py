@@ -722,9 +722,11 @@ class ClusterClient:
         await self.await_everybody(reply.index, deadline, 0 if wanted else self.metadata.release)
         return self.metadata.release
 
+    # An `Addition` is a format feature that may be written once its release is finalized.
     async def may_write(self, addition: versions.Addition, deadline: float) -> bool:
         """Whether all releases that may run in this cluster can read an addition. A cluster with a
         single node is finalized for it."""
+        # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
         if not versions.may_write(addition, self.metadata.release) and len(self.metadata.nodes) < 2:
             with contextlib.suppress(UnsupportedVersion):  # the node runs the older release
                 await self.finalize(str(addition), deadline)

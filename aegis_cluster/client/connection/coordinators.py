@@ -88,6 +88,8 @@ async def ask_coordinator(
     async def find() -> TopicInfo:
         return await internal_topic(cluster, deadline, request.home)
 
+    # `control` is the broker's endpoint for all requests but produce and fetch. `knows_repeats`
+    # says whether the coordinator deduplicates the request.
     return await ask_leader(
         cluster,
         find,
@@ -103,6 +105,7 @@ async def ask_coordinator(
 
 async def _require_long_names(cluster: ClusterClient, deadline: float) -> None:
     """Raise `UnsupportedVersion` while a node may run a release that refuses them."""
+    # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
     if not versions.may_write(versions.LONG_NAMES, cluster.metadata.release):
         await cluster.refresh([], deadline)
     if not await cluster.may_write(versions.LONG_NAMES, deadline):
@@ -121,6 +124,7 @@ async def ask_all(
     if not await exists(cluster, deadline, home):
         return []
     numbers = range(len(cluster.metadata.topic(home).partitions))
+    # `together` calls the function for all items concurrently.
     return await together(lambda n: ask_coordinator(cluster, request(n), deadline), numbers)
 
 

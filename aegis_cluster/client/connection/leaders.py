@@ -88,10 +88,12 @@ async def ask_leader(
         if isinstance(failures.last, StreamHeld):
             return
         is_named = isinstance(failures.last, NotLeader) and failures.last.details.get("leader")
+        # `catch_up` fetches only changed metadata; `refresh` also asks for the leaders.
         look = cluster.catch_up if is_named else cluster.refresh
         try:
             await look([info.name], min(deadline, cluster.now() + CONNECT_S))
         except AegisError as error:  # for a moment, no node may know the leader
+            # Unsure: an attempt got no reply, so it may have taken effect.
             if isinstance(error, WrongCluster) and not failures.is_unsure:
                 raise  # at every address
 
@@ -135,6 +137,7 @@ def why_no_leader(cluster: ClusterClient, partition: str, best: AegisError | Non
     """The reason for the error at a deadline, from the best failure of a partition's replicas."""
     if isinstance(best, NotLeader) and not best.details.get("leader"):
         explain = f"`aegis explain partition {partition}` says why."
+        # `absent` is a sentence that names the unreachable nodes.
         return f"Its replicas that answer know no leader.{cluster.absent()} {explain}"
     return f"{best or 'The deadline passed before it could be asked.'}{cluster.absent()}"
 
@@ -146,6 +149,7 @@ def same_topic(
 
     async def find() -> TopicInfo:
         topic = await cluster.topic(info.name, deadline)
+        # A topic's `identity` changes if it is deleted and created again.
         if topic.identity != info.identity:
             raise cluster.topic_gone(info.name)
         return topic

@@ -62,6 +62,7 @@ async def ask_until(
     failures = Failures()
     pauses = Pauses(RETRY, deadline)
     held_pauses = Pauses(RETRY_HELD, deadline)
+    # Count the request, so that a test can wait for it.
     with IN_FLIGHT.get():
         while now() < deadline:
             try:

@@ -152,6 +152,7 @@ class Accumulator:
         buffer = self.buffer
         capacity = sys.maxsize
         if not is_posted:
+            # `backlog` is set while posted records wait outside of batches.
             if self.sender.backlog is not None:
                 self.posts.take_all()  # posted records must not be overtaken
             size = row_bytes(rows[start])
@@ -220,6 +221,7 @@ class Accumulator:
         if sender.is_ended:  # this may happen while a caller waits
             raise sender.ended()
         batch = OpenBatch(self.buffer, self._options, target.info, target.partition)
+        # Extend pending deadlines by the time lost to a blocked event loop or to quotas.
         sender.allow_for_stall(batch.since)  # before the new deadline, which must not move
         target.open = batch
         sender.busy[target.log_id] = target

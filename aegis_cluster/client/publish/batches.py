@@ -70,6 +70,7 @@ class OpenBatch:
     def __init__(
         self, buffer: Buffer, options: ProducerOptions, info: TopicInfo, partition: int
     ) -> None:
+        # `lost` counts failed records whose error no caller has seen.
         self.outcome = BatchOutcome(buffer.loop, buffer.lost)
         self.since = buffer.loop.time()
         self.deadline = math.inf

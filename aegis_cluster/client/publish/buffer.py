@@ -26,6 +26,7 @@ class Buffer:
         """The batches whose outcome is not known."""
         self.failure: BaseException | None = None
         """The first error of a record since the caller has reset this."""
+        # Counts failed records whose error no caller has seen.
         self.lost: Lost = Lost()
         self._waiters: list[asyncio.Future[None]] = []
 

@@ -167,6 +167,7 @@ async def send(
     dated_ms = None if timestamp_ms == UNDATED else timestamp_ms
     check_row(0, dated_ms or 0, headers)
     info = await checked_topic(accumulator, cluster, topic, row, deadline)
+    # A topic's `identity` changes if it is deleted and created again.
     log_id = info.identity
     schedule = Schedule(
         log_id,
@@ -213,6 +214,7 @@ async def checked_topic(
 
 
 async def _create(cluster: ClusterClient, deadline: float) -> TopicInfo:
+    # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
     if not versions.may_write(versions.LATER, cluster.metadata.release):
         await cluster.refresh([], deadline)
     if not await cluster.may_write(versions.LATER, deadline):

@@ -216,6 +216,7 @@ class PartitionQueue:
 
     def note(self, problem: AegisError) -> None:
         """Remember why an attempt has failed."""
+        # `better` picks the more informative error.
         self.problem = better(self.problem, problem)
 
     def acknowledged(self, batch: PendingBatch, outcome: Outcome) -> None:

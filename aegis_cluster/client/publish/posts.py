@@ -101,12 +101,14 @@ class Posts:
     @property
     def unused_bytes(self) -> int:
         """The size of the reserved part of the buffer without messages."""
+        # `left` is the number of reserved bytes that a queue has not used.
         return sum(queue.left for queue in self._all())
 
     def _all(self) -> Iterable[PostQueue]:
         return chain(self.queues.values(), *self._aside.values())
 
     def _known_topic(self, name: str) -> TopicInfo | None:
+        # Refresh old metadata in the background.
         self._sender.cluster.renew_aside(self.loop.time())
         return self._sender.cluster.metadata.topics.get(name)
 
@@ -129,6 +131,7 @@ class Posts:
             check_message(info, size, has_key=has_key)
         else:
             check_size(topic, size, MESSAGE_BYTES_MAX)
+        # Extend pending deadlines by the time lost to a blocked event loop or to quotas.
         self._sender.allow_for_stall(self.loop.time())
         queue = self.queues.get(topic)
         if queue is not None:

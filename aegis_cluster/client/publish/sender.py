@@ -175,6 +175,7 @@ class Sender:
                     self.producer_id = await self.cluster.new_producer_id(deadline)
         except Unavailable as error:
             if error is late:  # the caller that asks has a later deadline, and knows the reason
+                # `absent` is a sentence that names the unreachable nodes.
                 why = f" {self.cluster.refusal}" if self.cluster.refusal else self.cluster.absent()
                 raise Unavailable(f"{late}{why}") from None
             raise

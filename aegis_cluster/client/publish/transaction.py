@@ -395,6 +395,7 @@ class Transaction(LoopPosting, LegacyMethods):
         self._joined = True
         for topic in sorted({partition.topic for partition in partitions}):
             if not is_internal_topic(topic):
+                # Record for the monitoring that the running consumer publishes to this topic.
                 note_output(topic)
         owner = self._owner
         deadline = owner.cluster.deadline(owner.request_timeout)

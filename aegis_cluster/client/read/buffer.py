@@ -284,6 +284,7 @@ class ReadBuffer:
         block = self._blocks[0] if self._blocks else None
         if block is None or block.messages is None or block.is_empty:
             return False
+        # Plain: the last read returned one item, whose handling has not failed or been interrupted.
         if not self.delivery.is_plain:
             return False
         if self.membership is not None:

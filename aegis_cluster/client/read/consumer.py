@@ -162,6 +162,7 @@ class TopicConsumer:
     async def leave(self, error: BaseException | None) -> None:
         self._report(error or self.failure.error)
         await self._end(has_begun=True, is_well=error is None)
+        # Raise a failure that nobody has seen, unless the block raises an error of its own.
         end_block(error, self.failure)
 
     def _report(self, error: BaseException | None) -> None:

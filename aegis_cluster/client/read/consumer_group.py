@@ -83,6 +83,7 @@ class ConsumerGroup:
         cluster = self._session.cluster
         deadline = self._session.deadline(timeout)
         group = await self.describe(timeout=timeout)
+        # A Kafka share group keeps its progress in queues instead of committed offsets.
         queues = await share_progress(cluster, group, deadline)
         ends = await offsets_of_topics(cluster, group.topics, deadline)
         bounds = {
@@ -92,6 +93,7 @@ class ConsumerGroup:
         lags = group_lag(group, queues, bounds).partitions
         return {p: row.lag for p, row in lags.items() if row.offset >= 0 and row.lag is not None}
 
+    # `fixes` copies the argument at the call, before the coroutine runs.
     @fixes(topics=fixed_items)
     async def reset(
         self,
@@ -133,6 +135,7 @@ class ConsumerGroup:
             raise Misuse(f"Group {self.name} has no positions yet; name the topics to set some.")
         positions: dict[TopicPartition, int] = {}
         for topic in wanted:
+            # Update the cached metadata of the topic.
             await cluster.look_again(topic, deadline)
             ends = await offsets_at(cluster, topic, deadline, time_ms=to.time_ms)
             for number, offsets in ends.items():

@@ -91,6 +91,7 @@ async def check(
         )
 
     numbers = sorted({*checkpoint.points, *also})
+    # `together` calls the function for all items concurrently.
     results = dict(zip(numbers, await together(classified, numbers), strict=True))
     points = {number: point for number, (_, point) in results.items() if point}
     following = Checkpoint(points) if len(points) == len(results) else None
@@ -118,8 +119,10 @@ def classify_point(point: Point, log: FoundHistory) -> tuple[Continuity, Point |
         or not fingerprint.fits(log.terms, offset, seen)
     ):
         return Continuity.DIVERGED, _fork(point, log)
+    # The bit `COMMITTED` says that the reader saw the batch under read_committed.
     if seen & COMMITTED and log.is_aborted:  # the history has lost only the commit
         return Continuity.DIVERGED, _at(offset, log)
+    # `removed_end` is the offset after the last removed record; None if the node does not say.
     if offset < (log.log_start if log.removed_end is None else log.removed_end):
         return Continuity.HOLE, _at(log.log_start, log)
     if known := seen or log.fingerprint:

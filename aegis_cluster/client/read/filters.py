@@ -56,6 +56,7 @@ class EventFilter:
         """Whether the message meets all conditions. Raises the errors of `where`."""
         if not self._matches_envelope(message):
             return False
+        # `call_plain` calls it synchronously, and refuses a coroutine or generator as the result.
         return self.where is None or bool(call_plain(as_condition, self.where, message))
 
     def _matches_envelope(self, message: ReceivedMessage) -> bool:

@@ -172,6 +172,7 @@ class GroupSession:
             self._changed.set()
 
     async def _run(self, session: str) -> None:
+        # Tests that wait for requests in flight must not wait for these long polls.
         stop_counting()
         self._changed = changed = asyncio.Event()
         seen_version = 0
@@ -200,6 +201,7 @@ class GroupSession:
         self, session: str, changed: asyncio.Event
     ) -> Assignment | AegisError | None:
         """Send one heartbeat and return its reply; None if it was cancelled or has no reply."""
+        # `meanwhile` runs the coroutines as tasks until the block ends.
         async with meanwhile(self._beat(session), changed.wait()) as (beat, change):
             await asyncio.wait({beat, change}, return_when=asyncio.FIRST_COMPLETED)
             if not beat.done():
@@ -233,6 +235,7 @@ class GroupSession:
 
     def _failed(self, error: AegisError) -> None:
         if is_answer(error) and not isinstance(error, NotLeader):
+            # `better` picks the more informative error.
             self.problem = better(self.problem, error)
         if isinstance(error, Throttled):
             self._warning.warn("limit", f"A member of group {self.config.group} waits: {error}")

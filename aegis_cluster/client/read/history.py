@@ -65,8 +65,10 @@ async def last_messages(
     it would have to read the whole topic. If some offsets have no message (markers, aborted
     messages), it starts again at an earlier offset.
     """
+    # Update the cached metadata of the topic.
     await cluster.look_again(topic, deadline)
     await cluster.topic(topic, deadline, Operation.READ)
+    # `settled_offsets` waits briefly for open transactions to end.
     offsets = await settled_offsets(cluster, topic, deadline)
     info = await cluster.topic(topic, deadline)  # the offsets may be of a new topic
     stored: list[tuple[int, Record]] = []

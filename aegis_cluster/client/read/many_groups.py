@@ -61,6 +61,7 @@ async def describe_groups(
         except AegisError as error:
             result.failed |= dict.fromkeys(left, error)
 
+    # `together` calls the function for all items concurrently.
     await together(ask, sorted(by_partition))
     return result
 

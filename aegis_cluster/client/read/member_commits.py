@@ -84,6 +84,7 @@ class MemberCommits:
         async with self.alone(deadline):
             moved = self._positions.uncommitted()
             # Where a transaction may hold messages, only that transaction moves the position.
+            # `commits_itself` is false if transactions commit the positions.
             positions = {
                 p: h.position
                 for p, h in moved.items()
@@ -100,6 +101,7 @@ class MemberCommits:
     def alone(self, deadline: float) -> AbstractAsyncContextManager[None]:
         """Wait for earlier commits, because only one may run at a time. Raises `RequestTimeout`."""
         late = RequestTimeout(f"An earlier commit of group {self._config.group} has no reply yet.")
+        # `held` takes the lock, or raises `late` at the deadline.
         return held(self._committing, deadline, late)
 
     async def beyond_the_end(

@@ -60,6 +60,7 @@ class MemberTransactions:
                 f"{partition} has moved to another member of the group. Abort the transaction.",
                 partition=str(partition),
             )
+        # Idle: every delivered message is handled or was given back.
         leaving = {
             partition: handled.end
             for partition, handled in self._positions.in_use().items()
@@ -89,6 +90,7 @@ class MemberTransactions:
 
         Raises the errors of `commit`, and `ProducerFenced`.
         """
+        # `alone` lets one commit run at a time.
         async with self._commits.alone(deadline):
             beyond = await self._commits.beyond_the_end(positions, deadline)
             if beyond:

@@ -152,6 +152,7 @@ class Membership:
             self._tasks.start(self.commits.commit_now_and_then())
         if not await is_set_within(self._joined, deadline - self._cluster.now()):
             problem = self._session.problem or self._problem
+            # `absent` is a sentence that names the unreachable nodes.
             why = f" {problem}" if problem else f" Nobody answered.{self._cluster.absent()}"
             raise RequestTimeout(f"Group {self._config.group} could not be joined in time.{why}")
         self.check()
@@ -399,6 +400,7 @@ class Membership:
         starts = {}
         skipped: Counter[str] = Counter()
         topics = sorted({partition.topic for partition in partitions})
+        # `together` calls the function for all items concurrently.
         answers = await together(
             lambda topic: offsets_at(self._cluster, topic, deadline, time_ms=start.time_ms), topics
         )

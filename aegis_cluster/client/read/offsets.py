@@ -92,6 +92,7 @@ async def _of_known_topics(
     deadline = max(deadline, cluster.delays.until, cluster.delays.polls_until)
     known = cluster.metadata.topics
     counts = {topic: len(known[topic].partitions) for topic in topics if topic in known}
+    # A topic's `identity` changes if it is deleted and created again.
     logs = {topic: known[topic].identity for topic in counts}
     missing = [TopicPartition(topic, n) for topic, count in counts.items() for n in range(count)]
     offsets: dict[TopicPartition, FoundOffsets] = {}
@@ -100,6 +101,7 @@ async def _of_known_topics(
     pauses = Pauses(RETRY, deadline)
     while True:
         asks = _by_leader(cluster.metadata, missing).items()
+        # `together` calls the function for all items concurrently.
         for answer in await together(
             lambda ask: _ask(cluster, *ask, time_ms, deadline, failures), asks
         ):
@@ -110,6 +112,7 @@ async def _of_known_topics(
                 topic: {number: offsets[TopicPartition(topic, number)] for number in range(count)}
                 for topic, count in counts.items()
             }
+        # Wait at least for the longest retry delay that a node has asked for.
         await pauses.wait(max(map(failures.get, missing), key=asked_s))
         if cluster.now() >= deadline:
             break
@@ -182,6 +185,7 @@ async def _ask(
     """
 
     def failed(partition: TopicPartition, error: AegisError) -> None:
+        # `better` picks the more informative error.
         failures[partition] = better(failures.get(partition), error)
 
     metadata = cluster.metadata

@@ -62,6 +62,7 @@ async def scan(
             try:
                 fetched = await take(fetcher, until)
             except OffsetOutOfRange:
+                # `failure_of` is the partition that has caused the error.
                 if (overtaken := fetcher.failure_of) is None:
                     raise
                 if not await _skip_removed(cluster, fetcher, overtaken, until):
@@ -70,6 +71,7 @@ async def scan(
             if fetched is None and cluster.delays.polls_until > until:
                 continue
             if fetched is None or cluster.now() > max(until, cluster.delays.polls_until):
+                # `absent` is a sentence that names the unreachable nodes.
                 raise RequestTimeout(
                     f"Reading {info.name} took longer than its timeout. Use a longer one."
                     + cluster.absent()

@@ -70,6 +70,7 @@ class FoundMessage(ReceivedMessage):
     __slots__ = ("stored",)
 
     def __init__(self, stored: ReceivedMessage, shown: ReceivedMessage) -> None:
+        # `_made_of` returns the arguments that construct an equal message.
         super().__init__(*shown._made_of())
         self.stored = stored
 
@@ -191,7 +192,9 @@ class Searcher:
     async def _ranges(self) -> Ranges:
         search = self._search
         time_ms = search.start.time_ms
+        # Update the cached metadata of the topic.
         await self._cluster.look_again(search.topic, self._deadline())
+        # `settled_offsets` waits briefly for open transactions to end.
         offsets = await settled_offsets(
             self._cluster, search.topic, self._deadline(), time_ms=time_ms
         )
@@ -249,6 +252,7 @@ class Searcher:
                     await self._after_batch()
                 self._read += len(offsets)
                 if self._on_progress is not None:
+                    # The callback may be async, and its result is ignored.
                     await call(as_nothing, self._on_progress, self._read, total)
 
     async def _after_batch(self) -> None:

@@ -47,6 +47,7 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
     """Reads the messages of some topics, each partition in order. Made by `engine.subscribe`, for
     one event loop."""
 
+    # Methods of earlier releases, which `LegacyMethods` forwards to these attributes.
     _EARLIER: ClassVar = {
         "begin": "consumer.buffer.begin",
         "commit_within": "consumer.transactional.commit_within",
@@ -102,6 +103,7 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
     @property
     def _outputs(self) -> Outputs | None:
         """For the `with` block of the blocking form."""
+        # Records the topics that the handlers publish to, for the monitoring.
         return self.consumer.outputs
 
     @property
@@ -143,6 +145,7 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
     # ---- messages
 
     def __aiter__(self) -> AsyncIterator[ReceivedMessage[ModelT]]:
+        # An iterator that also notices how the program's loop ends.
         return Steps(self.consumer, self, python_internals.calling_frame())
 
     async def __anext__(self) -> ReceivedMessage[ModelT]:
@@ -263,6 +266,7 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         """
         await self.consumer.seek(partition, offset, timeout)
 
+    # `fixes` copies the argument at the call, before the coroutine runs.
     @fixes(checkpoint=copy_value)
     async def seek_checkpoint(
         self, checkpoint: Checkpoint | str | Mapping[int, int] | None, *, timeout: Timeout = None

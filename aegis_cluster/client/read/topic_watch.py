@@ -69,6 +69,7 @@ class TopicWatch:
         if self._patterns:
             await cluster.refresh(None, deadline)
         infos = (named | self._matching()).values()
+        # `together` calls the function for all items concurrently.
         starts = await together(lambda info: self._positions_of(info, start, deadline), infos)
         fetcher = Fetcher(cluster, required=self.names, isolation=self._config.sees)
         for info, positions in zip(infos, starts, strict=True):
@@ -105,6 +106,7 @@ class TopicWatch:
         changed = self._follower.take(metadata.changes)
         hidden = (self._matched | self._denied) & metadata.hidden.keys()
         for name in [*self._matched, *topics] if changed is None else changed:
+            # Chaos topics carry the test load of fault injection.
             is_wanted = name in topics and not (is_internal_topic(name) or is_chaos_topic(name))
             if is_wanted and any(fnmatchcase(name, pattern) for pattern in self._patterns):
                 self._matched.add(name)
@@ -154,6 +156,7 @@ class TopicWatch:
             fetcher.remove(name)
         for name, info in followed.items():
             log_id = fetcher.log_id_of(name)
+            # A topic's `identity`, its first log's id, changes if it is deleted and created again.
             is_same = log_id == info.identity
             if is_same and len(info.partitions) == fetcher.partitions_of(name):
                 continue

@@ -57,6 +57,7 @@ class TransactionalPositions:
     @property
     def is_unused(self) -> bool:
         """Whether no transaction has named the subscriber yet."""
+        # `delivery` tracks the last read, unless the reader keeps track of its work itself.
         return self._committer is None and self._buffer.delivery.is_watched
 
     def is_overdue(self, now: float) -> bool:
@@ -149,6 +150,7 @@ class TransactionalPositions:
         messages. It was not committed, or its outcome is unknown."""
         if not self.is_on or self._committer not in (None, owner):
             return
+        # `asked_by` is the task or thread that has last asked for messages.
         if self._committer is None and self._buffer.asked_by is not caller():
             # Another task reads, and its producer is not known yet.
             if (

@@ -77,12 +77,14 @@ class Typed:
         if is_series(given.get("messages")):
             messages = map(self._checked, given["messages"])
             if is_series(given.get("keys")) and not isinstance(given["keys"], Collection):
+                # `in_step` reads both iterables alternately into two lists.
                 given["messages"], given["keys"] = in_step(messages, given["keys"])
             else:
                 given["messages"] = list(messages)
 
     def _checked(self, message: Any) -> Any:
         self._check(message)
+        # Encode it now, so that later changes of the object have no effect.
         return fixed_message(message)
 
     def _check(self, message: Any) -> None:

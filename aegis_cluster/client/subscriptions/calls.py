@@ -108,6 +108,7 @@ class SubscriptionCalls:
     def connection(self) -> object:
         """Identifies the present connection to the coordinator; None while there is none."""
         link = self._link()
+        # `hello` is the handshake's reply, a new object for each connection.
         return link.hello if link is not None and link.is_ready else None
 
     @property
@@ -173,6 +174,7 @@ class SubscriptionCalls:
         if is_paused:
             await self.require_controls("Paused queues", deadline)
         # Older nodes do not know the rule, and have no paused queue.
+        # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
         if (
             versions.may_write(versions.QUEUE_CONTROLS, self.cluster.metadata.release)
             or opened.rules.paused

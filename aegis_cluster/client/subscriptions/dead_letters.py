@@ -49,6 +49,7 @@ async def write_dead_letters(
     deadline = session.calls.cluster.now() + WRITE_S
     locks = [original.lock for original in dead_letters]
     try:
+        # The mode "look" reads the subscription without creating it.
         rules = (
             await session.calls.open("look", deadline)
         ).rules  # they may have changed meanwhile
@@ -58,6 +59,7 @@ async def write_dead_letters(
             _park(session, original, str(error))
         return
     except AegisError:
+        # Give the locked messages back to the coordinator.
         session.settle_soon(RELEASE, locks)
         return
     letters = _letters(session, dead_letters, info)
@@ -66,6 +68,7 @@ async def write_dead_letters(
     partitions = {letter.partition for letter in letters}
     settle = partial(_settle_within, session, letters, deadline)
     try:
+        # The token is the subscription's id, which changes at a reset.
         await transact(session.calls, session.opened.token, info, partitions, settle, deadline)
     except AegisError as error:
         session.settle_soon(RELEASE, [letter.original.lock for letter in letters])
@@ -74,6 +77,7 @@ async def write_dead_letters(
     for lock in _lost(session, letters):
         session.report_lost([lock])
     for original, _, _ in letters:
+        # `NO_RESULT`: the last attempt has ended without an ack or a nack.
         if original.error == NO_RESULT:  # so no worker has logged it
             partition = session.loader.partition_of(original.lock.log)
             session.notices.abandoned(partition, original.lock.offset, info.name)
@@ -127,6 +131,7 @@ def _letter(session: SubscriptionSession, original: Unwritten, info: TopicInfo) 
         return _Letter(original, row, lock.offset % count)
     if (task := TaskRun.of(session.calls.topic, lock.log, record)) is not None:
         where.append((letter_headers.TASK, task.id.encode()))
+        # This queue keeps the states of the topic's tasks.
         if session.has_tasks:
             header = task.header.without_expiry().encode()
             where.append((letter_headers.TASK_OPTIONS, header.hex().encode()))

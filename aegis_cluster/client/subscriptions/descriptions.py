@@ -275,6 +275,7 @@ class SubscriptionListing:
 async def describe(calls: SubscriptionCalls, deadline: float) -> SubscriptionDescription:
     cluster = calls.cluster
     state = await calls.ask(DescribeSubscription(calls.topic, calls.name), deadline)
+    # Update the cached metadata of the topic.
     await cluster.look_again(calls.topic, deadline)
     ends = await list_offsets(cluster, calls.topic, deadline)
     if starts := tuple((n, end.log_start) for n, end in ends.items() if end.log_start):
@@ -289,6 +290,7 @@ async def describe(calls: SubscriptionCalls, deadline: float) -> SubscriptionDes
         positions[partition] = progress.position
         if progress.partition in ends:
             bounds = ends[progress.partition]
+            # `ahead` counts the messages after `position` that are settled already.
             settled = progress.position + progress.ahead
             lag[partition] = progress.lag(bounds.high_watermark)
             if progress.lost_unread is None:  # from a node before release 0.3: at least so many

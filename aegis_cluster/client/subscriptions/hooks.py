@@ -60,6 +60,8 @@ def call_in_hooks(handler: Callable[[Any], object], message: object) -> object:
     """Call a plain handler within all hooks."""
     with ExitStack() as stack:
         for hook in tuple(HOOKS):
+            # `call_plain` and `begin` call a function and detect a missing `await`. `as_outcome`
+            # refuses a result whose work never ran, such as a generator.
             stack.enter_context(_plain_manager(hook, call_plain(as_is, hook, message)))
         return as_outcome(begin(handler, message), handler)
     return None  # a hook has suppressed the exception

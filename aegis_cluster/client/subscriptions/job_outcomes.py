@@ -135,6 +135,7 @@ class JobOutcomes:
         log_failure(
             job, count, terms._replace(max_deliveries=count) if is_final else terms, why, error
         )
+        # Let a test's sandbox see the failure.
         self._engine.job_failed(str(job), error)
         delay_s = 0 if is_final else retry_delay_s(terms.retries, count, terms.max_deliveries)
         try:

@@ -42,6 +42,7 @@ async def release_letters(
     searched_at = None
     while opened.rules.keep_unfinished and (topic := opened.rules.dead_letter):
         await asyncio.sleep(CHECK_S)
+        # `HIDDEN_TOPIC` replaces a name that ACLs hide from this user.
         is_readable = topic != HIDDEN_TOPIC and topic not in cluster.metadata.unreadable
         is_due = searched_at is None or cluster.now() >= searched_at + _interval_s(calls, topic)
         if is_readable and is_due and is_chosen():

@@ -124,10 +124,12 @@ class MessageLoader:
             if self._typed is not None:
                 await self._typed.prepare(self._calls.topic, records, deadline)
             if has_tasks and self._opened.rules.keep_unfinished:
+                # Keep the IDs of tasks known that the queue has held beyond the topic's retention.
                 await renew_names(self._calls, self._key, run.log, records, deadline)
             cancelled: set[int] = set()
             if self._find_cancelled is not None and not has_tasks:
                 cancelled = await self._find_cancelled(run.log, records)
+        # Errors that end the consumer, such as a deleted topic.
         except FINAL:
             raise
         except AegisError as error:
@@ -136,6 +138,7 @@ class MessageLoader:
             self._put_off(run)
             return
         self._unreadable.pop(run.log, None)
+        # Leave out dead letters that were replayed for other subscriptions.
         records = meant_for(self._calls, records)
         usable = self._without_keys(run, records) if run.lacks_keys else records
         if cancelled:
@@ -155,6 +158,7 @@ class MessageLoader:
                 message.tries = run.tries
         if has_tasks:
             locks, messages = self._with_tasks(run, records, locks, messages)
+        # For an `unseen` run, the coordinator has yet to hear that the program gets it.
         announced = 0 if run.unseen else len(locks)
         since = max(since, self.extended_at)
         self._held.add(

@@ -76,6 +76,7 @@ async def keep_locks(
         every_s = min(consumer.opened.rules.ack_timeout_ms / 1000 / TIMES_IN_A_LOCK, EVERY_S_MAX)
         await asyncio.sleep(min(LOOK_S, extended_at + every_s - loop.time()))
         now = loop.time()
+        # The epoch changes with the coordinator, which then needs the locks at once.
         epoch = consumer.epoch
         locks = sorted(locks_at(now))[:SUBSCRIPTION_IN_FLIGHT_MAX]
         if not locks:

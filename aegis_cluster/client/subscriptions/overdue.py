@@ -35,6 +35,7 @@ async def renew_names(
         return
     oldest_ms = now_ms() - info.settings.retention_ms
     headers = ((r.offset, header_in(r.headers)) for r in records if r.timestamp_ms < oldest_ms)
+    # A task header's `terms` are its name, expiry, time limit and retry delay.
     names = [(offset, header.terms.name) for offset, header in headers if header]
     names = [entry for entry in names if entry[1]]
     for start in range(0, len(names), TASKS_AT_ONCE_MAX // 2):

@@ -308,6 +308,7 @@ class PersistentSubscription(Generic[ModelT]):
             self._outputs.close()
         self._report(error or self.failure.error, is_fatal=True)
         await self.close()
+        # Raise a failure that nobody has seen, unless the block raises an error of its own.
         end_block(kind, self.failure)
 
     def _report(self, error: object, *, is_fatal: bool = False) -> None:
@@ -461,6 +462,8 @@ class PersistentSubscription(Generic[ModelT]):
         rules = config.rules
         if config.keep_unfinished == IF_NEW:  # this must not finalize a single node
             release = cluster.metadata.release
+            # `may_write` says whether the cluster has finalized its upgrade to the feature's
+            # release.
             rules.keep_unfinished = versions.may_write(versions.QUEUE_CONTROLS, release)
         await succeed_if_renamed(self.calls, deadline)
         opened = await self.calls.open("have", deadline, rules, tuple(starts))
@@ -848,6 +851,7 @@ class PersistentSubscription(Generic[ModelT]):
         named = binding(wanted, changes or RULE_OF)
         _check_dead_letter(self.topic, wanted)
         deadline = self._session.deadline(timeout)
+        # The mode "look" reads the subscription without creating it.
         opened = await self.calls.open("look", deadline)
         await self._prepare(wanted, deadline)
         await self.calls.update(opened, wanted.rules, [RULE_OF[n] for n in named], deadline)
@@ -884,6 +888,7 @@ class PersistentSubscription(Generic[ModelT]):
         to = Offset.of(to)
         cluster = self._session.cluster
         deadline = self._session.deadline(timeout)
+        # Update the cached metadata of the topic.
         await cluster.look_again(self.topic, deadline)
         ends = await offsets_at(cluster, self.topic, deadline, time_ms=to.time_ms)
         info = await cluster.topic(self.topic, deadline)  # the offsets may be of a new topic

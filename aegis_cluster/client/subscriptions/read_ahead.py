@@ -150,6 +150,7 @@ class AheadReader:
             self._reported[partition] = next_offset
         if missing and self._has_tasks:
             await self._report_ends([number for number in missing if number in self._reported])
+            # Register the handler's name, by which a renamed queue can take over the tasks.
             await self._binding.declare_handler()
         return info
 
@@ -227,6 +228,7 @@ class AheadReader:
             request = DescribeSubscription(*self._calls.key, tuple(sorted(moved.items())))
             progress = (await self._calls.ask(request, self._deadline())).progress
             for part in progress:
+                # `lost_open` counts removed messages that were delivered and not settled.
                 if part.lost_open:
                     start = moved[part.partition]
                     what = f"{part.lost_open:,} of the delivered messages"
@@ -248,6 +250,7 @@ class AheadReader:
         tasks = headers_in(batches)
         if tasks and not self._has_tasks:
             await self._binding.bind(self._deadline(), has_seen_tasks=True)
+        # A task with a delay or a chosen ID has a name, which makes the report larger.
         has_names = any(task and task.terms.name for task in set(tasks))
         at_once = TASKS_AT_ONCE_MAX // 2 if has_names else SUBSCRIPTION_REPORT_OFFSETS_MAX
         start = 0

@@ -174,6 +174,7 @@ class RecordReader:
             info = cluster.metadata.topic(topic)
             partition = number_of(info, log)
         if partition is None:  # the logs of a later topic have higher numbers
+            # A topic's `identity` is the id of its first log.
             if log < info.identity:
                 raise cluster.topic_gone(topic)
             raise RequestTimeout(f"A new partition of {topic} is not known here yet.")

@@ -318,6 +318,7 @@ class DeadLetters:
                     yield page
 
     async def _spans(self) -> list[_Span]:
+        # The mode "look" reads the subscription without creating it.
         opened = await self._calls.open("look", self._deadline_of())
         topic = opened.rules.dead_letter
         self._periods = opened.periods
@@ -367,6 +368,7 @@ class DeadLetters:
                 fetched = await fetcher.next_existing(self._deadline_of())
                 if fetched is None:
                     why = f"The dead letters in {info.name} could not be read in time."
+                    # `absent` is a sentence that names the unreachable nodes.
                     raise RequestTimeout(why + self._cluster.absent())
                 for batch in fetched[1]:
                     for record in (
@@ -401,6 +403,7 @@ class DeadLetters:
         )
 
     async def _fresh(self, page: _LetterPage) -> list[_StoredLetter]:
+        # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
         if not versions.may_write(versions.DEAD_LETTER_STATES, self._cluster.metadata.release):
             return page.letters
         offsets = await self._ask(page, [stored.written() for stored in page.letters], 0)

@@ -192,6 +192,7 @@ class Runner:
                 keeping.cancel()
 
     async def _until_stopped(self) -> None:
+        # `meanwhile` runs the coroutines as tasks until the block ends.
         async with meanwhile(
             self._stopping.wait(), self._feed(), on_failure=self.break_down
         ) as tasks:

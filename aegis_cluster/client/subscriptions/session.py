@@ -548,6 +548,7 @@ class SubscriptionSession:
     # ---- tasks
 
     async def _release_letters(self) -> None:
+        # Tests that wait for requests in flight must not wait for this task's.
         stop_counting()
         await release_letters(self.calls, self.opened, lambda: 0 in self._ahead_reader.partitions)
 

@@ -93,6 +93,8 @@ class SettleDecision(NamedTuple):
 ACK: Final = SettleDecision("ack")
 EXTEND: Final = SettleDecision("extend")
 RELEASE: Final = SettleDecision("release")
+# The reasons: retention has removed it; compaction has replaced it; the task has expired; the
+# worker has heard of a cancellation.
 SKIP: Final = SettleDecision("ack", reason=LOST)
 REPLACED: Final = SettleDecision("ack", reason=GONE)
 EXPIRE: Final = SettleDecision("ack", reason=TOO_LATE)
@@ -249,6 +251,7 @@ class Settling:
                 raise
             return
         refused = _messages_in(reply.refused)
+        # `crowded` messages were refused because too many are parked.
         crowded = _messages_in(reply.crowded)
         for wanted in self._taken():
             self._on_settled(wanted, refused)

@@ -76,6 +76,7 @@ async def cancelled_offsets(
     from aegis_cluster.client.tasks.task import Task
 
     runs = {record.offset: run for record in records if (run := TaskRun.of(topic, log, record))}
+    # `together` calls the function for all items concurrently.
     statuses = await together(lambda run: Task(session, run.id).status(), runs.values())
     return {at for at, status in zip(runs, statuses, strict=True) if status.state == "cancelled"}
 
@@ -94,11 +95,14 @@ def name_of_handler(handler: object) -> str:
 async def succeed_if_renamed(calls: SubscriptionCalls, deadline: float) -> None:
     """Take over the tasks of a stopped queue with the same handler, if this queue is new."""
     cluster = calls.cluster
+    # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
     if not (calls.handler and versions.may_write(versions.SUCCESSIONS, cluster.metadata.release)):
         return
+    # `LATER_TOPIC` is the internal topic of delayed messages, which exists once tasks are used.
     if not await exists(cluster, deadline, LATER_TOPIC):
         return
     try:
+        # The mode "look" reads the subscription without creating it.
         await calls.open("look", deadline)
     except SubscriptionNotFound:
         tasks = TaskCalls(cluster, await cluster.topic(calls.topic, deadline))

@@ -59,6 +59,7 @@ ROW_BYTES: Final = 50
 
 async def has_tasks(cluster: ClusterClient, deadline: float) -> bool:
     """Whether the cluster has completed its upgrade to a release that has tasks."""
+    # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
     if not versions.may_write(versions.TASKS, cluster.metadata.release):
         await cluster.refresh([], deadline)
     return versions.may_write(versions.TASKS, cluster.metadata.release)
@@ -78,6 +79,7 @@ class TaskCalls:
     def __init__(self, cluster: ClusterClient, info: TopicInfo) -> None:
         self.cluster = cluster
         self.topic = info.name
+        # A topic's `identity` changes if it is deleted and created again.
         self.log = info.identity
         self.is_used = False
         """Whether the task table is known to exist."""

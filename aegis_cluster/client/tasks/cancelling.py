@@ -73,6 +73,7 @@ async def cancel_by_key(
     encoded, _ = encode_key(key)
     if encoded is None:
         raise Misuse("key is None; give the key of the tasks to cancel, or purge their queue.")
+    # Update the cached metadata of the topic.
     await session.cluster.look_again(topic, deadline_of())
     await session.cluster.topic(topic, deadline_of())
     if (calls := await calls_for_reading(session, topic, deadline_of())) is None:
@@ -97,6 +98,7 @@ class BulkCancellation:
     async def by_key(self, key: bytes) -> None:
         """Cancel the unfinished tasks with a key. A task that changes its state meanwhile is
         found, because the search goes by the offsets that are unsettled."""
+        # `LATER_TOPIC` is the internal topic of delayed messages, which exists once tasks are used.
         if not await exists(self._calls.cluster, self._deadline_of(), LATER_TOPIC):
             return
         await self.delayed(lambda task: task.key == key)
@@ -116,6 +118,7 @@ class BulkCancellation:
     async def delayed(self, accepts: Callable[[delayed.DelayedTask], bool]) -> None:
         """Cancel those of the tasks that have not reached the topic for which `accepts` is true."""
         calls = self._calls
+        # Wait until the coordinator has passed on all tasks that were enqueued before.
         await calls.until_sent(self._deadline_of())
         after = None
         while (page := await delayed.page(calls, after, AT_ONCE, self._deadline_of())).last:
@@ -123,6 +126,7 @@ class BulkCancellation:
             # The names come first, so that a message which is arriving is skipped.
             self.count += await self._cancel([key_named(task.name) for task in tasks])
             withdraw = partial(delayed.withdraw, calls, deadline=self._deadline_of())
+            # `together` calls the function for all items concurrently.
             await together(withdraw, [task.message for task in tasks])
             after = page.last
 

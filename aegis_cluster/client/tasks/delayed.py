@@ -40,6 +40,7 @@ class DelayedTask(NamedTuple):
 
     @property
     def name(self) -> str:
+        # A task header's `terms` are its name, expiry, time limit and retry delay.
         return self.header.terms.name
 
     @property
@@ -101,6 +102,7 @@ def due_ms_of(submission: Submission) -> int | None:
 
 async def find(calls: TaskCalls, submission: Submission, deadline: float) -> DelayedTask | None:
     """Return the delayed message of a task; None if it has arrived or was cancelled."""
+    # Wait until the coordinator has passed on all tasks that were enqueued before.
     await calls.until_sent(deadline)
     clock = await ask_coordinator(calls.cluster, ListLater(calls.topic, 1), deadline)
     due_ms = (due_ms_of(submission) or submission.time_ms) - clock.wall_ms + clock.now_ms

@@ -100,6 +100,7 @@ def paired(messages: Iterable[Any], keys: Iterable[Key] | None) -> list[tuple[An
     messages = arguments.many(messages, "messages", "give a list; enqueue() takes one")
     if keys is None:
         return [(message, None) for message in messages]
+    # `in_step` reads both iterables alternately into two lists.
     messages, keys = in_step(messages, arguments.many(keys, "keys", "give a list"))
     if len(keys) != len(messages):
         raise Misuse(f"There are {len(messages)} messages and {len(keys)} keys; give one for each.")
@@ -121,12 +122,14 @@ async def enqueue(
     tasks: their messages and keys; only one with a `naming`.
     """
     time_ms = now_ms()
+    # `time_at` changes the time only under a test's clock.
     header = given(TaskConfig, None, options).header(session.time_at(time_ms)) if options else USUAL
     if naming is not None:
         row = to_row(tasks[0][0], UNDATED, tasks[0][1], headers)
         return [await send_named(session, topic, row, header, naming, deadline)]
     added = (TASK_HEADER, header.encode())
     rows = [_with(to_row(message, time_ms, key, headers), added) for message, key in tasks]
+    # Have the coordinator create the topic's table of task states, if necessary.
     if (known := session.task_calls.get(topic)) is None or not known.is_used:
         await calls_for_writing(session, topic, deadline)
     if len(rows) == 1:
@@ -134,6 +137,7 @@ async def enqueue(
     else:
         receipts = await _publish(producer, topic, rows, deadline)
     info = session.cluster.metadata.topic(topic)
+    # A task header's `terms` are its name, expiry, time limit and retry delay.
     expires_ms = header.terms.expires_ms
     await task_calls(session, topic, deadline)  # the topic may have been created again
     return [
@@ -178,6 +182,7 @@ async def send_named(
 
     row: the encoded record, whose timestamp is `UNDATED` unless the program has set one.
     """
+    # Record for the monitoring that the running consumer publishes to this topic.
     note_output(topic)
     name = naming.name or uuid.uuid4().hex[:24]
     header = header._replace(terms=replace(header.terms, name=name))

@@ -29,6 +29,7 @@ async def resolve(
     calls: TaskCalls, task_id: str, sighting: TaskLookup, deadline: float, *, dismisses: bool
 ) -> bool:
     """Run a failed task again, or give it up. Returns False if the task has not failed."""
+    # The task's state at its coordinator.
     view = sighting.view
     position = position_in(view.key)
     # A dead letter may be kept for longer than the error of its task.

@@ -82,9 +82,11 @@ async def list_tasks(
     """See `engine.list_tasks`."""
     if state is not None and state not in STATES:
         raise refusal("state", state, one_of(*STATES).allowed)
+    # Update the cached metadata of the topic.
     await session.cluster.look_again(topic, deadline)
     await session.cluster.topic(topic, deadline)
     calls = await calls_for_reading(session, topic, deadline)
+    # `LATER_TOPIC` is the internal topic of delayed messages, which exists once tasks are used.
     if calls is None or not await exists(session.cluster, deadline, LATER_TOPIC):
         return []
     return await Listing(session, calls, state, deadline).page(before, limit)
@@ -140,6 +142,7 @@ class Listing:
         return status_of(candidate.id, lookup, self._now_ms())
 
     def _now_ms(self) -> int:
+        # `time_at` changes the time only under a test's clock.
         return self._session.time_at(now_ms())
 
     # ---- where a page begins
@@ -232,6 +235,7 @@ class Listing:
             after = end
 
     def _may_match(self, task: delayed.DelayedTask) -> bool:
+        # A task header's `terms` are its name, expiry, time limit and retry delay.
         expires_ms = task.header.terms.expires_ms
         is_late = expires_ms is not None and expires_ms <= self._now_ms()
         return is_late or self._state != State.EXPIRED

@@ -48,6 +48,7 @@ JSON_FIELD: Final = "aegis-task-1"
 
 async def require_planned_tasks(cluster: ClusterClient, deadline: float) -> None:
     """Raise `UnsupportedVersion` while a node may run a release without them."""
+    # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
     if not versions.may_write(versions.STAGED_TASKS, cluster.metadata.release):
         await cluster.refresh([], deadline)
     if not await cluster.may_write(versions.STAGED_TASKS, deadline):
@@ -90,11 +91,14 @@ class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
     ) -> Self:
         """Plan a task. Raises the errors of `engine.enqueue` that need no cluster."""
         name = uuid.uuid4().hex[:24] if id is None else id
+        # Validate the task's name, deduplication key and delay.
         naming = Naming.of(name, unique, delay, at)
         assert naming is not None
         config = given(TaskConfig, None, options)
         header = config.header(0)
+        # A task header's `terms` are its name, expiry, time limit and retry delay.
         is_duration = header.terms.expires_ms != config.header(1).terms.expires_ms
+        # `UNDATED` stands for a timestamp that is set when the task reaches its topic.
         timestamp_ms, encoded_key, value, encoded = to_row(message, UNDATED, key, headers)
         check_topic_name(arguments.name(topic))
         if len(value or b"") > TASK_VALUE_BYTES_MAX:
@@ -153,6 +157,7 @@ class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         headers = [*self.headers[:-1], (TASK_HEADER, header.encode())]
         timestamp_ms = UNDATED if self.timestamp_ms is None else self.timestamp_ms
         when = When(max(0, self.delay_ms - max(0, now_ms() - self.planned_ms)), self.at_ms)
+        # With `keeps_alias`, the ID of a duplicate refers to the earlier task.
         naming = Naming(when, self.name, self.unique, keeps_alias=True)
         return (timestamp_ms, self.key, self.value, headers), header, naming
 

@@ -146,6 +146,8 @@ async def sight(
     record: its message, if the caller has read that.
     """
     view = await calls.view(task.key, deadline)
+    # Only an ID that is a position has a `stamp`. An unknown name may belong to an old task that is
+    # still in the topic.
     is_forgotten = view.state == State.UNKNOWN and task.stamp is None
     if is_forgotten and (overdue := await find_overdue(calls, task.key, deadline)):
         view = await calls.view(overdue, deadline)
@@ -196,8 +198,10 @@ async def with_expiry(
     session: Session, calls: TaskCalls, sighting: TaskLookup, deadline: float
 ) -> TaskLookup:
     """Let a task expire that waits beyond its time. Otherwise only its worker would notice."""
+    # A task header's `terms` are its name, expiry, time limit and retry delay.
     expires_ms = sighting.header.terms.expires_ms
     view = sighting.view
+    # `time_at` changes the time only under a test's clock.
     is_late = expires_ms is not None and expires_ms <= session.time_at(now_ms())
     if is_late and view.state in (State.WAITING, State.RETRYING):
         with suppress(Forbidden):  # a reader sees what the worker will find
