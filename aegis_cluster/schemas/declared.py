@@ -101,6 +101,7 @@ def of_envelope(envelope: Any) -> Declared:
     """The types of the rows in a feed's change."""
     row: dict[str, Declared] = {}
     for name, column in of_change(envelope).items():
+        # `digits` are a decimal's precision and scale, and `depth` counts array dimensions.
         row[name] = "decimal({},{})".format(*column.digits) if column.digits else column.type
         for _ in range(min(column.depth, DEPTH_MAX)):
             row[name] = [row[name]]
@@ -109,6 +110,7 @@ def of_envelope(envelope: Any) -> Declared:
             if kind.startswith("interval"):
                 row[name] = ["duration"] if kind.endswith("[]") else "duration"
         for name, value in (envelope["after"] or envelope["before"]).items():
+            # `PLACEHOLDER` stands for a TOAST value that PostgreSQL has not sent.
             if isinstance(value, str) and value != PLACEHOLDER:  # another table may have a number
                 row.setdefault(name, "string")
     return {"before": row, "after": row} if row else None

@@ -37,6 +37,7 @@ class Codec(Protocol):
     data: what follows the id. Each library has its own errors for wrong data.
     """
 
+    # A branch is the member of an Avro union that a value belongs to.
     def read(self, data: bytes, *, is_bare: bool = False) -> Any:
         """The JSON value.
 
@@ -55,6 +56,7 @@ class Codec(Protocol):
     def name(self, data: bytes) -> str:
         """The name of the record or message, if it has one."""
 
+    # `Declared` is a tree of type names with the shape of the value.
     def declared(self, data: bytes) -> Declared:
         """The types of the bare value; the same object each time."""
 

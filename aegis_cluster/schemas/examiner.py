@@ -56,6 +56,7 @@ class Examiner:
                 self._keep(job, known[job])
 
     def _keep(self, job: SchemaJob, answer: Answer) -> None:
+        # An answer is not final if another attempt may differ, as after a timeout.
         if not answer.is_final or job in self._cached:
             return
         self._cached[job] = answer

@@ -40,6 +40,7 @@ class FeedCatalog(NamedTuple):
     """
 
     catalog: Catalog
+    # The offset from which the partition's rows fit the catalog; None if not known yet.
     since: int | None
 
 

@@ -72,6 +72,8 @@ async def feed_notes(cluster: ClusterClient, feed: str, deadline: float) -> Feed
     for number, placed in enumerate(info.partitions):
         request = ReadFeed(placed.log_id)
         found = await ask_partition(cluster, info, number, request, deadline, try_s=TRY_S)
+        # A consistent point is a transaction boundary outside any snapshot. The connector encodes
+        # its offset in the writer name that the partition stores.
         consistent.append(consistent_at(found.writer))
     if not await has_lost_records(cluster, info, range(len(consistent)), deadline):
         return FeedNotes(consistent, False, {})

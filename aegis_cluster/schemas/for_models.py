@@ -42,6 +42,7 @@ class ModelDecoder:
         self.is_behind = False
 
     def note(self, topic: str, values: Iterable[bytes | None]) -> None:
+        # A value names a schema by Confluent's prefix: a zero byte and the schema's id.
         if any(
             names_a_schema(value)
             and (topic, id_in(value)) not in self._known
@@ -63,6 +64,7 @@ class ModelDecoder:
     ) -> Any:
         if not value or value[0] or not names_a_schema(value):
             return model.decode(value, headers)
+        # `IS_TEXT` is the header of a payload that was published as a string.
         if model.kind is bytes or IS_TEXT in headers or _is_json(value):
             return model.decode(value, headers)
         subject = f"{topic}-value"
@@ -91,6 +93,7 @@ def _is_json(value: bytes) -> bool:
 
 
 def _mismatch(model: Model, error: Exception) -> CorruptRecord:
+    # `visible` escapes control characters.
     return CorruptRecord(
         f"the payload does not fit {model.name}: {visible(str(error).rstrip('.'))}"
     )
@@ -107,6 +110,8 @@ def _with_branches(value: Any, declared: Declared, name: str = "") -> Any:
     if not isinstance(value, dict):
         return float(value) if isinstance(value, float) else value
     fields = {key: _with_branches(item, inside(declared, key)) for key, item in value.items()}
+    # `declared` is a tree of type names, with a tuple for a map. The field `BRANCH` names a
+    # record's type within a union.
     if type(declared) is not tuple and isinstance(fields.get(BRANCH), str):
         name = fields.pop(BRANCH)
     return Branch(name, fields) if name else fields

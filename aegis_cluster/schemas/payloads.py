@@ -30,6 +30,7 @@ _IDS_AHEAD_MAX: Final = 100
 
 
 def typed_value(codec: Codec, data: bytes) -> Any:
+    # With `is_bare`, scalars in an Avro union are not wrapped with the name of their type.
     return declared.typed(codec.read(data, is_bare=True), codec.declared(data))
 
 
@@ -51,6 +52,7 @@ class Payloads(Decoder):
 
     async def decoded(self, message: ReceivedMessage) -> ReceivedMessage:
         """The message with the JSON value of its payload, and that of its key as text."""
+        # `_made_of` returns the arguments that construct an equal message.
         key, payload, *rest = message._made_of()
         has_key = names_a_schema(key)
         has_payload = isinstance(payload, bytes)
@@ -97,6 +99,7 @@ class Payloads(Decoder):
         if schema_id in self._tried or schema_id > self._registry.last_id + _IDS_AHEAD_MAX:
             return not self._tried
         self._tried.add(schema_id)
+        # The users of an id are the versions that have it.
         return not self._registry.users_of(schema_id)
 
     async def load(self, deadline: float | None = None) -> None:
@@ -131,5 +134,6 @@ class Payloads(Decoder):
         return source_of(versions[0].schema, self._registry) if versions else None
 
     def latest_id(self, subject: str) -> int | None:
+        # `qualified` adds a context's prefix if only that context has the subject.
         versions = self._registry.versions(self._registry.qualified(subject))
         return versions[max(versions)].id if versions else None

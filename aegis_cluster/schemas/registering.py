@@ -73,6 +73,7 @@ async def _in_topic(session: Session, subject: str, text: str, deadline: float) 
     posted = decisions.Posted(Schema(text, JSON))
     until = session.cluster.delays.moving(deadline)  # extended by the throttling of quotas
     try:
+        # `advising` adds to a permission error the command that grants the access.
         async with advising(session.cluster, "registry"):
             version = await Examiner(in_this_process).run(
                 lambda ask: store.change(
@@ -103,6 +104,7 @@ async def _by_http(address: str, subject: str, text: str, timeout: float) -> int
         case {"id": int(schema_id)} if status == 200:
             return schema_id
         case {"message": str(message)} if status >= 400:
+            # `visible` escapes control characters.
             raise RegistryError(status, visible(message[:2000]))
     raise Refused(f"The server at registry= is no schema registry: it answers with {status}.")
 

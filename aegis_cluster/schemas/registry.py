@@ -217,6 +217,7 @@ class Registry:
     def pass_over(self, value: bytes | None) -> None:
         """Only keep the id in a record from being given again."""
         with suppress(*_MALFORMED):
+            # `counted` checks that the value is a valid id.
             self.forget_up_to(counted(read_json(value or b"")["id"]))
 
     def _apply(self, key: Mapping[str, Any], value: dict[str, Any] | None) -> str | None:

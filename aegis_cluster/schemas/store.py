@@ -88,6 +88,7 @@ class SchemaStore(TopicFollower):
         """The registry with all changes that were acknowledged before this call. Raises
         `RequestTimeout`, `Unavailable`, `OutcomeUnknown`."""
         late = RequestTimeout("Other requests to the schema registry take too long.")
+        # Take the lock, or raise `late` at the deadline, which quota throttling extends.
         async with self._session.cluster.delays.held(self._reading, deadline, late):
             try:
                 await self._read_to_end(deadline)
@@ -101,6 +102,7 @@ class SchemaStore(TopicFollower):
         await self._session.cluster.refresh([SCHEMAS_TOPIC], deadline)  # another may have made it
 
     async def _read_to_end(self, deadline: float) -> None:
+        # Apply all new records, and wait for open transactions.
         await self.catch_up(self._session.cluster, deadline, waits=True)
         # Release 0.2 lets retention delete records. Each of them may have had a new id.
         self._registry.forget_up_to(self.removed)

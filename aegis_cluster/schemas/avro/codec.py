@@ -71,6 +71,7 @@ class AvroCodec:
         return value
 
     def json(self, data: bytes, *, is_bare: bool = False) -> bytes:
+        # `exact_json` reads and writes JSON without rounding numbers.
         return exact_json.write(self.read(data, is_bare=is_bare))
 
     def write(self, text: bytes, like: bytes | None) -> bytes:
@@ -93,6 +94,7 @@ class AvroCodec:
 
     @cached_property
     def _declared(self) -> Declared:
+        # `within_limits` repeats the walk with fewer levels until it fits a budget of nodes.
         return declared.within_limits(partial(_declared, self._type))
 
 
@@ -192,6 +194,7 @@ class _ReaderFactory:
             case "record":
                 return self._records.get(kind) or self._record(kind)
             case "union":
+                # A union has a choice if several of its branches are not null.
                 is_plain = not has_choice(kind)
                 is_named = _has_objects(kind)
                 reads = [

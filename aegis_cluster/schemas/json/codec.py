@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster.schemas.declared import Declared
     from aegis_cluster.schemas.jobs import SchemaSource
 
+# `TYPES` has the text codec and JSON Schema format of each type that JSON lacks.
 _BY_FORMAT: Final = {row.format: row.name for row in TYPES.values() if row.format}
 _BY_TYPE: Final = {"boolean": "boolean", "integer": "integer", "number": "float"}
 
@@ -33,8 +34,10 @@ class JsonCodec:
     def __init__(self, source: SchemaSource) -> None:
         self._source = source
 
+    # `is_bare` concerns only Avro's unions.
     def read(self, data: bytes, *, is_bare: bool = False) -> Any:
         try:
+            # `exact_json` reads and writes JSON without rounding numbers.
             return exact_json.read(data)
         except ValueError:  # Python's producers write NaN
             return json.loads(data, parse_float=exact_json.number)
@@ -64,6 +67,7 @@ class JsonCodec:
     def _declared(self) -> Declared:
         root = json.loads(self._source.text)
         others = {name: json.loads(text) for name, text in self._source.references}
+        # `within_limits` repeats the walk with fewer levels until it fits a budget of nodes.
         return within_limits(lambda at, budget: _Walk(others, budget).declared(root, root, at))
 
 

@@ -72,6 +72,7 @@ class _Proof:
         kinds = self._kinds(writer, 0)
         if not kinds or any(self._same(reader, part) for part in writer):
             return []
+        # `few` keeps the first reasons, without duplicates.
         problems = few(self._keywords(reader, writer, kinds, path))
         cases = self._cases(reader, writer, kinds) if problems else None
         if cases is None:
@@ -112,6 +113,7 @@ class _Proof:
             names = sorted({kind.removeprefix("whole ") for kind in missing})
             yield f"{at(path)}the reader does not accept the type {', '.join(names)}."
             return
+        # "opaque" lists what the parser has not understood, which has to be equal on both sides.
         if not {*reader.get("opaque", ())} <= set().union(*_all(writer, "opaque")):
             yield f"{at(path)}the reader has something that cannot be compared, and has changed."
         yield from _scalars(reader, writer, kinds, path)
@@ -416,6 +418,7 @@ def _reached(nodes: Iterable[Node], further: Callable[[Node], Iterable[Node]]) -
 def _closing(node: Node, is_writer: bool) -> Node:
     """The `unevaluated…` keywords of a node as plain ones. A reader is taken to evaluate what it
     always does, and a writer all that it may."""
+    # `in_place` yields the subschemas that apply to the same value, as those of `anyOf` do.
     parts = _reached([node], in_place if is_writer else lambda part: part.get("allOf", ()))
 
     def is_left(key: str, *taking_all: str) -> bool:

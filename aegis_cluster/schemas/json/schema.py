@@ -75,7 +75,9 @@ class JsonSchema:
             drafts = list(product(mine, theirs))
         for reader, writer in drafts:
             if problems := problems_reading(mine[reader].root, theirs[writer].root):
+                # `few` keeps the first reasons, without duplicates.
                 return few(problems)
+        # A schema made from a Python class may refuse or misread documents valid by it.
         return few(narrowings(self._value, written._value))
 
 

@@ -49,6 +49,7 @@ class ProtobufCodec:
 
     def __init__(self, source: SchemaSource) -> None:
         self._class_at = cache(ProtobufSchema(source.text, dict(source.references)).message_class)
+        # `within_limits` repeats the walk with fewer levels until it fits a budget of nodes.
         self._declared = cache(lambda kind: within_limits(partial(_declared, kind.DESCRIPTOR)))
 
     def _class_of(self, data: bytes) -> tuple[Any, int]:
@@ -60,6 +61,7 @@ class ProtobufCodec:
         except IndexError:
             raise ValueError("It does not say which message of its schema it is.") from None
 
+    # `is_bare` concerns only Avro's unions.
     def read(self, data: bytes, *, is_bare: bool = False) -> Any:
         kind, start = self._class_of(data)
         return as_json_values(kind.FromString(data[start:]))
@@ -67,6 +69,7 @@ class ProtobufCodec:
     def json(self, data: bytes, *, is_bare: bool = False) -> bytes:
         return json.encode(self.read(data))
 
+    # `like` is the stored data of which this JSON is an edit.
     def write(self, text: bytes, like: bytes | None) -> bytes:
         like = like or _FIRST_MESSAGE
         kind, start = self._class_of(like)
