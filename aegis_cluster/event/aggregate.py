@@ -50,9 +50,11 @@ class AggregateRoot:
         `apply` gets a copy, which it may keep and change. A model as the data becomes JSON-like
         first, so that `apply` gets the same now and after loading.
         """
+        # A model is an application's record class, such as a dataclass.
         if is_model(type(event.data)):
             event._decode_data(*event._encoded_data())
         kept = copy_event(event)
+        # `call_plain` calls a synchronous function, and `as_nothing` discards its result.
         call_plain(as_nothing, self.apply, copy_event(event))
         self.recorded.append(kept)
 
@@ -78,6 +80,7 @@ class AggregateRoot:
 
     def replay(self, events: Iterable[Event]) -> Self:
         """Apply copies of stored events. Returns the aggregate."""
+        # The application has no reference to `OwnedEvents`, so they need no copy.
         for event in events if type(events) is OwnedEvents else map(copy_event, events):
             call_plain(as_nothing, self.apply, event)
             if event.version is not None:

@@ -28,7 +28,9 @@ if TYPE_CHECKING:
 SNAPSHOT_TYPE: Final = "Snapshot"
 PACKED_SNAPSHOT_TYPE: Final = "PackedSnapshot"
 """A snapshot whose state cannot be stored as JSON. Release 0.1 ignores events of this type."""
+# The event that changes a stream's settings, such as its deletion or retention.
 DECISION_TYPE: Final = "Decided"
+# The placeholder event of a partition in which an append only checks versions.
 CONDITION_TYPE: Final = "Expected"
 
 
@@ -73,6 +75,7 @@ def snapshot_event(aggregate: AggregateRoot, inputs: SnapshotInputs) -> tuple[Ev
         "code": code_of(kind),
         **inputs.fields(),
     }
+    # `call_plain` calls a synchronous function, and `as_is` takes its result uncopied.
     state = call_plain(as_is, aggregate.snapshot)
     kept = packed(state, f"The state of {kind.__name__}")
     if isinstance(kept, str):
@@ -80,6 +83,7 @@ def snapshot_event(aggregate: AggregateRoot, inputs: SnapshotInputs) -> tuple[Ev
     else:
         data["state"] = b64encode(kept).decode()
         event = Event(PACKED_SNAPSHOT_TYPE, data, subject=aggregate.subject)
+    # An addition is a format feature that only newer releases can read.
     is_new = isinstance(kept, bytes) and addition_for(state) is versions.STORED_TYPES
     return event, is_new
 

@@ -61,6 +61,7 @@ class AppendCall:
         self.partitions = partitions
         self.deadline = deadline
         self.future = future
+        # An append `is_alone` if it may not share a group.
         self.spans_partitions = self.is_alone = False
         self.size = 0
         for write in writes:
@@ -97,6 +98,7 @@ class AppendGroup:
     def __init__(self) -> None:
         self.calls: list[AppendCall] = []
         self.parts: dict[int, PartitionBatch] = {}
+        # `has_chains`: consecutive appends to one stream were joined.
         self.has_ranks = self.has_chains = self.spans_partitions = False
         self.task: asyncio.Task[Any] | None = None
         self._ranks = 0

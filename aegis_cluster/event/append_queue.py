@@ -51,6 +51,7 @@ class AppendQueue:
     """The appends of one engine to one topic; belongs to its event loop."""
 
     def __init__(self, session: Session, link: EventLink) -> None:
+        # The link sends the requests to the partitions' leaders.
         self.link = link
         self._cluster = session.cluster
         self._transactions = EventTransactions(session, link)
@@ -61,6 +62,7 @@ class AppendQueue:
         """The appends that are the first of their streams: without and with a transaction."""
         self._in_flight: tuple[dict[AppendGroup, float], ...] = ({}, {})
         self._is_woken = False
+        # An `Alarm` is a timer, and `ring_by` sets it unless it is due earlier.
         self._gathered = Alarm(self._loop, lambda _: self._wake())
         self._deadlines = Alarm(self._loop, self._expire)
         self._tasks = Tasks()
@@ -117,6 +119,7 @@ class AppendQueue:
         self, writes: Sequence[Write], messages: Sequence[Encoded], partitions: int, deadline: float
     ) -> list[Appended]:
         """Store all events and messages, or none. Raises the errors of `EventStore.append`."""
+        # `delays.total_s` is the time for which quotas have throttled this client.
         undelayed = deadline - self._cluster.delays.total_s
         call = AppendCall(writes, messages, partitions, undelayed, self._loop.create_future())
         for write in writes:
@@ -172,6 +175,7 @@ class AppendQueue:
                 self._remove(call)
 
     def _too_late(self) -> RequestTimeout:
+        # `absent` names the nodes that do not answer.
         return RequestTimeout(
             f"An append to {self.link.topic} waited for earlier ones until its deadline."
             f"{self._cluster.absent()}"
@@ -210,10 +214,12 @@ class AppendQueue:
             group = shared.get(key)
             if group is None or not group.fits(call):
                 group = shared[key] = self._new_group()
+                # `failing` are the partitions whose leader has not answered the last append.
                 if key not in self.link.failing:
                     self._in_flight[call.needs_transaction][group] = now + GATHER_S
             group.add(call)
             for following in islice(self._streams[call.writes[0].append.stream], 1, None):
+                # `chain` joins consecutive appends to one stream.
                 if following.future.done() or not group.chain(following):
                     break
 
@@ -231,6 +237,7 @@ class AppendQueue:
         except AegisError as error:
             self._failed(group, error)
             return
+        # `known`: the leader had stored these events before.
         if group.has_chains and any(answer.known for answer in answers.values()):
             for call in group.calls:  # they need not have been stored side by side
                 call.is_alone = call.may_be_stored = True

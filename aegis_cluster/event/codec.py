@@ -102,6 +102,7 @@ def checked_size(records: Sequence[Row], info: TopicInfo) -> int:
 def _encoded(
     event: Event, keys: SubjectKeys | None
 ) -> tuple[bytes | None, list[tuple[str, bytes | None]]]:
+    # `_types` declares the class and field types of data that was a typed record.
     value, headers = encode_payload(event.data) if event._types is None else event._encoded_data()
     if event.subject is not None:
         if keys is None:

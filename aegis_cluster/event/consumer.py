@@ -128,6 +128,7 @@ class EventConsumer:
 
     async def __aexit__(self, kind: object = None, *_: object) -> None:
         await self.close()
+        # Raise a background error that the program has not seen, unless the block has its own.
         end_block(kind, self.subscription.failure)
 
     def __aiter__(self) -> AsyncIterator[LeasedEvent]:
@@ -137,6 +138,7 @@ class EventConsumer:
         """Wait for the next event. The iteration ends when the consumer or the engine is closed."""
         while True:
             if events := await self._wanted([await anext(self.subscription)]):
+                # `delivery` tracks which messages the program has got, and may not have finished.
                 self.delivery.hand_over(_messages(events))
                 return events[0]
 
@@ -151,8 +153,11 @@ class EventConsumer:
             events = await self._wanted(messages)
             if events or not messages or left == 0:
                 self.delivery.hand_over(_messages(events))
+                # `is_blocking`: threads read. Otherwise the list tracks how far a loop over it has
+                # come.
                 return events if self.delivery.is_blocking else self.delivery.tracked(events)
 
+    # `fixes` copies the argument at the call, before the coroutine runs.
     @fixes(events=fixed_items)
     async def ack(self, events: Sequence[LeasedEvent], *, timeout: Timeout = None) -> None:
         """Mark events as handled. Many events together cost little more than one. Raises
@@ -182,6 +187,7 @@ class EventConsumer:
         """See `LeasedEvent.extend`."""
         await self.subscription.extend(_messages(events), timeout=timeout)
 
+    # Report that retention has removed the message's event.
     async def close(self) -> None:
         """End this consumer. Others get its unsettled events. The subscription itself stays."""
         await self.subscription.close()

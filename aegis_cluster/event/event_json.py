@@ -46,6 +46,7 @@ class NewEvent(Struct, forbid_unknown_fields=True):
 
 def shown(data: Any) -> Any:
     """Data as JSON."""
+    # `ERASED` stands for personal data whose encryption key is destroyed or missing.
     return {"erased": True} if data is ERASED else jsonable(data)
 
 
@@ -65,6 +66,7 @@ def event_to_json(event: Event) -> dict[str, Any]:
         "offset": event.offset,
     }
     for name, value in (("types", data), ("metadata_types", event.metadata)):
+        # Name the types that JSON lacks, such as decimals and times, so that they can be restored.
         if types := exact_json.types_in(value):
             fields[name] = types
     return fields

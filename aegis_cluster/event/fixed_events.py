@@ -16,7 +16,9 @@ from aegis_cluster.wire.copies import copy_value
 def fixed_events(events: Any) -> Any:
     """Copy an event or a collection of events now, and those of an iterator as they are yielded."""
     if isinstance(events, Event):
+        # `OwnedEvents` marks a list as copied already.
         return OwnedEvents([copy_event(events)])
+    # A series is an iterable of values, unlike a string or a single record.
     if type(events) is OwnedEvents or not (type(events) is list or is_series(events)):
         return events
     copies = map(copy_event, events)
@@ -31,6 +33,7 @@ def fixed_events_by_stream(events: Any) -> Any:
 
 def fixed_outgoing(messages: Any) -> Any:
     """Fix the argument `publish`."""
+    # An `Outgoing` is a message that is published in the transaction of an append.
     if isinstance(messages, Outgoing):
         message = fixed_message(messages.message)
         return replace(messages, message=message, headers=copy_value(messages.headers))

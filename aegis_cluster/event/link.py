@@ -120,6 +120,7 @@ class EventLink:
         self.topic = topic
         self.failing: set[int] = set()
         """The partitions whose leader has failed to answer the last append."""
+        # `SharedRequests` combines simultaneous requests to one shard.
         self._appends = SharedRequests(cluster, AppendEvents, Appended)
         self._reads = SharedRequests(cluster, ReadStreams, StreamsRead)
         self._stamps = SharedRequests(cluster, AskStamps, Stamped)
@@ -139,6 +140,7 @@ class EventLink:
         part = group.parts[partition]
         builder = BatchBuilder()
         builder.append_rows(part.records)
+        # Ranks keep the order of the streams within an append to several.
         ranks = tuple(part.ranks) if group.has_ranks else ()
         append = Append(LogId(0), tuple(part.streams), None, self._seen, ranks)
         if within is None:
@@ -150,6 +152,8 @@ class EventLink:
                 append.after = max(within.reserved.values())
                 append.reserved = within.reserved[partition]
         size = NAME_BYTES * len(part.streams) + 16 * len(part.records)
+        # `StreamHeld` means that an open transaction locks a stream. Only an append that is sent
+        # alone retries then.
         waits = group.calls[0].is_alone and len(group.parts) == 1
 
         async def ask(leader: ShardAddress, log: LogId, until: float) -> Appended | StreamHeld:
@@ -298,9 +302,12 @@ class EventLink:
             for waiting, fields in zip(reads, answer.results, strict=False):
                 if fields[:1] == [0] and not waiting.future.done():
                     head = read(StreamRead, fields[1:])
+                    # Spans are the runs of events found, and `following` is the version to read
+                    # next.
                     if head.spans or head.following is None:  # else others have filled the reply
                         waiting.future.set_result((head, decoded))
         except AegisError as error:
+            # Without a reply, the leader may have changed.
             if not is_answer(error):
                 metadata.forget_leader(log)
 
@@ -382,6 +389,7 @@ class EventLink:
 
     def _noted(self, batches: list[RecordColumns]) -> list[RecordColumns]:
         for batch in batches[-1:]:
+            # An annotation is a frame's metadata: streams, versions and the stamp.
             self._note(read_annotation(batch.annotation, batch.appended_ms or 0).stamp)
         return batches
 

@@ -144,6 +144,7 @@ class EventLog:
             )
             for version, record in page.records[:left]:
                 yield self.decode(stream, version, partition, record)
+            # `following` is the version at which the next page begins.
             if page.following is None or page.following < 0:
                 return
             start = page.following
@@ -154,6 +155,7 @@ class EventLog:
         """The versions of a stream, and whether it was deleted. Raises `Misuse`,
         `RequestTimeout`."""
         head = await self._head(stream, self._engine.deadline(timeout))
+        # Versions below `before` are hidden. `deleted` is 1 until the next append, or 2 for ever.
         return StreamInfo(stream, head.last, head.before, head.deleted == 1, head.deleted == 2)
 
     async def page(self, stream: str, start: int) -> StreamPage:
@@ -276,6 +278,7 @@ class EventLog:
             stored = event
             earlier = getattr(stored, "_upcast_from", ())
             try:
+                # `call_plain` calls a synchronous function, and `as_is` takes its result uncopied.
                 event = call_plain(as_is, upcaster, event)
             except Exception as error:
                 place = f"version {stored.version} of stream {stored.aggregate_id!r}"
@@ -290,6 +293,7 @@ class EventLog:
                 event.take_place_of(stored)
             if event.event_type == before:
                 return event
+            # The declared field types were those of the old event type.
             event._types = None
         raise Misuse(f"The upcasters of {event.event_type!r} lead round in circles.")
 
@@ -317,6 +321,7 @@ class EventLog:
         cluster = self._engine.cluster
         topic = self._topic
         config = TopicConfig(partitions=self._partitions, kind=EVENT_STORE)
+        # A permission error in this block gets advice on the fitting ACL preset.
         async with advising(cluster, "producer" if writes else "consumer", topic=[topic]):
             try:
                 await create_named_topic(self._engine.session, topic, config, deadline)

@@ -76,6 +76,7 @@ class Event:
     """The types whose upcasters have made it. It is set only if there are any."""
 
     if not TYPE_CHECKING:
+        # Reading one of these raises an error that names the right attribute.
         type = MistakenAttribute("event_type")
         payload = MistakenAttribute("data")
 
@@ -131,6 +132,7 @@ class Event:
 
         data: ModelT
         if self._types is None and isinstance(self.data, dict):
+            # A model is a record class, such as a dataclass. `Branch` gives the fields a type name.
             data = model_of(type).convert(Branch(self.event_type, self.data))
         else:
             data = model_of(type).decode(*self._encoded_data())

@@ -55,6 +55,7 @@ def encoded(messages: Outgoing | Iterable[Outgoing]) -> list[Encoded]:
         arguments.instance(outgoing, Outgoing, "publish", 'give [Outgoing("topic", message), …]')
         is_now = outgoing.delay is None and outgoing.at is None
         when = None if is_now else delayed.When.of(outgoing.delay, outgoing.at)
+        # A delayed message is `UNDATED`, and gets its timestamp when it arrives in its topic.
         time_ms = now_ms() if is_now else delayed.UNDATED
         row = to_row(outgoing.message, time_ms, outgoing.key, outgoing.headers)
         listed.append(Encoded(arguments.name(outgoing.topic), row, when))
@@ -95,6 +96,7 @@ class Outbox:
                     await delayed.send(session, accumulator, topic, row, when, deadline)
             accumulator.close_batches()
             while waiting := accumulator.waiters():
+                # Throttling by a quota extends the deadline.
                 left_s = max(deadline, session.cluster.delays.until) - session.cluster.now()
                 if left_s <= 0:
                     raise RequestTimeout("Its messages were not stored in time.")

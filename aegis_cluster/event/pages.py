@@ -46,9 +46,11 @@ class StreamPage(NamedTuple):
     batches: those that were read.
     """
 
+    # The leader's reply. Versions from `before` to `last` are visible, and `spans` locate them.
     head: StreamRead
     records: list[tuple[int, Record]]
     following: int | None
+    # A `Span` has a batch's offsets and fingerprint.
     batches: Sequence[Span] = ()
 
 
@@ -91,6 +93,7 @@ class FrameDecoder:
         whole.batches.sort()
         if self._size > KEPT_BYTES:
             self._forget()
+        # Set the timer, unless it is due earlier.
         self._alarm.ring_by(self._loop.time() + KEPT_S)
         return whole
 
@@ -149,9 +152,11 @@ def batches_from(
             continue
         payload = frame_payload(frames, header, position)
         described = batch_header(payload)
+        # The reply lists aborted transactions only up to the offset `aborted_to`.
         if result.aborted_to is not None and described.base_offset >= result.aborted_to:
             break
         offset = max(offset, described.base_offset + described.last_offset_delta + 1)
+        # Transaction markers and aborted batches are hidden.
         if is_hidden(described, result.aborted):
             continue
         batch = decode_columns(payload)

@@ -75,6 +75,7 @@ def _guarded(base: type) -> type:
             if self.connection.get_transaction_status() == _IDLE or (
                 type(query) is str and ";" in query and _ROLLBACK.search(_NO_SQL.sub(" ", query))
             ):
+                # The message for a projection that tries to end the runner's transaction.
                 raise Misuse(NOT_ITS_OWN)
             super().execute(query, vars)
 
@@ -126,6 +127,7 @@ class PostgresConnection:
         return False
 
 
+# `OwnTarget` is the base class of the built-in targets.
 class PostgresTarget(OwnTarget):
     """A PostgreSQL database as the target of projections; see `Target`. Tables and positions are in
     the first schema of the search path.
@@ -262,6 +264,7 @@ class PostgresTarget(OwnTarget):
 
     def stamp(self) -> object:
         with self._session():
+            # The stamp is a value that changes with each commit of any runner.
             return self._execute(f"SELECT sum(xmin::text::int8) FROM {self._table}").fetchone()[0]
 
     def forget(self, name: str) -> None:
@@ -323,6 +326,7 @@ class PostgresTarget(OwnTarget):
     def begin(self, projection: Any, db: Any, old_revision: int | None) -> None:
         name = projection.name
         revision = projection.revision
+        # `call_plain` calls a synchronous function, and `as_nothing` discards its result.
         create = partial(call_plain, as_nothing, projection.create, db)
         if self._staged:
             create()
@@ -436,6 +440,7 @@ class PostgresTarget(OwnTarget):
 
     def _check_writes(self) -> None:
         if self._others:
+            # `WRITTEN` selects the tables that this transaction has locked for writing.
             for (table,) in self._execute(WRITTEN).fetchall():
                 if table in self._others:
                     raise _outside(f"it changes {self._others[table]}")

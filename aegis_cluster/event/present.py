@@ -47,6 +47,7 @@ async def present_of(
     """Return the present in each partition."""
     first = later = await list_offsets(cluster, info.name, deadline)
     if any(offsets.last_stable_offset < offsets.high_watermark for offsets in first.values()):
+        # Give the open transactions a moment to end.
         later = await settled_offsets(cluster, info.name, deadline)  # most end within a moment
     present = {}
     for number, found in first.items():

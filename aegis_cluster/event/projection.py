@@ -109,6 +109,7 @@ def _target_of(given: Any) -> Target:
     if (address := Address.of(given)) is None:
         raise Misuse(f"target is a {type(given).__name__} that names no database; give {ALLOWED}.")
     if not address.is_postgres:
+        # `place` is the database's path or URL.
         return SQLiteTarget(address.place)
     target = PostgresTarget(address.place)
     target._address = address
@@ -158,6 +159,7 @@ class ProjectionRunner(BackgroundPart, Work):
         check_plain(projection, "create", "drop", "apply", "key", "begin", "fold")
         self._store = store
         self._projection = projection
+        # `OwnTarget` is the base class of the SQLite and PostgreSQL targets.
         self._builtin = self._target if isinstance(self._target, OwnTarget) else None
         self._on_error = on_error
         self._may_rebuild = on_edit == "rebuild" and self._builtin is not None
@@ -172,6 +174,7 @@ class ProjectionRunner(BackgroundPart, Work):
         self._is_open = False
         self._database = name_of(self._target)
         name = f"{projection.name}@{short(self._database)}"
+        # The projection's identity in the monitoring.
         self._subject = Subject("projection", store.topic, name)
         self._reads: Collection[int] | None = None
         """The partitions with its events, once it has begun to read."""
@@ -249,6 +252,7 @@ class ProjectionRunner(BackgroundPart, Work):
         try:
             return self._target.query(sql, parameters)
         except SourceUnavailable as error:
+            # `also_as` adds the class of the driver's error, which programs may catch.
             raise also_as(error.__cause__, error) from error.__cause__
 
     def live(self, sql: str, parameters: Any = ()) -> AsyncGenerator[list[tuple[Any, ...]]]:
@@ -403,6 +407,7 @@ class ProjectionRunner(BackgroundPart, Work):
             return
 
     async def _rebuild_if_edited(self) -> None:
+        # The decoding records the code and upcasters with which the tables were built.
         stored = await self._calls.retrying(self._writer.stored_decoding)
         if stored is not None and stored.is_edited(self._writer.decoding):
             if (objection := await self._objection()) is not None:
@@ -517,6 +522,7 @@ class ProjectionRunner(BackgroundPart, Work):
         cluster = self._store.engine.cluster
         if not isinstance(projection, StateProjection):
             return await self._calls.retrying(self._writer.apply, events, begin, end)
+        # An addition is a format feature that only newer releases can read.
         allowed = {
             addition: True
             for addition in (versions.PACKED_STATES, versions.STORED_TYPES)

@@ -52,6 +52,7 @@ class EventChunk:
     partition is in two chunks; in the global order, no append at all."""
 
     events: list[Event] = field(default_factory=list)
+    # A `Span` has a batch's offsets, and a checksum that reveals a replaced log.
     spans: dict[int, list[Span]] = field(default_factory=dict)
 
 
@@ -67,6 +68,7 @@ class Bounds(NamedTuple):
     ends: Mapping[int, int] | None = None
     stamp: int = 0
     from_now: bool = False
+    # A `Present` is the end of a partition when the subscription began.
     present: Mapping[int, Present] = {}
 
 
@@ -126,6 +128,7 @@ class EventReader:
     async def chunks(self, begin: Checkpoint) -> AsyncGenerator[EventChunk]:
         try:
             self._positions = begin.offsets
+            # A narrow filter names one stream, or a prefix.
             if self._filter.is_narrow:
                 self._indexed = {n: _IndexCursor(point) for n, point in begin.points.items()}
             else:
@@ -293,7 +296,9 @@ class MergingReader(EventReader):
     ) -> None:
         super().__init__(store, info, chosen, bounds, min(buffer_bytes, MERGE_BYTES))
         self._held = _MergeBuffer()
+        # `Merge` releases the frames whose stamp all partitions have passed.
         self._merge = Merge(self._held, dict.fromkeys(range(len(info.partitions)), 0))
+        # For each sealed partition, the offset at which it has reached the wanted stamp.
         self._ends = SourceEnds[int]()
         self._wanted = bounds.stamp + 1
         """All frames to deliver that are known have lower stamps."""

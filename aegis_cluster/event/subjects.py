@@ -61,6 +61,7 @@ class SubjectKeys:
             raise Misuse(f"Keys of subjects need cryptography: {install('crypto')}.") from None
         self._cipher = AESGCM
         self._lock = threading.Lock()
+        # Under root, a new file is given to the owner of its directory.
         with owners.creating(path):
             os.close(os.open(path, os.O_CREAT | os.O_RDWR, 0o600))
         self._db = sqlite3.connect(path, check_same_thread=False, isolation_level=None)

@@ -97,6 +97,7 @@ class EventSubscription(Work):
         self._start = Checkpoint.of(start.as_dict()) if isinstance(start, Position) else start
         self._points = dict(self._start.points if self._start else {})
         """The checkpoint before the events in `_ready`."""
+        # A `Span` has a batch's offsets and fingerprint.
         self._spans: Mapping[int, Sequence[Span]] = {}
         """The batches of the events in `_ready`."""
         self._from_now = from_now
@@ -159,6 +160,7 @@ class EventSubscription(Work):
     def has_ended(self) -> bool:
         """Whether it is closed or, with `live=False`, has returned all events."""
         has_more = self._ahead or self._again or length_hint(self._ready)
+        # `unreached` are the events of a returned list that the program's loop has not come to.
         is_unfinished = self.delivery.is_interrupted or self.delivery.unreached()
         return self._closed or (self._is_at_end and not has_more and not is_unfinished)
 
@@ -183,6 +185,7 @@ class EventSubscription(Work):
         while event is None and await self._more(until):
             event = self._next_ready()
         if event is not None:
+            # Note that the program has this event, until it asks for more.
             self.delivery.hand_over((event,))
         return event
 
@@ -194,6 +197,8 @@ class EventSubscription(Work):
 
     def next_without_waiting(self) -> Event | None:
         """Return the next event of a running loop if it is ready and nothing comes before it."""
+        # `is_plain`: the last read gave one event, whose handling was neither interrupted nor
+        # failed.
         if self._again or not self.delivery.is_plain:
             return None
         event = self._next_ready()
@@ -340,6 +345,7 @@ class EventSubscription(Work):
     async def close(self) -> None:
         """Stop reading, and end calls that wait for an event."""
         self._closed = True
+        # `IS_FAILING` says that a blocking caller's thread is handling an exception.
         if sys.exception() is not None or IS_FAILING.get():
             self.delivery.fail()
         self.delivery.close()
@@ -450,6 +456,7 @@ class EventSubscription(Work):
         while not self._closed:
             page = await retry_transient(partial(self._store.page, name, start))
             if not end and last < 0:
+                # The partition's last stable offset, and the stream's newest version.
                 end = page.head.stable
                 last = page.head.last
             # Events that were appended since then are read from the log.
@@ -468,6 +475,7 @@ class EventSubscription(Work):
                 yield EventChunk(self._filter.of_types(events), {partition: spans})
             if failure is not None:
                 raise failure
+            # `following` is the version at which the next page begins.
             if page.following is None or page.following > last:
                 break
             start = page.following

@@ -226,6 +226,7 @@ class SQLiteTarget(OwnTarget):
 
     def __init__(self, path: str | Path) -> None:
         self._address = Address(os.fsdecode(Path(path)), False)
+        # `place` is the path of the file.
         self._database = SQLite(self._address.place, timeout=BUSY_S, factory=_ProjectionConnection)
         self._is_open = False
 
@@ -271,6 +272,7 @@ class SQLiteTarget(OwnTarget):
     def begin(self, projection: Any, db: Any, old_revision: int | None) -> None:
         name = projection.name
         revision = projection.revision
+        # `call_plain` calls a synchronous function, and `as_nothing` discards its result.
         layout = sqlite_rebuild.rebuild(
             db,
             (lambda: None)

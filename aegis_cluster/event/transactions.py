@@ -90,10 +90,12 @@ class EventTransactions:
     def __init__(self, session: Session, link: EventLink) -> None:
         self._session = session
         self._cluster = session.cluster
+        # The link sends the requests to the partitions' leaders.
         self._link = link
         self._idle: list[_TransactionalWriter] = []
         self._free_writers = asyncio.Semaphore(WRITERS_MAX)
         self._aborts = Tasks()
+        # By topic, the next partition for messages without a key.
         self._sticky: dict[str, int] = {}
 
     async def append(self, group: AppendGroup, deadline: float) -> dict[int, Appended]:
@@ -107,6 +109,7 @@ class EventTransactions:
             " deadline; nothing is appended."
         )
         too_slow = 0
+        # Throttling by a quota extends the deadline.
         until = self._cluster.delays.moving(deadline)
         async with self._cluster.delays.held(self._free_writers, deadline, late):
             while True:
@@ -115,6 +118,8 @@ class EventTransactions:
                 try:
                     return await self._append_as(writer, group, hold_ms, until())
                 except StreamHeld as error:
+                    # A group is several appends that are sent together. Only one that is sent alone
+                    # waits.
                     if not group.calls[0].is_alone:
                         raise
                     await self._wait_for_streams(group, error, until())
@@ -248,6 +253,8 @@ class EventTransactions:
             named = [error.details.pop(OBSTACLES, ()) for error in errors]
             errors[0].details[OBSTACLES] = set().union(*named)
             raise errors[0]
+        # `known`: these events were stored before. A part `is_condition` if it only checks
+        # versions.
         if any(answer.known and not group.parts[p].is_condition for p, answer in written.items()):
             raise _partly_known()
         return written
@@ -264,6 +271,7 @@ class EventTransactions:
                 f"It is not known whether the append is committed: {error} Append the events again"
                 " with the same ids to make sure."
             ) from error
+        # `follower` is the identity for the next transaction.
         writer.identity = ended.follower
         if not ended.committed:
             raise TransactionAborted(f"The append was aborted: {ended.reason}.")

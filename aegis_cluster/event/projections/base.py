@@ -28,7 +28,7 @@ _PUT_STATE: Final = (
 
 class UnknownRelease(Exception):
     """Raised if it is not known yet whether the cluster's release can read a state. Its argument
-    is the `Addition` that the state needs."""
+    is the `Addition` that the state needs: a format feature that only newer releases can read."""
 
 
 class Projection:
@@ -104,6 +104,8 @@ class StateProjection(Projection):
         db.execute(f"DROP TABLE IF EXISTS {self.table}")
 
     def apply(self, event: Event, db: Any) -> None:
+        # `call_plain` calls a synchronous function. `as_value` copies its result, and `as_is` does
+        # not.
         key = call_plain(as_is, self.key, event)
         if key is None:
             return
@@ -122,6 +124,7 @@ class StateProjection(Projection):
             if needed not in self._may_pack:
                 raise UnknownRelease(needed)
             if not self._may_pack[needed]:
+                # Fall back to plain JSON while the cluster may still be downgraded.
                 kept = packed_for_old(state, name, needed)
         if isinstance(kept, bytes) and isinstance(db, PostgresConnection):
             kept = BYTES_AS_TEXT + kept.hex()

@@ -43,6 +43,7 @@ class ProjectionContinuity:
             )
         checkpoint = Checkpoint.of(stored[1])
         read = [number for number, offset in checkpoint.offsets.items() if offset]
+        # A status has a `reason` if the log has a gap after the checkpoint, or has diverged.
         if (await self.status(checkpoint)).reason or await self.has_lost(read):
             return OffsetOutOfRange(
                 f"Revision {revision} of projection {name!r} would empty its tables, but the store"
@@ -56,6 +57,7 @@ class ProjectionContinuity:
             f"Projection {self._projection.name!r} stops, and its tables are unchanged."
             f" {status.reason} To build them from the events that are left, {HOW_TO_REBUILD}."
         )
+        # `next` is the checkpoint from which reading could go on.
         if status.next is not None:
             text += " To keep them and continue, call `accept_loss()`, or add --accept-loss."
         return OffsetOutOfRange(text, continuity=status.continuity)

@@ -36,6 +36,7 @@ class Failed(NamedTuple):
     @classmethod
     def of(cls, event: Event, error: Exception) -> Failed:
         """The text of an error may quote data, which must stay erasable if it is a subject's."""
+        # A subject is a person whose data is encrypted, and is erased by destroying the key.
         text = type(error).__name__ + ("" if event.subject else f": {str(error).strip()}")
         text = text[:ERROR_CHARS_MAX].encode(errors="backslashreplace").decode()
         return cls(
@@ -52,6 +53,7 @@ class UnsentLetters:
 
     def __init__(self, target: Target, projection: str) -> None:
         self._target = target
+        # `OwnTarget` is the base class of the SQLite and PostgreSQL targets.
         self._builtin = target if isinstance(target, OwnTarget) else None
         self._projection = projection
         self._note = note_name("dead letters", projection)

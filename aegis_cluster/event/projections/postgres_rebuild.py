@@ -30,6 +30,7 @@ from aegis_cluster.databases.catalog import (
 from aegis_cluster.databases.errors import described, is_drivers, is_unavailable, sqlstate_of
 from aegis_cluster.event.projections.refill import refill
 
+# A `Key` names a database object and one part of its definition, such as a column or a grant.
 Layout: TypeAlias = dict[Key, str]
 """The digest of each part."""
 _IMPLICIT: Final = ""
@@ -70,6 +71,7 @@ WHERE confrelid = ANY (%s::oid[]) AND conparentid = 0
 
 
 def layout_of(parts: Mapping[Key, DefinitionPart]) -> Layout:
+    # An implicit part follows from who has created the object.
     return {key: _IMPLICIT if part.is_implicit else part.digest for key, part in parts.items()}
 
 
@@ -158,6 +160,7 @@ class Rebuild:
         with suppress(Lost, NotImplementedError), undone(self._execute):
             self._drop()
             left = {*self._catalog.objects()}
+            # An object is the oid of its catalog and its own. `RELATIONS` is the oid of `pg_class`.
             written = {(RELATIONS, oid) for (oid,) in self._execute(WRITTEN).fetchall()}
             self._dropped = {name for name, item in self._there.items() if item not in left}
             self._claimed = self._dropped | {
@@ -180,9 +183,11 @@ class Rebuild:
         if self._is_same_revision:
             return old
         tables = (key for key in live if key[0].startswith("table ") and not key[1])
+        # `made_by` is the transaction that has last changed a part.
         births = {live[key].made_by for key in tables} - {None}
         for key in {*new, *live}:
             if key not in live:
+                # A part's `step` is its kind, in the order in which parts are created.
                 if new[key].step != CreationOrder.GRANT or (key[0], "") not in live:
                     del old[key]
             elif live[key].made_by in births:
@@ -326,6 +331,7 @@ class Rebuild:
     def _welcome(self, objects: list[Object], live: Mapping[Key, DefinitionPart]) -> None:
         """Give objects that are new in this revision the old tables' owner, with the privileges
         that the owner's new objects get in this schema."""
+        # `make` is the statement that creates a part.
         owners = {
             str(part.make).rpartition(" OWNER TO ")[2]
             for (name, what), part in live.items()
@@ -359,6 +365,7 @@ def as_lost() -> Iterator[None]:
     try:
         yield
     except Exception as error:
+        # `is_drivers`: the database's driver has raised the error.
         if is_unavailable(error) or not is_drivers(error):
             raise
         raise Lost(described(error)) from error

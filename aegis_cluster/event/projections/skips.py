@@ -21,6 +21,7 @@ def event_id(stream: str, version: int) -> str:
     return f"{stream}@{version}"
 
 
+# An `OwnTarget` is one of the built-in targets, SQLite or PostgreSQL.
 def stored(target: OwnTarget, projection: str) -> list[str]:
     row = target.read_row(note_name(SKIPS_NOTE, projection))
     return [] if row is None else list(json.loads(row[1]))

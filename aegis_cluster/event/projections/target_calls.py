@@ -34,6 +34,7 @@ T = TypeVar("T")
 
 
 def is_configuration_error(error: Exception) -> bool:
+    # `is_drivers`: the database's driver has raised the error.
     return is_drivers(error) and classify(error) is ErrorCategory.CONFIGURATION
 
 
@@ -79,6 +80,7 @@ class TargetCalls:
                 self.outage = f"Projection {self._name!r} waits. {error}"
                 self._warning.warn("target", self.outage)
                 self._store.engine.session.reporter.error(self._subject, error)
+            # A rebuild would have destroyed something that others have added to the tables.
             except Lost as lost:
                 raise Misuse(
                     f"Projection {self._name!r} is not rebuilt, and its tables are"
@@ -90,6 +92,7 @@ class TargetCalls:
                     raise
                 notes = " ".join(getattr(error, "__notes__", ()))
                 where = notes or f"Projection {self._name!r} cannot use its database."
+                # `also_as` adds the class of the driver's error, which programs may catch.
                 raise also_as(error, ConfigError(f"{where} {described(error)}.")) from error
             else:
                 self.outage = ""

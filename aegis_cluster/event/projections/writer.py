@@ -98,6 +98,7 @@ class ProjectionWriter:
         try:
             is_next = self._commit(events, begin, end)
         except Exception as error:
+            # Whether the database's driver has rejected the values of a row.
             is_row = is_drivers(error) and classify(error) is ErrorCategory.ROW
             if not is_row or hasattr(error, "__notes__"):  # `_fail` has named its event
                 raise
@@ -151,6 +152,7 @@ class ProjectionWriter:
 
     def _apply_one(self, event: Event, db: Any) -> None:
         """`apply` gets a copy, because a transaction that fails is repeated with its events."""
+        # `call_plain` calls a synchronous function, and `as_nothing` discards its result.
         call_plain(as_nothing, self.projection.apply, copy_event(event), db)
 
     def drop(self, db: Any) -> None:
@@ -169,9 +171,11 @@ class ProjectionWriter:
 
     def _fail(self, event: Event, error: Exception) -> None:
         """Note an event to be skipped, or raise its error."""
+        # The runner has to ask whether the cluster's release can read a state's format.
         if isinstance(error, UnknownRelease):
             raise error
         failed = Failed.of(event, error)
+        # `NOT_ITS_OWN` is the message for a projection that tries to end the transaction.
         is_general = is_configuration_error(error) or str(error) == NOT_ITS_OWN
         is_outage = isinstance(error, SourceUnavailable) or (
             is_drivers(error) and is_unavailable(error)
@@ -192,6 +196,7 @@ class ProjectionWriter:
         revision = self.projection.revision
         if not self.load_position():
             stored = self._target.progress(name)
+            # This note has the higher revision that a deliberate rebuild has replaced.
             left = (
                 self._builtin.read_row(note_name("left revision", name)) if self._builtin else None
             )
@@ -221,6 +226,7 @@ class ProjectionWriter:
         text = self._builtin.note("decoding", name, revision)
         coming = types_in(events, current)
         stored = current if text is None else Decoding.read(text)
+        # `lack` names an upcaster or keys that the tables need, and that this store does not have.
         lack = stored.lack(current, coming)
         certain = lack or stored.difference(current, coming)
         if difference := certain or stored.possible_difference(current):
@@ -271,6 +277,8 @@ class ProjectionWriter:
                 self.load_position()  # another runner was faster
                 return
             builtin = self._builtin
+            # `stage` prepares new tables beside the old ones, and returns False if they exist
+            # already.
             if stored is not None and builtin and not builtin.stage(name, revision, anew=force):
                 self.load_position()
                 return
