@@ -147,6 +147,7 @@ class Membership:
             f"The consumer of {self._group}", LOG
         )  # `run` handles it
         subscriber.consumer.buffer.fields = needed_fields(topology)
+        # The worker tracks unfinished records by itself.
         subscriber.consumer.delivery.is_watched = False
         subscriber.consumer.may_stay = self._may_stay
         subscriber.on_assigned = self._assigned

@@ -77,7 +77,8 @@ class Task:
     log: the Raft log of the partition, if known; it changes when the topic is deleted and created
         again.
     max_ahead_ms: None: every record moves event time.
-    ordered: the repartition topics that are sorted by stamp. deployment: the stored topology.
+    ordered: the repartition topics that are sorted by stamp.
+    deployment: the stored topology.
     key_checks: those of its worker.
     may_page: whether the cluster's release lets SQL views store their inputs in batches.
 

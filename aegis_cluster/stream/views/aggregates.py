@@ -37,6 +37,7 @@ def aggregates(compiler: Sources, source: Relation, keys: int, calls: Sequence[T
         ]
         key = input_columns(keys)
         grouping = {"group_expressions": key, "group_sets": [[*range(keys)]] if keys else []}
+        # `checked` creates a relation's tables, and lets DuckDB bind its statements.
         return compiler.checked(Groups(source, keys, [*key, *calls], grouping, reasons))
     parts: dict[int | None, dict[int, Total]] = {}  # by the column whose distinct values count
     for place, (call, total) in enumerate(zip(calls, exact, strict=True)):
@@ -51,7 +52,7 @@ def aggregates(compiler: Sources, source: Relation, keys: int, calls: Sequence[T
 def _part(
     compiler: Sources, source: Relation, keys: int, distinct: int | None, totals: dict[int, Total]
 ) -> NamedRelation:
-    """Return some totals, named by their places."""
+    """Return some totals, named by their positions among the calls."""
     selected = [*totals.values()]
     if distinct is not None:
         source = compiler.checked(Totals(compiler.tables, source, [*range(keys), distinct]))

@@ -48,6 +48,7 @@ Change = dict[str, Any]
 def changes_in(records: Any) -> tuple[Any, list[tuple[int, Exception]]]:
     """Return the changes of all tables, with `op` in the place of `origin`; and the offset and the
     error of each record that is no change."""
+    # A `RawEnvelope` is a Debezium-style change event whose row is still JSON.
     values = RawChanges.of(records).values
     keys = records.columns.keys
     envelopes = [value for value in values if type(value) is RawEnvelope]
@@ -164,6 +165,7 @@ def change_of(
 
 
 def _plain(name: str, value: Any, documents: Collection[str]) -> Any:
+    # `UNCHANGED` stands for a long value that was left out.
     if value is None or value is UNCHANGED or type(value) is JsonText:
         return value
     if name in documents or type(value) is dict:
@@ -171,6 +173,7 @@ def _plain(name: str, value: Any, documents: Collection[str]) -> Any:
     if type(value) is list:
         of_items = [name] if f"{name}[]" in documents else []
         return [_plain(name, item, of_items) for item in value]
+    # A `TypedText` is a string that carries its SQL type.
     return str(value) if type(value) is TypedText else value
 
 

@@ -45,6 +45,8 @@ async def way_of(
         if len(columns) < len(inputs):
             return ""
         try:
+            # `bound` lets DuckDB bind the query without rows. Its `way` says how the view is
+            # updated.
             return (await in_thread_to_end(partial(bound, view, columns))).way
         except ViewError as error:
             problem = error
@@ -57,6 +59,7 @@ async def _learn(engine: StreamingEngine, topic: TopicInput, most: int | None) -
     info = await engine.cluster.topic(topic.topic, engine.deadline(None))
     for number in range(len(info.partitions)):
         partition = TopicPartition(topic.topic, number)
+        # `settled` ends at the last stable offset, before any open transaction.
         left = await stored_offsets(engine, partition, settled=True)
         left = left if most is None else left[-most:]
         while left:

@@ -32,6 +32,7 @@ _OF_ONE_VALUE: Final = {"ago": f"{_NOW} - ({{}})", "age": f"age({_NOW}::DATE, {{
 
 def uses_in(query: Tree) -> list[Tree]:
     """Return the expressions that read the clock, the innermost first."""
+    # A `Tree` is a node of DuckDB's syntax tree.
     return [node for node in nodes_in(query) if _form(node)][::-1]
 
 
@@ -40,6 +41,7 @@ def point_to_table(query: Tree) -> None:
     for node in uses_in(query):
         values = (syntax.text_of(argument["expression"]) for argument in node.get("arguments", ()))
         (other,) = syntax.query_of(f"SELECT {_form(node).format(*values)}")["select_list"]
+        # Replace the node in place.
         syntax.become(node, syntax.named(other, node["alias"]))
 
 

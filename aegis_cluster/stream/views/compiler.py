@@ -91,6 +91,7 @@ class Compiler:
         union = self.checked(Union(self.tables, parts))
         if query["setop_all"]:
             return union
+        # Without aggregates, `Totals` keeps the distinct rows.
         return self.checked(Totals(self.tables, union, range(union.width)))
 
     def _read_definitions(self, query: Tree) -> None:

@@ -52,7 +52,9 @@ class _Query:
 
     def __init__(self, plan: QueryPlan) -> None:
         self._plan = plan
+        # `queries` has those of the views that this one reads, and lastly its own.
         queries = {name: syntax.query_of(text) for name, text in plan.view.queries}
+        # `named` has each input's name in the queries, and its rows.
         for side, (path, _) in enumerate(plan.named):
             for query in queries.values():
                 point_to(query, path, f"#input{side}")

@@ -57,7 +57,7 @@ _BY_PATH: Final[WeakValueDictionary[Path, ViewDatabase]] = WeakValueDictionary()
 same path belongs to one that was abandoned."""
 
 Examples = dict[str, list[tuple[int, int]]]
-"""The examples of each `TopicInput`, by a name."""
+"""For each topic of a view, the ranges of the messages from which its columns were inferred."""
 
 
 class Bound(NamedTuple):
@@ -144,6 +144,7 @@ class ViewDatabase:
                 "PRAGMA disable_checkpoint_on_shutdown; SET checkpoint_threshold = '1000TB';"
                 f" ATTACH {literal(str(self._path))} AS tables ({options}); USE tables"
             )
+            # Under root, hand the file to the owner of its directory.
             owners.give(self._path)
         self._own.run("CREATE TABLE IF NOT EXISTS saved (state BLOB)")
         for (data,) in self._own.ask("FROM saved"):
@@ -159,6 +160,7 @@ class ViewDatabase:
             f" SET allocator_bulk_deallocation_flush_threshold = '{_FREED_BYTES_KEPT}';"
             f" CREATE TEMPORARY SEQUENCE ids START {self._saved.next_id}"
         )
+        # Statements read Arrow tables through this one registered object.
         self._slot = ArrowSlot(self._connection)
         self._forget_state()
 
@@ -193,6 +195,7 @@ class ViewDatabase:
             with explained():
                 tables = Tables(self._connection, prefix)
                 state = self._saved.tables.get(prefix)
+                # A `SharedTable` has the rows of one input for all views.
                 self._tables[prefix] = SharedTable(tables, self._slot, given, state)
         self._tables[prefix].input = given
         return self._tables[prefix]
@@ -222,6 +225,7 @@ class ViewDatabase:
     # ---- its file
 
     def _relations(self) -> list[Relation]:
+        # A plan without a checksum has no result.
         plans = (plan for plan in self._plans.values() if plan.checksum is not None)
         return [
             *self._tables.values(),

@@ -49,6 +49,7 @@ _CASTS: Final = {
 
 def differences_of(view: View, catalogs: Mapping[str, Catalog]) -> list[str]:
     """Return a warning for each feed whose database would answer a view's query differently."""
+    # The last query is the view's own. The others are of the views that it reads.
     name, text = view.queries[-1]
     query = syntax.query_of(text)
     warnings = []
@@ -130,6 +131,7 @@ def _of_column(column: Column, connector: str, *, is_ordered: bool) -> Iterator[
     # In PostgreSQL, a collation seldom decides what is equal.
     if column.collation and (is_ordered or connector != POSTGRES):
         yield f"the collation {column.collation} of {column.name} (texts compare by code point)"
+    # `base` is the name of the type without its size.
     if column.base == ("timestamp" if connector == MYSQL else "timestamp with time zone"):
         yield f"the time zone of {column.name} (it is UTC)"
     if (connector, column.base) == (POSTGRES, "character"):

@@ -13,12 +13,14 @@ import pyarrow as pa
 from aegis_cluster.errors import StorageFailed
 from aegis_cluster.query.trees import sentence_of
 
+# The errors of memory and files, which no row or query causes.
 OF_THE_MACHINE: Final = (
     duckdb.OutOfMemoryException,
     duckdb.IOException,
     duckdb.FatalException,
     duckdb.SerializationException,
 )
+# The generated parts of table names, which are removed from messages.
 _OWN_NAME: Final = re.compile(r"#v[0-9a-f]+_r\d+|\.#messages")
 
 

@@ -64,6 +64,7 @@ class Groups(Relation):
         self._keys = numbered("k", keys)
         if reasons:
             what = "each changed group" if keys else "one group"
+            # The note is shown to the user, in the view's plan.
             self.note = f"recomputes {what} for {', '.join(dict.fromkeys(reasons))}"
         if keys:
             self.sorted_by = "k0"
@@ -86,6 +87,7 @@ class Groups(Relation):
         source = self._source
         stale = _in_groups(self.name, self._keys, f"({renamed(source.delta, self._keys)})")
         rows = _in_groups(source.rows(), numbered("c", len(self._keys)), source.delta)
+        # A `Change` has queries for the outdated rows, and for their replacements.
         return Change(stale, self._over(f"({rows})"))
 
 

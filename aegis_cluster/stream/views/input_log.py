@@ -43,12 +43,13 @@ _SCANNED_PAGES: Final = 8
 _DIGEST_BYTES: Final = 16
 _HEAD: Final = struct.Struct(f">QQIQ{_DIGEST_BYTES}s")
 _NO_DIGEST: Final = bytes(_DIGEST_BYTES)
+# `part` names a change's table or partition, and `types` tags the values that JSON lacks.
 _REPEATED: Final = ("part", "types")
 """The columns with few different values."""
 
 
 class LogPosition(NamedTuple):
-    """A place between two changes.
+    """A position between two changes.
 
     digest: of all pages before it, as they were first written.
     """
@@ -188,6 +189,7 @@ class InputLog:
             self._put(Page.of(rest))
 
     def _put(self, page: Page) -> None:
+        # `time_bytes` encodes any integer so that keys sort by it.
         self._state.put(self._pages + time_bytes(page.end), page.encoded())
         self.header.rows += page.rows
         self.header.size += page.size

@@ -96,6 +96,7 @@ class LoggedStep(Step):
 
     def _stored_rows(self) -> Iterator[Any]:
         """Yield the rows that are stored one by one, as parts of its log."""
+        # `RESULTS` is the key prefix of the rows that are stored one by one.
         rows = entries(self.context.state, self._tagged(RESULTS))
         while page := [*islice(rows, STREAM_PAGE_ROWS)]:
             keys = [split_key(name)[0] for name, _ in page]
@@ -173,6 +174,7 @@ class ViewInputStep(LoggedStep):
 class UnusedInputStep(LoggedStep):
     """Takes the place of a `ViewInputStep` whose view reads the log of a topic in its own task."""
 
+    # `needs_rows` asks for decoded rows, and `needs_records` for the stored records.
     needs_rows = False
 
     async def finish(self, mark: int) -> None:
@@ -186,6 +188,7 @@ class MessagesStep(LoggedStep):
 
     needs_rows = False
     needs_records = True
+    # The number of rows that one page counts as, when the size of a commit is estimated.
     row_weight = PAGE_BYTES // KIB
 
     def __init__(self, node: Node, context: Context, views: LogReaders) -> None:
@@ -195,6 +198,7 @@ class MessagesStep(LoggedStep):
     async def take_records(self, records: Any) -> None:
         found = messages.of_records(self.context.source.partition, records.columns)
         self.log.add(found)
+        # `next` has the steps that follow.
         if self.next:
             batch = Columns.empty()
             mark = self.context.watermark
@@ -287,10 +291,12 @@ class LoggedTableStep(LoggedStep, CapturedStep):
     def _rows_by_origin(self) -> Iterator[tuple[str, Any, bytes]]:
         """Yield the part, the record's key and the stored form of each row."""
         if not self._is_indirect:
+            # `_failed` is the key prefix of the rows that have failed, and wait for a retry.
             for prefix in (self._rows, self._failed + b"\0"):
                 for name, data in entries(self._state, prefix):
                     yield self.table, split_key(name)[0], data
             return
+        # `_unplaced` rows wait for a primary key that they lack, or that another row has.
         for prefix in (self._origins, self._unplaced):
             for origin, value in entries(self._state, prefix):
                 part, rest = split_key(origin)
@@ -298,6 +304,7 @@ class LoggedTableStep(LoggedStep, CapturedStep):
                     yield part, split_key(rest)[0], stored
 
     async def _delete_rows(self) -> None:
+        # The `LOG_ONLY` entry says that the table's rows are only in its log.
         if not self.needs_rows and self._state.replace(self._tagged(LOG_ONLY), b"1") is None:
             for prefix in (self._rows, self._failed, self._origins, self._unplaced):
                 await self._delete(prefix)
@@ -341,6 +348,7 @@ class LoggedTableStep(LoggedStep, CapturedStep):
     def _current_rows(self) -> dict[Any, Any]:
         """Return all rows by their keys, which takes a pass over the log."""
         parts: dict[str, dict[str, changes.Change]] = {}
+        # `applied` is the log's end at the source's last transaction boundary.
         for chunk in self.log.read(0, self.log.header.applied.sequence):
             for change in chunk.to_pylist():
                 if change["key"] is None:

@@ -39,11 +39,13 @@ class Input(Protocol):
 class TableInput(NamedTuple):
     """A captured table."""
 
+    # An `Incoming` is a column with its DuckDB type.
     columns: tuple[Incoming, ...]
 
     @classmethod
     def of(cls, source: ViewSource, catalogs: Mapping[str, Catalog]) -> TableInput | None:
         """Return all columns of a table; None unless a catalog has it."""
+        # A catalog has the table definitions of a CDC topic.
         catalog = catalogs.get(source.topic)
         if catalog is None or len(found := catalog.named(source.table)) != 1:
             return None
@@ -51,6 +53,7 @@ class TableInput(NamedTuple):
 
     def needed_by(self, view: View) -> TableInput:
         """Return the columns that a view may read."""
+        # `has_star`: the query also takes columns that it does not name.
         if view.has_star:
             return self
         names = {name.lower() for name in view.names}

@@ -32,11 +32,13 @@ class Joined(Relation):
     """
 
     def __init__(self, tables: Tables, query: str, width: int, reader: Reader) -> None:
+        # The reader has analyzed the query's FROM and WHERE.
         self._preserved = preserved = reader.preserved
         self._others = others = reader.others()
         super().__init__(tables, width, (item.relation for item in (*preserved, *others)))
         self._query = query
         self._plain = reader.plain_columns()
+        # Whether the same rows give exactly the same results, in any order.
         self._is_repeatable = reader.is_repeatable
         self._has_table = True
         self._origins = dict(zip(preserved, numbered("origin", len(preserved)), strict=True))
@@ -44,6 +46,7 @@ class Joined(Relation):
         self.sorted_by = "origin0" if preserved else ""
         if unlinked := [item.label for item, link in others.items() if link is None]:
             names = ", ".join(dict.fromkeys(unlinked))
+            # The note is shown to the user, in the view's plan.
             self.note = f"rereads all rows when {names} changes, which no equality ties to them"
 
     def everything(self) -> str:

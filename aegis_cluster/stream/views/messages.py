@@ -59,6 +59,7 @@ SCHEMA: Final = pa.schema(
 
 def of_records(partition: int, batch: RecordColumns) -> Any:
     """Return records in the form of `SCHEMA`."""
+    # An annotation is metadata of a whole batch, which an event store adds to its appends.
     if batch.annotation:  # they may be events
         return of_rows([*stored_messages(partition, batch)])
     count = len(batch)
@@ -102,10 +103,12 @@ class TopicInput:
         self.examples: list[tuple[int, int]] = []
         self._view = view
         self._is_feed = info.settings.kind == FEED_KIND
+        # The client of the schema registry.
         self._registry = registry
         types = types_by_topic(dict(view.types), view.topics)[info.name]
         records = Records(_Described(info, registry), info.name)
         self._table = TopicTable(records, WantedColumns(view.names, view.has_star, types))
+        # Counts the values that could not be converted, and have become null.
         self._losses = Losses()
         self._has_warned = False
         self.settle()
@@ -136,6 +139,7 @@ class TopicInput:
 
     @contextmanager
     def _noting_example(self, messages: Any) -> Iterator[None]:
+        # `knowledge` changes whenever the inferred columns do.
         known = self._table.knowledge
         try:
             yield
@@ -147,6 +151,7 @@ class TopicInput:
     def settle(self) -> None:
         self._table.begin()
         names = {name.lower() for name in self._view.names}
+        # `OF_RECORDS` are the columns that every record has: partition, offset, time and key.
         fields = [
             field
             for field in self._table.schema

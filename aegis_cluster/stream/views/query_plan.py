@@ -106,11 +106,13 @@ class QueryPlan:
             if name not in names:
                 others = listed(name, names).removesuffix(".")
                 raise ViewError(f"It has no column {name!r} for its key; {others}")
+        # `ROW` names the generated key of a view that has none.
         if not self.view.key and ROW in names:
             raise ViewError(f"Its key is called {ROW}; rename that column, or give it as key=")
 
     @property
     def notes(self) -> list[str]:
+        # A relation has a note if it is not fully incremental.
         return [*dict.fromkeys(relation.note for relation in self.relations if relation.note)]
 
     def _compile_again(self, reason: str) -> None:
@@ -168,11 +170,14 @@ class QueryPlan:
         types = self.tables.types(f"SELECT {', '.join(columns)} FROM {self._result.name}")
         spelled = {name.lower(): name for name in self.view.key}
         names = [spelled.get(name.lower(), name) for name in source.columns]
+        # `Incoming` and `Outgoing` describe the columns of inputs and of results.
         self.results = [*map(Outgoing.of, names, types)]
         kinds = [*map(str, types)]
         for number, parse in self.view.parsers or ():
             self.results[number] = Outgoing(names[number], "numeric", parse)
+            # `ANY_DECIMAL` marks decimals without a fixed scale.
             kinds[number] = ANY_DECIMAL if kinds[number] == "VARCHAR" else kinds[number]
+        # The header is the record that lists the columns in the view's topic.
         self.header = header_of([*zip(names, kinds, strict=True)])
         self._texts = f"to_json([{', '.join(f'{column}::VARCHAR' for column in columns)}])::VARCHAR"
 
@@ -229,6 +234,7 @@ class QueryPlan:
             except duckdb.Error as error:
                 # The query itself may never look at the value at which a part has failed.
                 is_final = self._has_failed or self.view.parsers is not None  # the source steps in
+                # `OF_THE_MACHINE` are errors of memory or files, which no row causes.
                 if is_final or isinstance(error, OF_THE_MACHINE):
                     raise
                 self._compile_again(_A_FAILING_VALUE)

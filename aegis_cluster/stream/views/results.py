@@ -55,6 +55,7 @@ class ResultStep(QueriedStep):
         self.checksum: int | None = checksum and int.from_bytes(checksum)
 
     def flush(self) -> None:
+        # `has_pages`: the cluster's upgrade is finalized, so state may have the newer formats.
         if self.context.has_pages and self.has_result:  # release 0.5 would let it become wrong
             checksum = None if self.checksum is None else self.checksum.to_bytes(8)
             self._state.replace(self._prefix(_SUMMARY), pack([checksum, self._count]))
@@ -89,6 +90,7 @@ class ResultStep(QueriedStep):
                     if seen.get(name := key_bytes(key)) is not None:
                         raise self._twice(key)
                     seen.put(name, b"")
+                # `_page` counts a row, and now and then moves results out of memory.
                 await self._page()
             self.checksum = None
             self.has_result = True
@@ -147,8 +149,10 @@ class ResultStep(QueriedStep):
         if self._count is not None:
             self._count += (data is not None) - (old is not None)
         if is_changed:
+            # Queue the change for the next steps.
             self._add(key, None if result is None else result.row)
         if is_changed or is_unpublished:
+            # `texts` is the row as a JSON array of strings.
             self._records.append((record_key(name), None if result is None else result.texts))
         await self._page()
 
@@ -165,6 +169,7 @@ class ResultStep(QueriedStep):
     def _key_of(self, result: Result) -> Any:
         values = [result.row[name] for name in self._key]
         try:
+            # `canonical` gives equal keys, such as 1 and 1.0, one form.
             return canonical(values[0] if len(values) == 1 else values)
         except TypeError:
             raise ViewError(

@@ -254,6 +254,7 @@ class Reader:
         item = Item(source.relation, source.columns, table["alias"] or f"#{number}", number)
         self._items.append(item)
         self._links[item] = {}
+        # Replace the node in place.
         syntax.become(table, syntax.table(item.table_name, item.alias))
         return item
 
@@ -281,6 +282,7 @@ class Reader:
                 if is_strict and source in sources and target in targets:
                     link = self._links[source].setdefault(target, Link(target, []))
                     link.equal.append((side, other))
+                    # Ask both relations to keep their tables sorted by these columns.
                     source.relation.look_up_by(scope.stored_name(side))
                     target.relation.look_up_by(scope.stored_name(other))
 

@@ -56,6 +56,8 @@ class Select:
         self._query = query
         self._compiler = compiler
         self._tables = compiler.tables
+        # A `Reader` finds the query's tables (items), and the columns that `*` stands for
+        # (`shown`).
         names = Reader(deepcopy(query), compiler)
         self._scope = names.scope
         self._shown = names.shown
@@ -80,6 +82,7 @@ class Select:
         joined = self._joined(self._selected)
         if not modifiers:
             return joined
+        # `checked` creates a relation's tables, and lets DuckDB bind its statements.
         return self._compiler.checked(Totals(self._tables, joined, range(joined.width)))
 
     # ---- spelling the query out
@@ -171,6 +174,7 @@ class Select:
         width = len(query["select_list"])
         reader = Reader(query, self._compiler)
         reader.read_conditions()
+        # A table is preserved if no outer join can leave it out.
         ids = [syntax.column(item.id_name) for item in reader.preserved]
         text = syntax.sql_of({**query, "select_list": [*query["select_list"], *ids]})
         if not reader.scope.items and not reader.others():

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.views.values import Incoming
 
 _OWN_COLUMNS: Final = "misfits VARCHAR, sequence BIGINT, part UBIGINT, number BIGINT, name VARCHAR"
-"""The last three identify a row; see `identified`."""
+"""The last three identify a row: its table or partition, its key as a number or hash, or text."""
 _NO_CHANGES: Final = pa.table({"sequence": pa.array([], pa.int64())})
 _SAME_ROW: Final = (
     "own.number = other.number AND own.part = other.part"
@@ -69,6 +69,8 @@ class TableState(msgspec.Struct):
     counts: list[int]
 
 
+# A `Relation` is a part of a query with its own table in DuckDB. Its delta has the rows that the
+# last change has removed or added, with a weight `w` of -1 or 1.
 class SharedTable(Relation):
     """The rows of a captured table or a topic.
 
@@ -91,6 +93,7 @@ class SharedTable(Relation):
         self.staged_rows = 0
         self._added = 0
         self._removed = 0
+        # The log has the input's changes, in the task's state.
         self.saved = LogPosition()
         self.end = 0
         self.version = 0
@@ -161,6 +164,7 @@ class SharedTable(Relation):
             )
             is_replaced = f"{_SAME_ROW} AND own.sequence < other.last"
             latest = f"(FROM {self._staged} own ANTI JOIN ({repeated}) other ON {is_replaced})"
+        # `place` is the rowid of the row that a change replaces.
         stored = f"SELECT own.rowid AS place, own.* FROM {self.rows()} own"
         old = "".join(f", other.{name} AS old_{name}" for name in (*self.columns, "misfits"))
         self.tables.store(

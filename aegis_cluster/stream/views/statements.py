@@ -64,6 +64,7 @@ def view_of(
         clock.point_to_table(query)
     declared = {path: kind for view in views for path, kind in view.types}
     declared |= _with_topics(name, types, [source.topic for source in sources if not source.table])
+    # A view's `detail` is this hash, by which an edit is noticed.
     edition = json.dumps([text, key, sources, declared, [view.detail for view in views]])
     return View(
         detail=blake2b(edition.encode(), digest_size=8).hexdigest(),
@@ -148,6 +149,7 @@ def _problem(query: Tree, table_functions: Collection[str]) -> str:
 
 
 def _key(query: Tree) -> tuple[str, ...]:
+    # `has_sets`: it has grouping sets, as with ROLLUP.
     if query["type"] != "SELECT_NODE" or has_sets(query):
         return ()
     selected = query["select_list"]

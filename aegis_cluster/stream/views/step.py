@@ -91,6 +91,7 @@ class ViewStep(ResultStep):
         requests that its result includes.
     """
 
+    # A view reads the stored changes (logs) of its inputs, and gets no rows passed.
     needs_rows = False
     requested = 0
     served = 0
@@ -110,13 +111,16 @@ class ViewStep(ResultStep):
         self._failure: _Failure | None = None
         self._retry_at_ms = 0
         self._refresh_at_ms = 0
+        # The steps downstream.
         self._later = {later.number for later in context.topology.behind([node])}
         if self._view.feeds and context.catalogs is None:
+            # Hold all results back.
             context.consistency.is_refused = True  # until the task knows its catalogs
 
     @property
     def error(self) -> str:
         """Why it shows an earlier result; empty if it has not failed."""
+        # `rejections` has the errors of the sinks that have rejected a row.
         return self._failure.text if self._failure else min(self.rejections.values(), default="")
 
     @property
@@ -146,6 +150,7 @@ class ViewStep(ResultStep):
     @property
     def is_worth_replaying(self) -> bool:
         """Whether a delta from the stored result would follow."""
+        # `applied` is the position in a log to which the stored result belongs.
         has_news = any(
             log_step.log.header.applied.sequence < log_step.log.end for log_step in self.inputs
         )
@@ -185,11 +190,13 @@ class ViewStep(ResultStep):
             return  # a topic without messages leaves its columns unknown
         if now_ms is not None:
             plan.set_time(now_ms)
+        # A plan `can_follow` if it can be updated incrementally.
         if now_ms is not None or not plan.can_follow:
             self._views.note_change()
         await self._views.in_thread(plan.refresh)
         if plan.checksum == self.checksum:
             return
+        # `previous` is the checksum of the result before the last delta.
         if plan.previous is not None and plan.previous == self.checksum:
             await self._change_rows(plan.changes)
         else:
@@ -216,6 +223,7 @@ class ViewStep(ResultStep):
             if last and last.cause == cause and last.rows and await self._has_rows(last):
                 rows = last.rows
             else:
+                # Search for the rows at which the query fails. A side is the index of an input.
                 rows = await self._views.in_thread(culprits, self.plan)
         places = " with ".join(self._row_name(side, number) for side, number in rows.items())
         advice = "Correct the row or the query"
@@ -262,6 +270,7 @@ class ViewStep(ResultStep):
 
         examples: those that the database has saved.
         """
+        # `refusals` says why views do not fit the catalogs.
         if problem := self.context.refusals.get(self.node.name):
             return ViewReading(
                 None, problem=problem.removeprefix(f"View {self.node.name} is wrong. ")

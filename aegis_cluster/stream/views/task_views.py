@@ -91,6 +91,7 @@ class TaskViews:
             self._stand_ins.get(port.node) or earlier[port.node] for port in node.inputs
         ]
         if isinstance(node.spec, View):
+            # A view has an `origin` if its query is in its source database's dialect.
             kind = SourceViewStep if node.spec.origin else ViewStep
             self.steps.append(kind(node, context, self, inputs))
             return self.steps[-1]
@@ -123,6 +124,7 @@ class TaskViews:
     def current_table(self, given: LoggedStep) -> SharedTable | None:
         """Return the table of an input, if it has the rows of the last consistent point."""
         table = self._tables.get(given)
+        # `applied` is the log's end at the last consistent point.
         return table if table and table.end == given.log.header.applied.sequence else None
 
     def close(self) -> None:
@@ -131,6 +133,7 @@ class TaskViews:
             step.stop_computing()
         self._tables = {}
         if self._database is not None:
+            # A suspended rebuild means that a backfill runs temporary copies of the views.
             is_copy = self._context.rebuild.is_suspended
             (self._database.destroy if is_copy else self._database.close)()
             self._database = None
@@ -174,6 +177,7 @@ class TaskViews:
             given.log.flush()
         while True:
             try:
+                # Catalogs have the table definitions of CDC topics.
                 if not self._is_arranged or self._catalogs is not self._context.catalogs:
                     await self._arrange()
                     await self._replay()
@@ -205,6 +209,8 @@ class TaskViews:
             for step in self.steps:
                 if step.plan is None or behind.keys().isdisjoint(step.inputs):
                     continue
+                # A plan keeps one view's result, and `can_follow` if it can be updated
+                # incrementally.
                 if step.plan.can_follow or (is_last and step.is_worth_replaying):
                     await self.in_thread(_follow_if_possible, step.plan)
 
@@ -213,6 +219,7 @@ class TaskViews:
         table = self._tables[given]
         start = table.end
         self._is_saved = False
+        # `rows` also writes the table's pending delta.
         if not table.is_written:
             await self.in_thread(table.write)
         while pages := given.log.chunk(start, end):
@@ -258,6 +265,7 @@ class TaskViews:
                 earlier = given.log.changes_at(await self.in_thread(table.versions, origins))
                 changes = completed(changes, earlier)
                 given.log.replace(changes)
+                # Count large values as more changes, so that they are spilled to disk sooner.
                 self._context.state.weight += changes.nbytes // KIB
                 await self._context.spill()
             await self.in_thread(table.stage, changes)
@@ -272,6 +280,7 @@ class TaskViews:
             path = self.workspace.file_of(self._context.source.topic, is_copy=is_copy)
             self._database = await self.in_thread(ViewDatabase, path, self.workspace.memory_bytes)
         database = self._database
+        # Examples are the messages from which a topic's columns were inferred.
         readings = {step: await step.reading(database.examples) for step in self.steps}
         wanted: dict[LoggedStep, list[Any]] = {given: [] for given in self._inputs}
         for step, reading in readings.items():
@@ -352,6 +361,7 @@ def _follow_if_possible(plan: QueryPlan) -> None:
     try:
         plan.follow()
     except duckdb.Error as error:
+        # `OF_THE_MACHINE` are errors of memory or files, which no row causes.
         if isinstance(error, OF_THE_MACHINE):
             raise
 

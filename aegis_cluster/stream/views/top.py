@@ -71,6 +71,7 @@ class Top(Relation):
             size = self.tables.store(fresh, self.everything())
             self._has_all = True
         self._has_all &= size < self._capacity
+        # A `Change` has queries for the outdated rows, and for their replacements.
         return Change(f"FROM {self.name}", f"FROM {fresh}")
 
     def _known(self) -> str:

@@ -69,6 +69,7 @@ class Incoming(NamedTuple):
 
     @classmethod
     def of(cls, connector: str, column: Column) -> Incoming:
+        # `widest` is the PostgreSQL type that holds all values of a column.
         general = widest(Field(column, connector)).removesuffix("[]")
         kind = _OWN[connector].get(column.base) or _DUCKDB.get(general, "VARCHAR")
         if general == "numeric" and connector != SQLITE and (size := _DIGITS.search(column.type)):
@@ -206,6 +207,7 @@ class Outgoing(NamedTuple):
     @classmethod
     def of(cls, name: str, kind: Any) -> Outgoing:
         if str(kind) == "JSON":
+            # `exact_document` parses JSON without rounding its numbers.
             return cls(name, "jsonb", exact_document, "{}::VARCHAR")
         if kind.id == "list":
             item = cls.of(name, kind.children[0][1])

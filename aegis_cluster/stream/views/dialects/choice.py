@@ -95,8 +95,10 @@ def _source_view(
     outline = query.outline
     key = outline.key if key is None else tuple(key)
     _check_names(name, [column.name for column in outline.columns], key)
+    # `NO_TABLE` is a placeholder input, so that a view without tables still has a task.
     sources = tuple(ViewSource(feed, table) for table in outline.tables or [NO_TABLE])
     edition = json.dumps(["source", query.text, key, sources])
+    # `detail` identifies the view's state, so that an edit has it computed again.
     return View(
         detail=blake2b(edition.encode(), digest_size=8).hexdigest(),
         queries=((name, query.text),),
@@ -125,6 +127,7 @@ def _check_names(view: str, names: Sequence[str], key: Sequence[str]) -> None:
         problem = f"has two columns called {twice[0]}; rename one with AS."
     elif missing := [name for name in key if name not in names]:
         problem = f"has no column {missing[0]!r} for its key; {listed(missing[0], names)}"
+    # `ROW` names the generated key of a view that has none.
     elif not names or (not key and ROW in names):
         problem = f"needs a column, and none that is called {ROW}."
     if problem:

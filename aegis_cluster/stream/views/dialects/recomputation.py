@@ -63,6 +63,7 @@ class SourceLoad:
     def look(self, ask: Callable[[SourceSession], Any]) -> Any:
         """Use the one connection that stays open. Raises `SourceError`, `SourceUnavailable`."""
         kind = session_class(self._address)
+        # `explained` converts the driver's errors.
         with self._lock, kind.explained():
             self._session = self._session or kind(self._address)
             try:
@@ -117,9 +118,10 @@ class Recomputation:
         self._looked_ms = 0
         self._current_ms = 0
         self._again_at_ms: float = float("inf")
+        # A value of the source that changes with each commit.
         self._version: Hashable = None
         self._writers: frozenset[Hashable] = frozenset()
-        """The writers whose commits the last result may lack, although the feed has had them."""
+        """The transactions whose commits the last result may lack, although the feed has them."""
         self._session: SourceSession | None = None
         self._is_unreachable = False
         self._news = threading.Event()

@@ -90,6 +90,7 @@ class SourceSession(ABC):
     and `SourceUnavailable` if it does not answer.
     """
 
+    # The kind of database.
     connector: ClassVar[str]
     title: str
     """The name of the database's program."""
@@ -125,7 +126,7 @@ class SourceSession(ABC):
 
     @abstractmethod
     def begin_at_cutoff(self, tables: Sequence[str]) -> Cutoff:
-        """As `begin`, and return the snapshot's place in the log."""
+        """As `begin`, and return the snapshot's position in the database's log."""
 
     @abstractmethod
     def answer(self, query: str) -> SourceAnswer:

@@ -96,6 +96,7 @@ class SourceQuery:
 
     def plan(self, view: View, catalogs: Mapping[str, Catalog]) -> ViewPlan:
         """Ask the source, unless the tables are those of the last call. Raises `ViewError`."""
+        # A feed is a CDC topic, and its catalog has the table definitions.
         catalog = catalogs[view.feeds[0]]
         found = [catalog.named(source.table)[:1] for source in view.sources]
         tables = [table for some in found for table in some]
@@ -157,6 +158,7 @@ def _translated(
         name = view.queries[-1][0]
         spec = view_of(name, translation.query, {}, key=view.key, refresh_ms=view.refresh_ms)
         spec = replace(spec, sources=view.sources, parsers=tuple(translation.parsers.items()))
+        # Let DuckDB bind the query without rows.
         results, way = bound(spec, tuple(each.columns for each in inputs))
     except (ConfigError, ViewError) as error:
         raise Unsupported(f"what DuckDB says of its translation ({error})") from error
@@ -168,6 +170,7 @@ def _translated(
 
 
 def _input(connector: str, table: CatalogTable, kinds: Mapping[str, str]) -> TableInput:
+    # `Incoming` is an input column with its DuckDB type.
     columns = tuple(
         Incoming(column.name, kinds[column.name])
         if kinds[column.name]

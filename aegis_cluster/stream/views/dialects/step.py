@@ -29,7 +29,7 @@ WORK_PER_ATTEMPT: Final = 20
 
 
 class SourceViewStep(ViewStep):
-    """See `ViewStep`."""
+    """Keeps the result of a query that is written in its source database's dialect."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -57,6 +57,7 @@ class SourceViewStep(ViewStep):
 
     @property
     def current_ms(self) -> int | None:
+        # A query is `unfollowed` if it reads something that CDC does not capture.
         if self._recomputation is None or not self._query.outline.unfollowed:
             return None
         return self._recomputation.current_ms
@@ -69,6 +70,8 @@ class SourceViewStep(ViewStep):
 
     async def reading(self, examples: Examples) -> ViewReading:
         self._objection = self._query.objection
+        # Catalogs have the table definitions of CDC topics (feeds), and `refusals` the views that
+        # do not fit them.
         catalogs = self.context.catalogs or {}
         if self.node.name in self.context.refusals or self._view.feeds[0] not in catalogs:
             return await super().reading(examples)
@@ -82,14 +85,18 @@ class SourceViewStep(ViewStep):
         return ViewReading(plan.view, plan.inputs)
 
     async def _settle(self) -> None:
+        # `_settle` runs at each transaction boundary of the source.
         has_answered = self._recomputation is not None and self._recomputation.has_outcome
         if self._objection != self._query.objection or (self._is_provisional and has_answered):
+            # Have all views planned again.
             self._views.rearrange()
         await super()._settle()
 
     async def _attempt(self) -> None:
         if self._problem:
             self.stop_computing()
+            # `requested` and `served` number the last request to the source, and the last one
+            # answered.
             self.served = self.requested
             await super()._attempt()
             return
@@ -149,6 +156,7 @@ class SourceViewStep(ViewStep):
     async def _store_rows(self, rows: AnswerRows) -> None:
         earlier = self._answer
         self._answer = None
+        # The header lists the columns, and pages are batches of rows.
         if earlier is None or earlier.header != rows.header:
             await self._replace_rows(rows.pages, rows.header)
         else:

@@ -44,6 +44,7 @@ def may_have_ties(query: str, connector: str) -> bool:
 
 def shuffled(query: str, connector: str) -> str:
     """Return a query that breaks its ties by chance. Raises `Unsupported`."""
+    # `parsed` puts `PREFIX` before these functions' names, so that sqlglot does not rewrite them.
     tree = parsed(query, connector, _BY_POSITION | _LISTING)
     function = "rand" if connector == MYSQL else "random"
 

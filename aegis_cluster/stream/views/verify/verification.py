@@ -3,7 +3,7 @@
 A view that the source computes is of a later commit than its feed. So it can be compared only if
 nothing was committed meanwhile. A difference counts once a second attempt shows one too.
 
-The feed is the source's CDC topic. A hold pauses it at the snapshot's place in the log (the
+The feed is the source's CDC topic. A hold pauses it at the snapshot's log position (the
 cutoff). The hold is exact if the feed had just the snapshot's transactions, and quiet if nothing
 else was committed meanwhile.
 """
@@ -67,6 +67,8 @@ class CheckedView(NamedTuple):
 
     @classmethod
     def of(cls, name: str, query: str, outline: ViewOutline, refresh_ms: int | None) -> CheckedView:
+        # A query is `varying` if time alone changes its result, and `unfollowed` if it reads
+        # something that is not captured.
         is_steady = not (outline.varying or outline.unfollowed)
         return cls(name, query, outline.tables, refresh_ms if outline.varying else None, is_steady)
 

@@ -71,6 +71,7 @@ class CollationKeys:
         known = character_class(self._same, *self._others)
         changed = {letter: same for letter, same in self._same.items() if letter != same}
         sides = ", ".join(text_literal("".join(side)) for side in (changed, changed.values()))
+        # The macros `my_letters` and `aegis_matching` fail at a letter that is not known.
         return f"my_letters({sql}, {known}, {sides})"
 
     def equality(self, sql: str) -> str:

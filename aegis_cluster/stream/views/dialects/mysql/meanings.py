@@ -129,7 +129,7 @@ def _concatenated(*terms: Term) -> Term:
 
 
 class MySQLMeanings(Meanings):
-    """See `Meanings`.
+    """The translation rules of MySQL and MariaDB.
 
     ask: runs a query on the server.
     """
@@ -178,7 +178,7 @@ class MySQLMeanings(Meanings):
         return CollationKeys(self._ask, name or self._ask("SELECT @@collation_connection")[0][0])
 
     def _column_collations(self, table: CatalogTable) -> dict[str, str]:
-        """A feed's catalog does not have the binary ones."""
+        """Ask the server, since the table definitions of CDC lack the binary collations."""
         columns = "information_schema.COLUMNS"
         where = f"TABLE_SCHEMA = DATABASE() AND TABLE_NAME = {literal(table.name)}"
         return dict(self._ask(f"SELECT COLUMN_NAME, COLLATION_NAME FROM {columns} WHERE {where}"))
@@ -246,6 +246,7 @@ class MySQLMeanings(Meanings):
             return Term("", min(types)), [term.sql for term in terms]
         if types == {*INTEGERS}:
             return Term("", "unsigned"), [f"CAST({term.sql} AS BIGINT)" for term in terms]
+        # A quotient is a decimal of which the server knows more digits than it shows.
         if types and types <= {*EXACT, "quotient"}:
             scale = max(term.scale for term in present)
             if any(term.type == "quotient" and term.scale < scale for term in present):
@@ -293,6 +294,7 @@ class MySQLMeanings(Meanings):
         if term.members:
             return f"list_position({list_literal(['', *term.members])}, {term.sql})"
         if term.type == "text":  # the server sorts by `max_sort_length` bytes
+            # The macro `aegis_guard` fails unless its condition holds.
             short = f"aegis_guard({term.sql}, length({term.sql}) <= 64, 'a long text in an order')"
             return self._keys(term.collation).order(short)
         return expect(term, *NUMBERS, *MOMENTS, of="the order").sql

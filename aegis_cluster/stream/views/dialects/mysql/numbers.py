@@ -35,6 +35,7 @@ def double(term: Term) -> str:
 def _whole(sql: str, *operands: Term) -> Term:
     if all(term.type == "int" for term in operands):
         return Term(sql, "int")
+    # The macro `aegis_guard` fails unless its condition holds; the server then computes the view.
     return Term(f"aegis_guard({sql}, {sql} >= 0, 'a negative unsigned number')", "unsigned")
 
 
@@ -64,6 +65,7 @@ def _quotient(left: Term, right: Term) -> Term:
         raise Unsupported("a division of numbers with many decimal places")
     texts = ", ".join(f"CAST({decimal(term)} AS VARCHAR)" for term in (left, right))
     places = _WORD_DIGITS * (2 if left.scale and right.scale else 1)
+    # The macro `my_divide` cuts a quotient off as the server does.
     text = f"my_divide({texts}, {places + right.scale - left.scale}, {places})"
     scale = left.scale + _INCREMENT
     return Term(as_decimal(text, scale), "quotient", scale, text=text)
@@ -80,6 +82,7 @@ def negated(term: Term) -> Term:
     if expect(term, *NUMBERS, of="-").type in INTEGERS:
         constant = None if term.constant is None else -term.constant
         return Term(f"(-{_bigint(term)})", "int", constant=constant)
+    # `computed` gives another expression of the same type.
     return term.computed(f"(-{term.sql})")
 
 

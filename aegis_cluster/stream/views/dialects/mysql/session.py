@@ -1,6 +1,6 @@
 """Asks MySQL or MariaDB about queries, and for their answers.
 
-An answer is a query's result in a snapshot, whose place in the log is the `Cutoff`. A query is
+An answer is a query's result in a snapshot, whose binlog position is the `Cutoff`. A query is
 `unfollowed` if it reads something that is not captured, and `varying` if time changes its result.
 """
 
@@ -98,7 +98,7 @@ _COMMIT_WAIT_S: Final = 0.005
 
 
 class MySQLSession(SourceSession):
-    """See `SourceSession`."""
+    """A read-only connection that describes, translates and runs the queries of views."""
 
     connector = MYSQL
 
@@ -111,6 +111,7 @@ class MySQLSession(SourceSession):
         self._ask = partial(mysql.ask, self._connection)
         self._ask("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         self._ask("SET SESSION sql_select_limit = 18446744073709551615")
+        # The rules that translate MySQL's types and functions to DuckDB's SQL.
         self._meanings = MySQLMeanings(self._ask)
         self._is_mariadb = mysql.is_mariadb(self._connection)
         self.title = "MariaDB" if self._is_mariadb else "MySQL"
@@ -227,6 +228,7 @@ class MySQLSession(SourceSession):
         columns = self._described(query).columns
         translation = ParsedTranslation(self._meanings, inputs, self._address.database)
         select = translation.select(whole)
+        # A term is a translated expression with its source type.
         if len(select.terms) != len(columns):
             raise Unsupported("an invisible column")
         return Translation(select.sql([*map(_result, select.terms, columns)]), translation.kinds)
@@ -235,6 +237,8 @@ class MySQLSession(SourceSession):
 
     def begin(self, tables: Sequence[str]) -> frozenset[Hashable] | None:
         if not self._is_mariadb:
+            # Writers are open transactions, whose commits the snapshot may miss although they are
+            # logged.
             writers = self.writers(tables)
             self._ask("START TRANSACTION WITH CONSISTENT SNAPSHOT")
             return writers
@@ -265,7 +269,7 @@ class MySQLSession(SourceSession):
         if self._is_mariadb:
             return Cutoff("", *self._begin_in_mariadb())
         for _ in range(_LOCK_ATTEMPTS):
-            # MySQL names no snapshot's place. With a connection for each lock, a deadlock ends by
+            # MySQL names no snapshot's position. With one connection per lock, a deadlock ends by
             # their timeout, and never costs a writer its transaction.
             with ExitStack() as locks, suppress(_Locked):
                 for table in tables:

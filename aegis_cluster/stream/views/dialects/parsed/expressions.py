@@ -98,6 +98,7 @@ class ParsedExpressions(ABC):
         return self._meanings.operators[node.key](*map(self.value, operands))
 
     def _function(self, node: Any) -> Term:
+        # `PREFIX` was put before function names, so that sqlglot does not rewrite the calls.
         name = node.name.lower().removeprefix(PREFIX)
         if name in self._meanings.aggregates or name == "count":
             return self._aggregate(node)
@@ -192,6 +193,7 @@ class ParsedExpressions(ABC):
         results = [self.value(when.args["true"]) for when in whens]
         last = self.value(node.args["default"]) if node.args.get("default") else NULL
         template = "".join(f" WHEN {as_template(test)} THEN {{}}" for test in tests)
+        # `chosen` gives the alternatives one type, and puts them into the template.
         return self._meanings.chosen([*results, last], f"CASE{template} ELSE {{}} END")
 
     def _choice(self, name: str, arguments: list[Any]) -> Term:

@@ -29,6 +29,7 @@ class Meanings(ABC):
     rank_type: that of `rank()` and `row_number()`.
     """
 
+    # The kind of database.
     connector: ClassVar[str]
     rank_type = "int"
     operators: Mapping[str, Callable[..., Term]]
@@ -37,7 +38,7 @@ class Meanings(ABC):
 
     @abstractmethod
     def column(self, sql: str, table: CatalogTable, column: Column) -> tuple[Term, str]:
-        """Return a column's term, and its kind as in `Translation`."""
+        """Return a column's term, and the DuckDB type to load it as; empty for its usual one."""
 
     @abstractmethod
     def number(self, text: str) -> Term:
@@ -80,7 +81,7 @@ class Meanings(ABC):
     def chosen(self, terms: Sequence[Term], template: str) -> Term:
         """Return one of some values.
 
-        template: has a place for each.
+        template: has a placeholder for each.
         """
         model, values = self.aligned(terms)
         return model.computed(template.format(*values))

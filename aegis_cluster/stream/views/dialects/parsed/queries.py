@@ -74,7 +74,7 @@ class ParsedTranslation:
     """The state that the levels of one query share. Its methods raise `Unsupported`.
 
     database: the name with which tables may be qualified.
-    kinds: see `Translation`.
+    kinds: by table, the columns that are read, each with its DuckDB type; empty for the usual one.
     """
 
     def __init__(self, meanings: Meanings, inputs: Sequence[CapturedInput], database: str) -> None:
@@ -226,7 +226,9 @@ class ParsedQuery(ParsedExpressions):
 
     def _derived(self, select: ParsedSelect, name: str) -> tuple[str, _FromItem]:
         alias = self._translation.new_alias()
+        # `computed` gives another expression of the same type.
         terms = [term.computed(f"{alias}.c{at}") for at, term in enumerate(select.terms)]
+        # `passed_on` gives a subquery's result as the outer query sees it.
         columns = [
             (column or f"#{at}", partial(self._meanings.passed_on, term))
             for at, (column, term) in enumerate(zip(select.names, terms, strict=True))
@@ -307,6 +309,7 @@ class ParsedQuery(ParsedExpressions):
     # ---- groups
 
     def _is_aggregate(self, node: Any) -> bool:
+        # `PREFIX` was put before function names, so that sqlglot does not rewrite the calls.
         name = node.name.lower().removeprefix(PREFIX) if isinstance(node, exp.Anonymous) else ""
         return name in (*self._meanings.aggregates, "count")
 
@@ -424,6 +427,7 @@ class ParsedQuery(ParsedExpressions):
         rows = [
             [self._meanings.passed_on(t, is_combined=True) for t in side.terms] for side in sides
         ]
+        # `aligned` converts the values of a column to one type.
         models, columns = zip(*map(self._meanings.aligned, zip(*rows, strict=True)), strict=True)
         parts = (
             side.sql([f"{column[number]} AS c{at}" for at, column in enumerate(columns)])
@@ -531,6 +535,7 @@ def _renamed(select: ParsedSelect, node: Any) -> ParsedSelect:
 def _only_spelling(key: Term) -> Term:
     """Return the text of a group. If it has several, the source's plan decides which it shows."""
     is_alone = f"count(DISTINCT {key.sql}) < 2"
+    # The macro `aegis_guard` fails unless its condition holds.
     return key.computed(
         f"aegis_guard(min(DISTINCT {key.sql}), {is_alone}, 'a group in two spellings')"
     )

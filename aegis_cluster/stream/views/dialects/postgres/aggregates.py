@@ -73,7 +73,7 @@ def _count(use: AggregateCall) -> Term:
     arguments = use.call.arguments
     if not use.is_distinct and (not arguments or use.value.constant is not None):
         return Term(use.over("count", "*"), "int8")
-    if use.value.type.startswith("json"):  # a feed has the document `null` as NULL
+    if use.value.type.startswith("json"):  # CDC delivers the document `null` as NULL
         raise Unsupported("counting JSON")
     if use.is_distinct:
         return Term(use.over("count", distinct_key(replace(use.value, places=""))), "int8")
@@ -84,6 +84,7 @@ def _sum(use: AggregateCall) -> Term:
     value = use.value
     total = use.over("sum", distinct_key(value) if use.is_distinct else value.sql)
     if value.type == "float8":
+        # The macro `aegis_finite` fails at an infinity or NaN.
         return Term(f"aegis_finite({total})", "float8")
     if use.call.result == "int8":
         return Term(f"CAST({total} AS BIGINT)", "int8")
@@ -119,6 +120,7 @@ def _extreme(function: str, use: AggregateCall) -> Term:
         return value.computed(f"{list_literal(value.members)}[{use.over(function, key)}]")
     if key == value.sql and not value.places:
         return value.computed(use.over(function, key))
+    # `stored` puts a value with its decimal places into one column, and `restored` reads it back.
     return restored(use.over(f"arg_{function}", stored(value), key), value)
 
 
@@ -152,6 +154,7 @@ def _of_another_row(function: str, use: AggregateCall) -> Term:
     value, *others = use.call.arguments
     offset = [str(use.call.constant(1))] if others else []
     values = [value, *others[1:]]
+    # `aligned` converts the values to one type, which `model` has.
     model, columns = aligned(values)
     if model.places:
         columns = [stored(replace(term, places=term.places or str(term.scale))) for term in values]

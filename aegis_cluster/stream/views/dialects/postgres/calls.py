@@ -73,6 +73,7 @@ def applied(rule: Rule, call: RuleCall) -> Term:
 
 def numeric_of(text: str, scale: int) -> Term:
     """Return the number for SQL that gives PostgreSQL's text."""
+    # The macro `aegis_within` fails beyond this scale, and `aegis_places` counts decimal places.
     sql = as_decimal(f"aegis_within({text}, {scale})", scale)
     return Term(sql, "numeric", scale, f"aegis_places({text})", text)
 
@@ -102,6 +103,7 @@ def aligned(terms: Sequence[Term]) -> tuple[Term, list[str]]:
     """Return a model for a value that is one of these, and their SQL in one type of DuckDB. The
     model has some `places` if they vary."""
     present = [term for term in terms if not term.is_null] or terms
+    # A model is a term without SQL, of which only the type counts.
     model = present[0].computed("")
     if model.type != "numeric":
         length = model.length if len({term.length for term in present}) == 1 else 0
@@ -151,6 +153,7 @@ def equality_key(term: Term) -> str:
     """Return SQL for a value that is equal where the term is."""
     if term.type.startswith(("_", "json")) or term.type in COPIED:
         raise Unsupported(f"comparing values of the type {term.type}")
+    # The macro `pg_span` gives an interval's length in microseconds.
     return f"pg_span({term.sql})" if term.type == "interval" else term.sql
 
 

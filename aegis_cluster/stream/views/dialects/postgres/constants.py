@@ -19,6 +19,7 @@ _EPOCH: Final = datetime.fromisoformat("2000-01-01")
 _DAY_US: Final = 86_400_000_000
 
 
+# A `Term` is an expression in DuckDB's SQL with its source type.
 def constant_of(datum: bytes | None, kind: PgType, objects: PgObjects) -> Term:
     name = kind.name
     if datum is None:
@@ -55,6 +56,7 @@ def items_of(datum: bytes | None, kind: PgType, objects: PgObjects) -> list[Term
 
 
 def _kind_of(kind: PgType) -> str:
+    # `KINDS` has DuckDB's type for each of PostgreSQL's.
     if kind.name not in (*KINDS, "unknown"):
         raise Unsupported(f"the type {kind.title}")
     return KINDS.get(kind.name, "VARCHAR")

@@ -75,6 +75,7 @@ class PgExpressions(ABC):
                 _IN_WORDS.get(node["node"], f"an expression of the kind {node['node']}")
             )
         term = read(node)
+        # `JSON_PART` is the type of what `->` returns.
         if term.type == JSON_PART and not may_be_json_part:
             raise Unsupported("-> without a ->> after it")
         for collation in filter(None, map(node.get, _COLLATION_FIELDS)):
@@ -181,6 +182,7 @@ class PgExpressions(ABC):
     def _null_if(self, node: PgNode) -> Term:
         terms = self._terms(node["args"])
         left, right = self._equality(node, terms)
+        # `chosen` gives the alternatives one type, and passes their SQL to the function.
         return chosen(
             terms[:1], lambda sql: f"CASE WHEN {left} = {right} THEN NULL ELSE {sql[0]} END"
         )
@@ -235,11 +237,13 @@ class PgExpressions(ABC):
 
     def _through_text(self, node: PgNode) -> Term:
         kind = self._objects.type(node["resulttype"])
+        # `written` gives SQL for the text that PostgreSQL prints.
         text = Term(written(self.term(node["arg"])), "text")
         if kind.name in TEXTS:
             return self._cast(text, node["resulttype"])
         if kind.name == "anyenum":
             is_member = f"{text.sql} IN {list_literal(kind.members)}"
+            # The macro `aegis_guard` fails unless its condition holds.
             sql = f"aegis_guard({text.sql}, {is_member}, 'an unknown member')"
             return Term(sql, kind.name, members=kind.members)
         if (rule := RULES.get(f"text::{kind.name}")) is None:
@@ -256,6 +260,6 @@ class PgExpressions(ABC):
 
 
 def _not_json(term: Term) -> Term:
-    if term.type.startswith("json"):  # a feed has the document `null` as NULL
+    if term.type.startswith("json"):  # CDC delivers the document `null` as NULL
         raise Unsupported("asking whether JSON is null")
     return term

@@ -31,10 +31,11 @@ _ARRAYS: Final = ("_int2", "_int4", "_int8", "_text", "_varchar", "_bool", "_uui
 class PgInputs:
     """The tables of one translation. Its methods raise `Unsupported`.
 
-    kinds: see `Translation`.
+    kinds: by table, the columns that are read, each with its DuckDB type; empty for the usual one.
     """
 
     def __init__(self, inputs: Sequence[CapturedInput]) -> None:
+        # The tables of the feed, which is the database's CDC topic.
         self._inputs = {each.table.full_name: each for each in inputs}
         self._numbers = count()
         self.kinds: dict[str, dict[str, str]] = {}
@@ -51,6 +52,7 @@ class PgInputs:
         column = self._inputs[table].table.column(name)
         if column is None or not column.type:
             raise Unsupported(f"the column {name} of {table}, which the feed lacks")
+        # `KINDS` are the types that DuckDB has too, and `COPIED` ones are only passed on as text.
         if kind.name not in (*KINDS, *COPIED, *_ARRAYS, "numeric"):
             raise Unsupported(f"the type {kind.title} of the column {name}")
         is_enum = kind.name == "anyenum"
@@ -67,4 +69,5 @@ class PgInputs:
         if size and 0 <= int(size[2]) <= int(size[1]) <= DIGITS_MAX:
             return Term(sql, kind.name, int(size[2]))
         kinds[name] = "VARCHAR"
+        # The macro `aegis_number` fails at a text that is no plain decimal number.
         return numeric_of(f"aegis_number({sql})", max(COLUMN_SCALE, int(size[2]) if size else 0))

@@ -46,6 +46,7 @@ def local(moment: Term, zone: str) -> str:
     """Return SQL for the TIMESTAMP that a date or a timestamp is in a time zone."""
     if moment.type == "timestamptz" and zone:
         return f"timezone({zone}, aegis_modern({moment.sql}))"
+    # A `Term` is a translated expression. It `is_ordinary` if its year was checked already.
     sql = moment.sql if moment.is_ordinary else f"aegis_ordinary({moment.sql})"
     return f"CAST({sql} AS TIMESTAMP)"
 
@@ -131,6 +132,7 @@ def _field(call: RuleCall) -> Term:
     if unit == "second":
         micros = f"microsecond({value})"
     elif is_span:  # a year has 365.25 days
+        # The macro `pg_span` gives an interval's length in microseconds.
         micros = f"(pg_span({value}) + year({value}) * {21 * _DAY_S // 4 * 10**6})"
     else:
         micros = f"epoch_us({local(moment, '')})"
@@ -155,6 +157,7 @@ def _formatted(call: RuleCall) -> Term:
     return call.term(f"({' || '.join(parts)})")
 
 
+# The macro `aegis_guard` fails unless its condition holds.
 _WHOLE: Final = "CAST(aegis_guard({0}, {0} = trunc({0}), 'a part of an interval') AS INTEGER)"
 _AS_TIMESTAMP: Final = "CAST(aegis_ordinary({0}) AS TIMESTAMP)"
 RULES: Final[dict[str, Rule]] = {

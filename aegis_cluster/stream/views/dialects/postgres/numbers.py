@@ -37,6 +37,7 @@ _FLOAT_SCALE: Final = 19
 
 
 def quotient(dividend: Term, divisor: Term) -> Term:
+    # The `pg_` macros compute as PostgreSQL does.
     text = f"pg_divide({numeric_text(dividend)}, {numeric_text(divisor)})"
     return numeric_of(text, QUOTIENT_SCALE)
 
@@ -50,6 +51,7 @@ def _added(operator: str, call: RuleCall) -> Term:
     left, right = call.arguments
     scale = max(left.scale, right.scale)
     second = as_decimal(right.sql, scale)
+    # The `aegis_` macros pass a value on, or fail if the translation may be wrong for it.
     second = f"aegis_nonzero({second})" if operator == "%" else second
     places = f"greatest({places_of(left)}, {places_of(right)})" * bool(left.places or right.places)
     return Term(f"({as_decimal(left.sql, scale)} {operator} {second})", "numeric", scale, places)
@@ -59,6 +61,7 @@ def _multiplied(call: RuleCall) -> Term:
     left, right = call.arguments
     scale = left.scale + right.scale
     varies = bool(left.places or right.places)
+    # `COLUMN_SCALE` is the scale with which a numeric column without a size is read.
     if varies and max(left.scale, right.scale) > 2 * COLUMN_SCALE:
         text = f"pg_multiply({numeric_text(left)}, {numeric_text(right)})"
         return numeric_of(text, QUOTIENT_SCALE)

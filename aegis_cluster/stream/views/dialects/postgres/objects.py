@@ -80,14 +80,15 @@ class PgFunction(NamedTuple):
 class PgRelation(NamedTuple):
     """A table or a view.
 
-    feed_name: the name to give to a connector.
-    obstacle: why no feed can have its changes; empty if one can.
+    feed_name: the name to give to a CDC connector.
+    obstacle: why CDC cannot capture its changes; empty if it can.
     query: that of a plain view.
     """
 
     full_name: str
     feed_name: str
     obstacle: str
+    # Whether it has partitions or inheritance children.
     has_parts: bool
     has_policies: bool
     is_of_another_user: bool
@@ -109,6 +110,7 @@ class PgObjects:
         ((name, kind, base, item, size, title, members),) = self._ask(_TYPE, oid)
         if base:
             return self._type(base)
+        # `OWN_TYPES` is the lowest oid of objects that are not built in.
         if oid >= OWN_TYPES:
             name = "anyenum" if kind == "e" else f"user {name}"
         return PgType(oid, name, title, item, size, kind == "p", tuple(members))

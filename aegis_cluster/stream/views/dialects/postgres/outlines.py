@@ -29,7 +29,7 @@ _LAST_OF_THE_CLOCK: Final = 8
 
 
 class PgDependencies:
-    """See `ViewOutline`."""
+    """The tables that a query reads, and what makes it `unfollowed` or `varying`."""
 
     def __init__(self, query: PgNode, objects: PgObjects) -> None:
         self._objects = objects
@@ -54,6 +54,8 @@ class PgDependencies:
                 relation = self._objects.relation(node["relid"])
                 if relation.query is not None:
                     yield from self._nodes(relation.query)
+                # `obstacle` says why CDC cannot capture a table, and `feed_name` is its name for
+                # CDC.
                 elif relation.obstacle:
                     self.unfollowed = f"{relation.full_name}, which {relation.obstacle}"
                 else:

@@ -76,6 +76,8 @@ class PgSelect(NamedTuple):
     def sql(self, columns: Sequence[str] | None = None) -> str:
         """Return it with these results, or with all of them as `c0`, `c1`, …."""
         if columns is None:
+            # `stored` puts a value with its decimal places into one column, and `restored` reads it
+            # back.
             columns = [f"{stored(term)} AS c{at}" for at, term in enumerate(self.terms)]
         return f"{self.head} {', '.join(columns) or 1}{self.rest}"
 
@@ -179,6 +181,7 @@ class PgQuery(PgExpressions):
 
     def _table(self, number: int, entry: PgNode) -> str:
         relation = self._objects.relation(entry["relid"])
+        # Parts are partitions or inheritance children.
         if entry["tablesample"] or (relation.has_parts and not entry["inh"]):
             raise Unsupported("TABLESAMPLE or ONLY")
         alias = self._inputs.new_alias()
@@ -226,6 +229,7 @@ class PgQuery(PgExpressions):
         columns, models = _in_one_form([[*map(self._coerced, row, types)] for row in rows])
         if not (node["all"] and node["op"] == 1):
             for model in models:
+                # Raises `Unsupported` for a type whose equal values may look different.
                 distinct_key(model)
         parts = []
         for alias, (sql, _), row in zip(aliases, sides, columns, strict=True):
@@ -254,6 +258,8 @@ class PgQuery(PgExpressions):
         with self._over_rows():
             term = self._translated(node, may_be_json_part=True)
         if key := keys.get(term.sql):
+            # `places` and `text` are SQL for a numeric's decimal places and text, where its scale
+            # varies.
             return replace(term, places=key.places, text=key.text)
         if node["node"] != "VAR" or node["varlevelsup"]:
             return self._translated(node, may_be_json_part=may_be_json_part)
@@ -416,6 +422,7 @@ def _in_one_form(rows: Sequence[Sequence[Term]]) -> tuple[list[list[str]], list[
     columns = []
     models = []
     for at, terms in enumerate(zip(*rows, strict=True)):
+        # `aligned` converts the values to one type.
         model, values = aligned(terms)
         if model.places:
             values = [*map(numeric_text, terms)]

@@ -36,6 +36,7 @@ _ALONE: Final = (
     "bytea",
     "anyenum",
 )
+# Moments are dates and timestamps.
 COMPARED: Final = [
     *product(INTEGERS, repeat=2),
     *product(FLOATS, repeat=2),
@@ -51,6 +52,7 @@ def sides_of(call: RuleCall, *, is_ordered: bool = False) -> list[str]:
     sides = call.arguments
     types = {side.type for side in sides}
     if types == {"numeric"} and len({side.scale for side in sides}) > 1:
+        # Cast both to the larger scale.
         return aligned(sides)[1]
     if types == {"date", "timestamp"}:
         return [f"CAST({side.sql} AS TIMESTAMP)" for side in sides]
@@ -67,6 +69,7 @@ def sides_of(call: RuleCall, *, is_ordered: bool = False) -> list[str]:
 
 def _compared(operator: str, call: RuleCall) -> Term:
     left, right = sides_of(call, is_ordered=operator not in ("=", "<>"))
+    # A `Term` is a translated expression with its source type.
     return call.term(f"({left} {operator} {right})")
 
 

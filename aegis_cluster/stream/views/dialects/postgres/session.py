@@ -1,6 +1,6 @@
 """Asks PostgreSQL about queries, and for their answers.
 
-An answer is a query's result in a snapshot, whose place in the log is the `Cutoff`. A query is
+An answer is a query's result in a snapshot, which CDC knows by its `Cutoff`. A query is
 `unfollowed` if it reads something that is not captured, and `varying` if time changes its result.
 """
 
@@ -88,7 +88,7 @@ FROM pg_index JOIN pg_class c ON c.oid = indexrelid WHERE c.oid = %s
 
 
 class PostgresSession(SourceSession):
-    """See `SourceSession`."""
+    """A connection that describes, translates and runs the queries of views."""
 
     connector = POSTGRES
     title = "PostgreSQL"
@@ -169,6 +169,7 @@ class PostgresSession(SourceSession):
                 self._ask("ROLLBACK")
 
     def catalog(self, tables: Sequence[str]) -> Catalog:
+        # `Sending` has the columns and the key that CDC would send of a table.
         sending = {
             oid: Sending(columns, tuple(key), "")
             for oid, columns, key in self._ask(_SENT, [name.rpartition(".")[2] for name in tables])
@@ -186,6 +187,8 @@ class PostgresSession(SourceSession):
         columns = self._answer(_without_rows(query)).columns
         tables = PgInputs(inputs)
         select = PgQuery(self._tree(query), self._objects, self._locales, tables).select()
+        # A term is an expression in DuckDB's SQL. One with `places` is a numeric of varying scale,
+        # which is `stored` as text.
         results = [
             f"{padded(term) if term.type == 'bpchar' else stored(term)} AS {quoted(column.name)}"
             for term, column in zip(select.terms, columns, strict=True)
@@ -219,6 +222,8 @@ class PostgresSession(SourceSession):
     # ---- answering
 
     def begin(self, tables: Sequence[str]) -> frozenset[Hashable]:
+        # Writers are open transactions, whose commits the snapshot may miss although they are
+        # logged.
         writers = self.writers(tables)
         self._ask("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT")
         return writers
@@ -259,8 +264,10 @@ class PostgresSession(SourceSession):
         types = TypeTable()
         if brackets:
             types.add(oid, base=0, element=item.oid)
+        # `OWN_TYPES` is the lowest oid of types that are not built in.
         is_portable = item.oid < OWN_TYPES and not item.is_pseudo
         declared = item.title if is_portable and not item.name.startswith("reg") else "text"
+        # `ANY_DECIMAL` marks decimals without a fixed scale.
         duckdb = ANY_DECIMAL if item.name == "numeric" else KINDS.get(item.name, "VARCHAR")
         if kind.name == "numeric" and (description.precision or 0) in range(1, 1001):
             digits, scale = description.precision, description.scale

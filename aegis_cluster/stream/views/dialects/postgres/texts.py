@@ -49,6 +49,8 @@ def written(term: Term) -> str:
 
 
 def _cased(function: str, sql: str, call: RuleCall) -> str:
+    # The macro `aegis_matching` fails unless a text matches: here, has only letters whose case both
+    # programs change alike.
     pattern = call.locales.cased(call.collation, function)
     return f"{function}(aegis_matching({sql}, {pattern}, 'a letter whose case is in doubt'))"
 
@@ -115,6 +117,7 @@ def _cut(call: RuleCall) -> Term:
 def _json_part(call: RuleCall) -> Term:
     keys = call.constant(1)
     document = call.arguments[0]
+    # The macro `pg_json` quotes a document's numbers, so that they are not rounded.
     sql = document.sql if document.type == JSON_PART else f"pg_json({document.sql})"
     for key in keys if isinstance(keys, tuple) else [keys]:
         if not _JSON_KEY.fullmatch(key):  # a number may also be an index
@@ -123,6 +126,7 @@ def _json_part(call: RuleCall) -> Term:
     return Term(f"pg_json_text({sql})", "text") if call.result == "text" else Term(sql, JSON_PART)
 
 
+# The macro `aegis_guard` fails unless its condition holds.
 _FROM_ONE: Final = "aegis_guard({1}, {1} > 0, 'a position before the start')"
 _LENGTH: Final = "aegis_guard({2}, {2} >= 0, 'a negative length')"
 _FILL: Final = "aegis_guard({2}, {2} <> '', 'an empty text')"

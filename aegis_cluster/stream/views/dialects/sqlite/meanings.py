@@ -31,6 +31,8 @@ _AFFINITIES: Final = (
     ("real|floa|doub", "float"), ("bool", "int"), ("num|dec|money", "number"), ("", "moment"),
 )  # fmt: skip
 """SQLite goes by parts of a type's name, in this order."""
+# The guard and DuckDB's type for each. `lite_exact` fails at a number that a float would round, and
+# `lite_text` at a number in place of a date.
 _COLUMNS: Final = {
     "int": ("{}", "BIGINT"), "text": ("{}", "VARCHAR"), "blob": ("{}", "BLOB"),
     "float": ("aegis_finite({})", "DOUBLE"), "number": ("lite_exact({})", "DOUBLE"),
@@ -140,7 +142,7 @@ def _mean(value: Term, over: Over) -> Term:
 
 
 class SQLiteMeanings(Meanings):
-    """See `Meanings`. A text has a `collation` unless that is BINARY."""
+    """The translation rules of SQLite. A text has a `collation` unless that is BINARY."""
 
     connector = SQLITE
 
@@ -243,5 +245,6 @@ class SQLiteMeanings(Meanings):
         return term
 
     def _extreme(self, name: str, value: Term, over: Over) -> Term:
+        # A model is a term without SQL, of which only the type counts.
         model, _ = self.aligned([value])
         return model.computed(over(name, self.order_key(value)))

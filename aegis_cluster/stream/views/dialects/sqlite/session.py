@@ -1,6 +1,6 @@
 """Asks a SQLite file about queries, and for their answers.
 
-An answer is a query's result in a snapshot, whose place among the captured changes is the `Cutoff`.
+An answer is a query's result in a snapshot, whose position in the change log is the `Cutoff`.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _OF_TIMES: Final = ("date", "time", "datetime", "julianday", "unixepoch")
 
 
 class SQLiteSession(SourceSession):
-    """See `SourceSession`."""
+    """A read-only connection that describes, translates and runs the queries of views."""
 
     connector = SQLITE
     title = "SQLite"
@@ -97,6 +97,7 @@ class SQLiteSession(SourceSession):
         listed = "SELECT lower(name) FROM pragma_table_list WHERE type <> 'view'"
         others = read & {name for (name,) in self._connection.execute(listed)} - tables.keys()
         others |= {name for name in read if name.startswith(("pragma_", "sqlite_"))}
+        # The tables, columns and key, what CDC cannot capture, and what varies with time alone.
         return ViewOutline(
             tuple(sorted(tables[name] for name in read & tables.keys())),
             columns,
@@ -127,13 +128,17 @@ class SQLiteSession(SourceSession):
         if self._connection.execute("PRAGMA encoding").fetchone() != ("UTF-8",):
             raise Unsupported("the encoding UTF-16")
         columns = self._described(query)
+        # `SQLiteMeanings` has the rules that translate SQLite's types and functions to DuckDB's
+        # SQL.
         translation = ParsedTranslation(SQLiteMeanings(), inputs, "main")
         select = translation.select(with_views(query, self._views(), SQLITE))
+        # A term is a translated expression, and the feed is the database's CDC topic.
         if len(select.terms) != len(columns):
             raise Unsupported("a column that the feed lacks")
         results = [
             f"{t.sql} AS {quoted(c.name)}" for t, c in zip(select.terms, columns, strict=True)
         ]
+        # A "number" may be an integer or a float.
         numbers = (at for at, term in enumerate(select.terms) if term.type == "number")
         return Translation(
             select.sql(results), translation.kinds, dict.fromkeys(numbers, whole_if_possible)
@@ -148,6 +153,8 @@ class SQLiteSession(SourceSession):
 
     def begin_at_cutoff(self, tables: Sequence[str]) -> Cutoff:
         self.begin(tables)
+        # `LOG` is the table that the CDC triggers fill. A `CANDIDATE` entry is no change yet, but a
+        # row that OR REPLACE may delete.
         last = f"SELECT max(id) FROM {LOG} WHERE op <> '{CANDIDATE}'"
         return Cutoff(offset=self._connection.execute(last).fetchone()[0] or 0)
 
