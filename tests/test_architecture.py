@@ -115,7 +115,7 @@ CORES = (
     "cluster/joining.py",
     "cluster/disk_marks.py",
     "client/admin/readiness.py",
-    "http/keeping_up.py",
+    "http/readiness.py",
     "node/bootstrap/empty_node.py",
     "node/bootstrap/answers.py",
     "cluster/internal_logs.py",

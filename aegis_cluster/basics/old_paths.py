@@ -92,7 +92,8 @@ PACKAGES = {
     "host": "steady_clock node.orphans basics.build basics.children basics.greenlets"
     " basics.inbox basics.loop_thread basics.orphans basics.process_end basics.process_tree"
     " basics.socket_watcher basics.steady_clock basics.system",
-    "http": "http.logins=authentication http.answers=responses http.recent=cache",
+    "http": "http.logins=authentication http.answers=responses http.recent=cache"
+    " http.keeping_up=readiness",
     "http.metrics": "http.metrics.sight=visibility",
     "http.schemas": "http.schemas.sight=visibility",
     "http.sql": "http.sql.talk=protocol",
@@ -109,8 +110,7 @@ PACKAGES = {
     " kafka.pacing=throttling kafka.users",
     "logins": "security.passwords security.tokens",
     "monitoring": "http.metrics.moments=append_times http.metrics.append_times"
-    " http.ui.letter_counts"
-    " monitoring.census=consumer_collector",
+    " http.ui.letter_counts monitoring.census=consumer_collector monitoring.stillness=stalls",
     "monitoring.explain": "cli.explain=__init__ cli.explain.findings cli.explain.gather"
     " cli.explain.groups cli.explain.partitions cli.explain.subscriptions cli.explain.topics"
     " cli.explain.transactions explain=__init__ explain.findings explain.gather explain.groups"
@@ -138,6 +138,7 @@ PACKAGES = {
     " rights.sets rights.table rights.feed_topics rights.doors=open_listeners"
     " broker.rights.implied acl=__init__ acl.advice acl.authorizer acl.feed_topics acl.grants"
     " acl.implied acl.model acl.open_listeners acl.rules acl.sets acl.table",
+    "storage.compaction": "storage.compaction.piles=buckets",
     "storage.recovery": "storage.recovery.judge=assessment",
     "stream": "stream.special=other_sources stream.launch=running stream.views.freshness",
     "stream.admin": "stream.deployments.deploy stream.deployments.reset",
@@ -152,7 +153,7 @@ PACKAGES = {
     " stream.idle=shared_time stream.outgoing=commit_cycle stream.worker stream.task"
     " stream.commit_cycle stream.notices stream.shared_time stream.source_ends stream.stored_order"
     " stream.stores.state_files stream.sinks.table_sinks stream.deployments.fill"
-    " stream.runtime.shown=view_progress",
+    " stream.runtime.shown=view_progress stream.runtime.own_offsets=state_offsets",
     "stream.sinks": "stream.operators.write_table_step",
     "stream.stores": "stream.questions=state_queries stream.standby=changelog stream.state"
     " stream.sqlite_store stream.changelog stream.state_queries",

@@ -161,7 +161,7 @@ def describe_machine() -> dict[str, Any]:
 def _commit() -> str:
     here = Path(__file__).parent
     try:
-        said = subprocess.run(
+        completed = subprocess.run(
             ["git", "-C", str(here), "describe", "--always", "--dirty"],
             capture_output=True,
             text=True,
@@ -169,4 +169,4 @@ def _commit() -> str:
         )
     except (OSError, subprocess.CalledProcessError):
         return "unknown"
-    return said.stdout.strip()
+    return completed.stdout.strip()

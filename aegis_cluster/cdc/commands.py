@@ -5,8 +5,8 @@ write them. The *status* and the *tables* of a feed have its name in their keys,
 the newest ones. Each *command* has its own key. The command `snapshot` waits until a connector
 runs, which carries it out and deletes it. The command `stop` stops all connectors that are running
 or waiting when it is sent. Its sender deletes it at once: these connectors still read it, and
-compaction removes it. The command `rows` (a `Wish`) asks for a snapshot only if the feed lacks one;
-see `snapshot_notes`.
+compaction removes it. The command `rows` (a `RowsRequest`) asks for a snapshot only if the feed
+lacks one; see `snapshot_notes`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from aegis_cluster.cdc.control_topic import (
     topic_of,
 )
 from aegis_cluster.cdc.events import ChangeSource
-from aegis_cluster.cdc.snapshot_notes import Wish
+from aegis_cluster.cdc.snapshot_notes import RowsRequest
 from aegis_cluster.client.message import Message, Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.errors import AegisError, Forbidden, SourceError
@@ -109,7 +109,7 @@ async def command(engine: StreamingEngine, feed: str, what: str, table: str = ""
     return name
 
 
-async def wish(engine: StreamingEngine, feed: str, wishes: Sequence[Wish]) -> None:
+async def wish(engine: StreamingEngine, feed: str, wishes: Sequence[RowsRequest]) -> None:
     """Send wishes to the connector of a feed. One that is repeated replaces itself."""
     messages = [
         Message(
@@ -135,7 +135,7 @@ class Control:
     """The results of the latest commands, by id."""
     _waiting: dict[str, str] = field(default_factory=dict)
     """The tables of requested snapshots, by the command's key."""
-    _wishes: dict[str, Wish] = field(default_factory=dict)
+    _wishes: dict[str, RowsRequest] = field(default_factory=dict)
     _status: dict[str, Any] = field(default_factory=dict)
     """The last published status."""
     _status_at: float = 0.0
@@ -209,7 +209,9 @@ class Control:
             self._wishes.pop(str(message.key), None)
         elif message.payload.get("command") == ROWS:
             with contextlib.suppress(msgspec.ValidationError):
-                self._wishes[str(message.key)] = msgspec.convert(message.payload.get("wish"), Wish)
+                self._wishes[str(message.key)] = msgspec.convert(
+                    message.payload.get("wish"), RowsRequest
+                )
         elif message.payload.get("command") == SNAPSHOT:
             self._waiting[str(message.key)] = str(message.payload.get("table"))
         elif message.payload.get("command") == STOP and is_new:

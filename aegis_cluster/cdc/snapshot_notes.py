@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
 
 
-class Wish(NamedTuple):
+class RowsRequest(NamedTuple):
     """Asks for all rows of a table, from an offset of a partition on."""
 
     table: str
@@ -64,13 +64,13 @@ class NotedSnapshots:
         self._feed = feed
         self._checkpoints = checkpoints
         self._settings = checkpoints.tracker.settings
-        self._wishes: asyncio.Queue[Wish] = asyncio.Queue()
+        self._wishes: asyncio.Queue[RowsRequest] = asyncio.Queue()
         self._open: dict[str, Note] = {}
         """The notes without an end, by table."""
         self._has_open = asyncio.Event()
         self._writing = asyncio.Lock()
 
-    def wish(self, wish: Wish) -> None:
+    def wish(self, wish: RowsRequest) -> None:
         self._wishes.put_nowait(wish)
 
     async def take(self, table: str) -> None:
@@ -88,7 +88,7 @@ class NotedSnapshots:
                 if is_running():
                     await self._grant(wish)
 
-    async def _grant(self, wish: Wish) -> None:
+    async def _grant(self, wish: RowsRequest) -> None:
         table = wish.table
         stored = await newest(self._engine, NOTES, self._feed.name)
         note = notes_in(stored, self._feed).get(self._full_name(table))

@@ -123,15 +123,15 @@ class TableSettings:
                     f" name; {table_hint(name, (source[1:3] for source in tables.now))}",
                     key=name,
                 )
-            mine = [source for source in sources if self._name_for(source) == name]
+            matching = [source for source in sources if self._name_for(source) == name]
             there = {
                 spelled(source, column): column
-                for source in mine
+                for source in matching
                 for columns in (*tables.before.get(source, ()), tables.now.get(source, ()))
                 for column in columns
             }
             for column in (*settings.masks, *(settings.columns or ())):
-                if mine and not any(spelled(source, column) in there for source in mine):
+                if matching and not any(spelled(source, column) in there for source in matching):
                     raise ConfigError(
                         f"The settings for the table {name!r} name the column {column!r}, which it"
                         f" does not have; {hint(column, there.values())}",
@@ -231,17 +231,19 @@ def check_reader(
     A feed also has changes of dropped columns, and others may be created later, so an unknown name
     can be right. Raises `ConfigError` for one that looks mistyped.
     """
-    mine = [(source, _all(source, there[source])) for source in there if is_table(source, names)]
+    matching = [
+        (source, _all(source, there[source])) for source in there if is_table(source, names)
+    ]
     wanted = (*config.masks, *(config.columns or ()))
     others = {
         column
-        for source, columns in mine
+        for source, columns in matching
         for key, column in columns.items()
         if key not in _all(source, wanted)
     }
     for name in wanted:
-        is_there = any(spelled(source, name) in columns for source, columns in mine)
-        if mine and not is_there and (near := like(name, others)):
+        is_there = any(spelled(source, name) in columns for source, columns in matching)
+        if matching and not is_there and (near := like(name, others)):
             raise ConfigError(
                 f"No table of this subscription has a column {name!r}; did you mean"
                 f" {' or '.join(map(repr, near))}?",

@@ -93,7 +93,7 @@ OBSTACLES: Final = "obstacles"
 log_ = logging.getLogger(__name__)
 
 
-class Within(NamedTuple):
+class AppendTransaction(NamedTuple):
     """The transaction of an append.
 
     reserved: the stamps that its partitions have reserved.
@@ -133,7 +133,11 @@ class EventLink:
     # ---- appends
 
     async def append(
-        self, group: AppendGroup, partition: int, deadline: float, within: Within | None = None
+        self,
+        group: AppendGroup,
+        partition: int,
+        deadline: float,
+        within: AppendTransaction | None = None,
     ) -> Appended:
         """Append a group's events of one partition, all of them or none. Raises
         `WrongExpectedVersion`, `StreamDeleted`, …; `RequestTimeout`, `OutcomeUnknown`."""

@@ -35,11 +35,11 @@ from aegis_cluster.event.projections.postgres_rebuild import (
     undone,
 )
 from aegis_cluster.event.target import (
-    NOT_ITS_OWN,
+    ENDS_TRANSACTION,
     NOT_OPEN,
     NOTES,
     PROGRESS_TABLE,
-    OwnTarget,
+    BuiltinTarget,
     note_name,
 )
 
@@ -76,12 +76,12 @@ def _guarded(base: type) -> type:
                 type(query) is str and ";" in query and _ROLLBACK.search(_NO_SQL.sub(" ", query))
             ):
                 # The message for a projection that tries to end the runner's transaction.
-                raise Misuse(NOT_ITS_OWN)
+                raise Misuse(ENDS_TRANSACTION)
             super().execute(query, vars)
 
         def executemany(self, query: Any, vars_list: Any) -> None:
             if self.connection.get_transaction_status() == _IDLE:
-                raise Misuse(NOT_ITS_OWN)
+                raise Misuse(ENDS_TRANSACTION)
             super().executemany(query, vars_list)
 
     return Cursor
@@ -115,7 +115,7 @@ class PostgresConnection:
 
     def rollback(self) -> None:
         self.execute("ROLLBACK")
-        raise Misuse(NOT_ITS_OWN)
+        raise Misuse(ENDS_TRANSACTION)
 
     def __enter__(self) -> Self:
         """Begin a part of the transaction, which is undone if the block raises an error."""
@@ -127,8 +127,7 @@ class PostgresConnection:
         return False
 
 
-# `OwnTarget` is the base class of the built-in targets.
-class PostgresTarget(OwnTarget):
+class PostgresTarget(BuiltinTarget):
     """A PostgreSQL database as the target of projections; see `Target`. Tables and positions are in
     the first schema of the search path.
 
@@ -223,7 +222,7 @@ class PostgresTarget(OwnTarget):
         except library().Error as error:
             state = sqlstate_of(error)
             if _GUARD in str(error) or state in ("25P01", "34000"):
-                raise Misuse(NOT_ITS_OWN) from error
+                raise Misuse(ENDS_TRANSACTION) from error
             if self._others and state == _DUPLICATE_TABLE:
                 raise _outside(described(error)) from error
             raise

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 TRY_S: Final = 5.0
 
 
-class Present(NamedTuple):
+class PartitionEnd(NamedTuple):
     """The present in one partition.
 
     end: of its log.
@@ -43,7 +43,7 @@ class Present(NamedTuple):
 
 async def present_of(
     cluster: ClusterClient, info: TopicInfo, deadline: float
-) -> dict[int, Present]:
+) -> dict[int, PartitionEnd]:
     """Return the present in each partition."""
     first = later = await list_offsets(cluster, info.name, deadline)
     if any(offsets.last_stable_offset < offsets.high_watermark for offsets in first.values()):
@@ -53,7 +53,7 @@ async def present_of(
     for number, found in first.items():
         unsettled = range(later[number].last_stable_offset, found.high_watermark)
         pending = await _pending(cluster, info, number, unsettled, deadline) if unsettled else ()
-        present[number] = Present(found.high_watermark, frozenset(pending))
+        present[number] = PartitionEnd(found.high_watermark, frozenset(pending))
     return present
 
 

@@ -73,7 +73,7 @@ from aegis_cluster.event.projections.writer import (
 from aegis_cluster.event.state import unpacked
 from aegis_cluster.event.store import EventStore
 from aegis_cluster.event.subscription import Position, is_at_end
-from aegis_cluster.event.target import OwnTarget, SQLiteTarget, Target
+from aegis_cluster.event.target import BuiltinTarget, SQLiteTarget, Target
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.messages.reports import Report, Subject
@@ -159,8 +159,7 @@ class ProjectionRunner(BackgroundPart, Work):
         check_plain(projection, "create", "drop", "apply", "key", "begin", "fold")
         self._store = store
         self._projection = projection
-        # `OwnTarget` is the base class of the SQLite and PostgreSQL targets.
-        self._builtin = self._target if isinstance(self._target, OwnTarget) else None
+        self._builtin = self._target if isinstance(self._target, BuiltinTarget) else None
         self._on_error = on_error
         self._may_rebuild = on_edit == "rebuild" and self._builtin is not None
         """Only once, or two running versions would take turns."""

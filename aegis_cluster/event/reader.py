@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from aegis_cluster.event.log import EventLog
     from aegis_cluster.event.model import Event
     from aegis_cluster.event.names import Filter
-    from aegis_cluster.event.present import Present
+    from aegis_cluster.event.present import PartitionEnd
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.records import RecordColumns
 
@@ -68,8 +68,8 @@ class Bounds(NamedTuple):
     ends: Mapping[int, int] | None = None
     stamp: int = 0
     from_now: bool = False
-    # A `Present` is the end of a partition when the subscription began.
-    present: Mapping[int, Present] = {}
+    # A `PartitionEnd` is the end of a partition when the subscription began.
+    present: Mapping[int, PartitionEnd] = {}
 
 
 class _Frame(NamedTuple):

@@ -7,7 +7,7 @@ events.
 
 A *checkpoint* has a `Point` for each partition: the offset, and a checksum (*fingerprint*) of what
 precedes it. *Stamps* are logical timestamps that order events across partitions; after a *seal*, a
-leader gives only higher ones. A `Present` is the end of a partition when the subscription starts.
+leader gives only higher ones.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.session import IS_FAILING, Work
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event.names import Filter as Filter  # noqa: TC001 - found here too
-from aegis_cluster.event.present import Present, present_of
+from aegis_cluster.event.present import PartitionEnd, present_of
 from aegis_cluster.event.reader import Bounds, EventChunk, EventReader, MergingReader
 from aegis_cluster.host import python_internals
 
@@ -426,7 +426,7 @@ class EventSubscription(Work):
         engine = self._store.engine
         link = self._store.link
         stamp = 0
-        present = dict[int, Present]()
+        present = dict[int, PartitionEnd]()
         if self._is_global:
             stamped = await link.stamps(len(info.partitions), engine.deadline(None))
             starts = ends = {number: answer.end for number, answer in enumerate(stamped)}

@@ -57,14 +57,14 @@ class Target(Protocol):
 
 
 NOT_OPEN: Final = "The projection is not open; use 'async with ProjectionRunner(…)'."
-NOT_ITS_OWN: Final = (
+ENDS_TRANSACTION: Final = (
     "A projection wanted to end the transaction, which holds what other events have made, too."
     " Leave out BEGIN, COMMIT and ROLLBACK: all is committed behind the last event, and undone"
     " where `apply` raises an error. 'with db:' undoes a part."
 )
 
 
-class OwnTarget(Addressed):
+class BuiltinTarget(Addressed):
     """The methods that SQLite and PostgreSQL have beyond those of `Target`. *Notes* about a
     projection are further rows in the table of positions, which releases up to 0.4 pass over."""
 
@@ -220,7 +220,7 @@ class _ProjectionConnection(sqlite3.Connection):
         return cursor.execute(statement)
 
 
-class SQLiteTarget(OwnTarget):
+class SQLiteTarget(BuiltinTarget):
     """A SQLite file as the target of projections. Several projections and processes may share it;
     see `Target`."""
 
@@ -256,7 +256,7 @@ class SQLiteTarget(OwnTarget):
             with self._database.transaction():
                 yield db
                 if db.is_spoilt:
-                    raise Misuse(NOT_ITS_OWN)
+                    raise Misuse(ENDS_TRANSACTION)
 
     def progress(self, name: str) -> tuple[int, str] | None:
         return self.read_row(name)
@@ -344,7 +344,7 @@ class SQLiteTarget(OwnTarget):
             yield
         except sqlite3.Error as error:
             if getattr(error, "sqlite_errorname", None) == "SQLITE_AUTH":
-                raise Misuse(NOT_ITS_OWN) from error
+                raise Misuse(ENDS_TRANSACTION) from error
             if f"no such table: {PROGRESS_TABLE}" in str(error):  # after a restore
                 self._database.close()
                 raise SourceUnavailable(f"{self._database.name} has lost its positions.") from error

@@ -40,7 +40,7 @@ from aegis_cluster.errors import (
     TransactionAborted,
     WrongExpectedVersion,
 )
-from aegis_cluster.event.link import OBSTACLES, Within
+from aegis_cluster.event.link import OBSTACLES, AppendTransaction
 from aegis_cluster.event.outgoing import Outbox
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.wire.messages.events import HOLD_MS_MAX
@@ -193,7 +193,9 @@ class EventTransactions:
             }
             await join(store_partitions | outbox.partitions())
             reserved = await self._reserve(group, hold_ms, deadline)
-            written = await self._prepare(group, Within(writer.name, identity, reserved), deadline)
+            written = await self._prepare(
+                group, AppendTransaction(writer.name, identity, reserved), deadline
+            )
             if _is_repeated(group, written):
                 await self._give_up(writer, identity)
                 return written
@@ -232,7 +234,7 @@ class EventTransactions:
         return dict(zip(parts, stamps, strict=True))
 
     async def _prepare(
-        self, group: AppendGroup, within: Within, deadline: float
+        self, group: AppendGroup, within: AppendTransaction, deadline: float
     ) -> dict[int, Appended]:
         """Append to all partitions. A failed condition is ignored if all events are stored already,
         because it was true then."""

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.security.acl.authorizer import Authorizer
 
-DOOR: Final = "http"
+LISTENER: Final = "http"
 """The name of this listener in the audit log."""
 RULES_S: Final = 10.0
 NODE_RULES_S: Final = 1.0
@@ -86,7 +86,7 @@ class DeclaredRoute(Route):
 
     async def _respond(self, request: Request) -> Response:
         method = "GET" if request.method == "HEAD" else request.method
-        entrance: Entrance = request.app.state.entrance
+        entrance: GatewayListener = request.app.state.entrance
         await entrance.admit(request, f"{method} {self.path}", self.needs[method])
         return await self.handlers[method](request)
 
@@ -133,7 +133,7 @@ async def still_admitted(request: Request) -> None:
         visit.require(visit.need)
 
 
-class Gate:
+class AccessControl:
     """The logins and the rules, as one gateway knows them."""
 
     def __init__(self, session: Session) -> None:
@@ -143,7 +143,7 @@ class Gate:
         self.acls = AclCache(session.cluster)
         self.logins = Logins(session, self._login_failed)
         self._auditor = Auditor(session.cluster, self._tasks)
-        self._auditor.listen(self.acls.authorizer, DOOR)
+        self._auditor.listen(self.acls.authorizer, LISTENER)
 
     async def load_acls(self, seconds: float) -> None:
         """Learn the newest changes, unless the node is slow. Raises `Unavailable` if no node has
@@ -160,21 +160,21 @@ class Gate:
     def _login_failed(self, name: str, host: str) -> None:
         who = f"as {name!r}" if name else "with a token"
         self._warning.warn("login", f"Authentication {who} from {host} has failed.")
-        self._auditor.record(audit.Event(audit.AuditKind.REFUSED, name, DOOR, host, "login"))
+        self._auditor.record(audit.Event(audit.AuditKind.REFUSED, name, LISTENER, host, "login"))
 
     async def close(self) -> None:
         await self._tasks.close()
         await self.logins.close()
 
 
-class Entrance(NamedTuple):
+class GatewayListener(NamedTuple):
     """One address of a gateway.
 
     has_users: the node has `http_users`; without that, logins are passed over.
     is_monitor: it is the address for metrics, where a client need not log in.
     """
 
-    gate: Gate
+    gate: AccessControl
     has_users: bool
     is_monitor: bool = False
     proxy: Proxy = NO_PROXY

@@ -1,8 +1,8 @@
 """Builds the ASGI application of an HTTP listener: all routes, and the form of errors.
 
 Each feature is a module or package that returns its routes, with their permissions; add a new one
-in `routes`. An `Entrance` holds a listener's access control, and the `Examiner` parses and compares
-schemas for the registry.
+in `routes`. A `GatewayListener` holds a listener's access control, and the `Examiner` parses and
+compares schemas for the registry.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from aegis_cluster.client.session import Session
-    from aegis_cluster.http.access import Entrance
+    from aegis_cluster.http.access import GatewayListener
     from aegis_cluster.http.own_node import OwnNode
     from aegis_cluster.schemas.examiner import Examiner
 
@@ -59,7 +59,7 @@ def routes(
     return [route for feature in features for route in feature.routes()]
 
 
-def application(table: Sequence[DeclaredRoute], entrance: Entrance, *, host: str) -> ASGIApp:
+def application(table: Sequence[DeclaredRoute], entrance: GatewayListener, *, host: str) -> ASGIApp:
     """The application at one address of a gateway, which listens at this host."""
     for route in table:
         invariant(

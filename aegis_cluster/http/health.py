@@ -21,7 +21,7 @@ from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.access import DeclaredRoute, Open
 from aegis_cluster.http.cache import Cached
-from aegis_cluster.http.keeping_up import KeepingUp
+from aegis_cluster.http.readiness import KeepingUp
 from aegis_cluster.http.responses import json_answer
 from aegis_cluster.wire.descriptions import node_from_fields
 from aegis_cluster.wire.messages.records import AskMetadata

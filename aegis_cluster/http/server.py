@@ -1,8 +1,8 @@
 """Runs the HTTP gateway's application in uvicorn, with limits for connections.
 
-The `Gate` checks logins and ACLs, for each listening address (`Entrance`). The `Examiner` parses
-schemas in worker processes, the `Watch` collects the dashboard's figures, and the `ShardBoard`
-shows which of the node's processes have stalled.
+The `AccessControl` checks logins and ACLs, for each listening address (`GatewayListener`). The
+`Examiner` parses schemas in worker processes, the `Watch` collects the dashboard's figures, and the
+`ShardBoard` shows which of the node's processes have stalled.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from aegis_cluster.client.gateway_start import cluster_of
 from aegis_cluster.client.session import Session
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.host import system
-from aegis_cluster.http.access import Entrance, Gate, Open
+from aegis_cluster.http.access import AccessControl, GatewayListener, Open
 from aegis_cluster.http.app import application, routes
 from aegis_cluster.http.guards import HAS_LEFT, REQUESTS_MAX
 from aegis_cluster.http.own_node import OwnNode
@@ -105,7 +105,7 @@ class HttpGateway:
     """The routes of one node, which all its addresses share."""
 
     def __init__(self, session: Session, given: GatewayArguments, examiner: Examiner) -> None:
-        self.gate = Gate(session)
+        self.gate = AccessControl(session)
         self._has_users = given.users
         self._proxy = Proxy(given.public_url, given.allowed_origins, given.trusted_proxies)
         board = ShardBoard(given.board) if given.board else None
@@ -139,7 +139,7 @@ class HttpGateway:
 
     def configured(self, host: str, *, is_monitor: bool = False) -> uvicorn.Config:
         """The application and limits of an address at this host."""
-        entrance = Entrance(
+        entrance = GatewayListener(
             self.gate, self._has_users, is_monitor, NO_PROXY if is_monitor else self._proxy
         )
         return config_of(application(self._routes, entrance, host=host))

@@ -81,7 +81,7 @@ _IS_UUID: Final = "uuid"
 _UNORDERED: Final = "unordered"
 
 
-class _Tip(NamedTuple):
+class _StreamEnd(NamedTuple):
     """The end of a stream.
 
     version: the last version in our event store.
@@ -107,7 +107,7 @@ class _Datastore:
     def __init__(self, engine: SharedEngine, topic: str) -> None:
         self._shared = engine
         self._topic = topic
-        self._tips: OrderedDict[str, _Tip] = OrderedDict()
+        self._tips: OrderedDict[str, _StreamEnd] = OrderedDict()
         engine.store(topic)  # refuses a wrong name
 
     @property
@@ -134,7 +134,7 @@ class _Datastore:
     def insert(self, events: Mapping[str, Sequence[tuple[int, Event]]]) -> dict[str, int]:
         """Append events with the library's versions, all or none. Returns the offset of the first
         one of each stream. Raises `IntegrityError` if a version is already recorded."""
-        tips = {stream: self._tips.get(stream, _Tip()) for stream in events}
+        tips = {stream: self._tips.get(stream, _StreamEnd()) for stream in events}
         for _ in range(TRIES_MAX):
             for stream, tip in tips.items():
                 _mark(events[stream], tip)
@@ -148,7 +148,7 @@ class _Datastore:
         )
 
     def _append(
-        self, events: Mapping[str, Sequence[tuple[int, Event]]], tips: Mapping[str, _Tip]
+        self, events: Mapping[str, Sequence[tuple[int, Event]]], tips: Mapping[str, _StreamEnd]
     ) -> dict[str, int]:
         try:
             done = self._engine.run(
@@ -167,20 +167,20 @@ class _Datastore:
             old = tips[stream]
             highest = max(old.highest, *(version for version, _ in rows))
             unordered = old.unordered or rows[0][0] <= old.highest
-            self._remember(stream, _Tip(done[stream].version, highest, unordered))
+            self._remember(stream, _StreamEnd(done[stream].version, highest, unordered))
         return {stream: appended.offset for stream, appended in done.items()}
 
-    def _remember(self, stream: str, tip: _Tip) -> None:
+    def _remember(self, stream: str, tip: _StreamEnd) -> None:
         self._tips[stream] = tip
         self._tips.move_to_end(stream)
         while len(self._tips) > TIPS_MAX:
             self._tips.popitem(last=False)
 
-    def _tip_of(self, stream: str) -> _Tip:
+    def _tip_of(self, stream: str) -> _StreamEnd:
         """Read the end of the stream from the topic."""
         last = self.run(self.store.load(stream, backwards=True, limit=1))
         if not last:
-            return _Tip()
+            return _StreamEnd()
         unordered = bool(last[0].metadata.get(_UNORDERED))
         highest = last[0].metadata[_VERSION]
         if unordered:
@@ -188,11 +188,11 @@ class _Datastore:
             highest = max(event.metadata[_VERSION] for event in events)
         version = last[0].version
         assert version is not None  # it was read
-        tip = _Tip(version, highest, unordered)
+        tip = _StreamEnd(version, highest, unordered)
         self._remember(stream, tip)
         return tip
 
-    def _check_free(self, stream: str, rows: Sequence[tuple[int, Event]], tip: _Tip) -> None:
+    def _check_free(self, stream: str, rows: Sequence[tuple[int, Event]], tip: _StreamEnd) -> None:
         """Raise `IntegrityError` if any of these versions is recorded."""
         versions = {version for version, _ in rows}
         if min(versions) > tip.highest:
@@ -229,7 +229,7 @@ class _Datastore:
         return events if limit is None else events[:limit]
 
     def _load_some(
-        self, stream: str, tip: _Tip, gt: int, lte: int, *, desc: bool, limit: int | None
+        self, stream: str, tip: _StreamEnd, gt: int, lte: int, *, desc: bool, limit: int | None
     ) -> list[Event]:
         """Return at least all events in the range, and few others if versions rise by one."""
         if not tip.is_dense:
@@ -250,7 +250,7 @@ def _version_of(event: Event) -> int:
     return version
 
 
-def _mark(rows: Sequence[tuple[int, Event]], tip: _Tip) -> None:
+def _mark(rows: Sequence[tuple[int, Event]], tip: _StreamEnd) -> None:
     """Mark the first event whose version does not rise, and all later ones."""
     highest = tip.highest
     unordered = tip.unordered

@@ -4,8 +4,8 @@ Every step has a short deadline, because the result matters most while a part of
 down. Consumers that were known before and cannot be listed now stay, in the state `unknown`.
 
 A `Subject` identifies a consumer by kind, topic and name. Consumers send status reports to a
-coordinator (`Reported`), and `Stillness` tracks how long they have made no progress. A feed is the
-topic of a CDC connector, and a mirror applies a feed to another database.
+coordinator (`Reported`), and `StallTracker` tracks how long they have made no progress. A feed is
+the topic of a CDC connector, and a mirror applies a feed to another database.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from aegis_cluster.monitoring.groups import GROUPS_AT_ONCE, GroupCollector
 from aegis_cluster.monitoring.letter_counts import LetterCounts
 from aegis_cluster.monitoring.model import KINDS, ObservedConsumer, name_of
 from aegis_cluster.monitoring.readers import LagMeter
-from aegis_cluster.monitoring.stillness import Stillness
+from aegis_cluster.monitoring.stalls import StallTracker
 from aegis_cluster.wire.messages.reports import IN_GROUP, ListReports, Subject
 from aegis_cluster.wire.messages.subscription_admin import RUNNING_LISTED_MAX, DescribeSubscription
 
@@ -78,7 +78,7 @@ class ConsumerCollector:
         self._groups = groups or GroupCollector(session, has_budget=False)
         self._tasks = Tasks()
         self.letter_counts = LetterCounts(session, self._tasks)
-        self._stillness = Stillness()
+        self._stalls = StallTracker()
         self._controls = ControlTopics()
         self._last: dict[Subject, ObservedConsumer] = {}
         self._began = 0.0
@@ -112,10 +112,10 @@ class ConsumerCollector:
         now = cluster.now()
         self._since_last_ms = round(1000 * (now - self._began))
         self._began = now
-        self._stillness.begin(now)
+        self._stalls.begin(now)
         rows, unlisted = await self._reports(snapshot)
         readers = LagMeter(
-            snapshot, self._groups.ages, self._stillness, cluster.deadline_in(2 * STEP_S)
+            snapshot, self._groups.ages, self._stalls, cluster.deadline_in(2 * STEP_S)
         )
         parts = await asyncio.gather(
             self._in_groups(readers, rows, groups, unlisted),

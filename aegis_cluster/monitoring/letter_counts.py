@@ -20,7 +20,7 @@ WAIT_S: Final = 1.0
 QUEUES_KEPT: Final = 1_000
 
 
-class _Known(NamedTuple):
+class _CachedCount(NamedTuple):
     found: LetterCount | None
     error: str
     time: float
@@ -33,7 +33,7 @@ class LetterCounts:
         self._session = session
         self._tasks = tasks
         self._turns = asyncio.Semaphore(4)
-        self._known: dict[tuple[str, str], _Known] = {}
+        self._known: dict[tuple[str, str], _CachedCount] = {}
 
     async def of(
         self, topic: str, name: str, wait_s: float = WAIT_S
@@ -66,6 +66,6 @@ class LetterCounts:
         except AegisError as error:
             why = f"The dead letters cannot be counted. {error}"
         self._known.pop(key, None)
-        self._known[key] = _Known(count, why, cluster.now())
+        self._known[key] = _CachedCount(count, why, cluster.now())
         if len(self._known) > QUEUES_KEPT:
             del self._known[next(iter(self._known))]

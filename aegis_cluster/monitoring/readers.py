@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.group_description import GroupDescription
     from aegis_cluster.monitoring.ages import Ages
     from aegis_cluster.monitoring.groups import GroupFigures
-    from aegis_cluster.monitoring.stillness import Stillness
+    from aegis_cluster.monitoring.stalls import StallTracker
     from aegis_cluster.wire.messages.reports import Reported, Subject
     from aegis_cluster.wire.messages.subscription_admin import SubscriptionState
 
@@ -36,11 +36,11 @@ class LagMeter:
     """Measures lags against one status snapshot."""
 
     def __init__(
-        self, snapshot: StatusSnapshot, ages: Ages, stillness: Stillness, deadline: float
+        self, snapshot: StatusSnapshot, ages: Ages, stalls: StallTracker, deadline: float
     ) -> None:
         self._snapshot = snapshot
         self._ages = ages
-        self._stillness = stillness
+        self._stalls = stalls
         self._deadline = deadline
 
     async def _behind(self, at: TopicPartition, position: int, still_s: float) -> Behind:
@@ -84,7 +84,7 @@ class LagMeter:
             if reported_s is None:
                 reported_s = row.still_ms / 1000 if row and report else 0.0
             # Kafka's clients commit the same offset again and again.
-            still_s = max(reported_s, self._stillness.of((subject, at), position).seconds)
+            still_s = max(reported_s, self._stalls.of((subject, at), position).seconds)
             found = await self._behind(at, position, still_s)
             if position < 0 and found.records and not report:  # only its member knows its start
                 found = Behind(*at, None, None, 0, "not_committed")
@@ -168,7 +168,7 @@ class LagMeter:
             ],
         )
         youngest_s = state.running[-1].for_ms / 1000 if state.running else 0.0
-        still_s = self._stillness.of(subject, progress_state).at_least(youngest_s)
+        still_s = self._stalls.of(subject, progress_state).at_least(youngest_s)
         if not {"rate_limit", "rate_limit_per_key"}.isdisjoint(state.limits):
             still_s = youngest_s  # it waits as it should
         is_limited = not {"unsettled", "parked", "results"}.isdisjoint(state.limits)

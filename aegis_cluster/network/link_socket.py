@@ -12,7 +12,7 @@ from aegis_cluster.limits import LINK_TIMEOUT_MS_DEFAULT
 from aegis_cluster.network import closing
 from aegis_cluster.network.dialer import CONNECTED, LOST
 from aegis_cluster.network.link_limits import HANDSHAKE_MS, HEARTBEAT_MS, PART_BYTES_MAX
-from aegis_cluster.network.tcp_info import Pulse, TcpConnection
+from aegis_cluster.network.tcp_info import PeerLiveness, TcpConnection
 from aegis_cluster.network.zeromq import has_input, new_socket
 from aegis_cluster.security.handshakes import (
     FAILED_EVENTS,
@@ -69,7 +69,7 @@ class LinkSocket:
         )
         """Readable when `events` has something to report."""
         self.monitor.set(zmq.LINGER, 0)
-        self.pulse: Pulse | None = None
+        self.pulse: PeerLiveness | None = None
         """Detects a dead connection; None while there is no connection."""
         self.due = 0.0
         """The time at which `events` checks the pulse."""
@@ -85,7 +85,7 @@ class LinkSocket:
             news = recv_monitor_message(self.monitor)
             closing.follow(self._connections, news["event"], news["value"])
             if news["event"] == zmq.EVENT_CONNECTED:
-                self.pulse = Pulse(news["value"])
+                self.pulse = PeerLiveness(news["value"])
                 self._handshake_since = now
                 self.due = now + HANDSHAKE_MS / 1_000
                 continue

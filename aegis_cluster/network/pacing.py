@@ -41,7 +41,7 @@ B = TypeVar("B", bound=Rated)
 
 
 @dataclass(slots=True)
-class Spending:
+class RateUsage:
     """The use of one rate.
 
     until_ms: the time until which a rate is spent.
@@ -58,11 +58,11 @@ class RateTracker(Generic[B]):
     """Tracks how much of each budget in use is spent."""
 
     def __init__(self) -> None:
-        self.spent: dict[B, Spending] = {}
+        self.spent: dict[B, RateUsage] = {}
 
     def book(self, budget: B, size: int, now_ms: int) -> int:
         """Return the milliseconds after which so many bytes may pass."""
-        spent = self.spent.setdefault(budget, Spending())
+        spent = self.spent.setdefault(budget, RateUsage())
         begin = max(spent.until_ms, now_ms - BURST_MS)
         spent.until_ms = begin + size * 1_000 / budget.rate
         spent.size += size

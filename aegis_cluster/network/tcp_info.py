@@ -84,7 +84,7 @@ class TcpConnection:
         return True
 
 
-class Pulse:
+class PeerLiveness:
     """Detects whether the other end of a connection is alive. It sends at least a ping several
     times a second, unless its process is stopped or disconnected.
 

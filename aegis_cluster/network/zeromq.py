@@ -29,7 +29,8 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import Part
 
 FRAME_MS: Final = 60_000 if tcp_info.IS_KNOWN else 1_200
-"""libzmq's heartbeat timeout, which limits the time to receive one frame; see `tcp_info.Pulse`."""
+"""libzmq's heartbeat timeout, which limits the time to receive one frame; see
+`tcp_info.PeerLiveness`."""
 FRAMING_BYTES: Final = 64
 """The bytes that CURVE adds to a frame. libzmq counts them as part of it."""
 COPY_BYTES: Final = 64 * KIB

@@ -18,7 +18,7 @@ from aegis_cluster.databases.errors import described, explained, is_drivers
 from aegis_cluster.databases.names import name_of
 from aegis_cluster.event import TOPIC, PostgresTarget
 from aegis_cluster.event.projections.decoding import Decoding
-from aegis_cluster.event.target import PROGRESS_TABLE, OwnTarget, SQLiteTarget
+from aegis_cluster.event.target import PROGRESS_TABLE, BuiltinTarget, SQLiteTarget
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.removal.plan import Artifact, Removal
 from aegis_cluster.removal.targets import reading, refuse_dependents
@@ -34,7 +34,7 @@ class _DryRunDone(Exception):
     """Rolls back the transaction of a dry run."""
 
 
-def own_target(address: Address) -> OwnTarget:
+def own_target(address: Address) -> BuiltinTarget:
     return PostgresTarget(address.place) if address.is_postgres else SQLiteTarget(address.place)
 
 
@@ -127,7 +127,7 @@ def _delete(projection: Projection, address: Address, drops: bool) -> None:
         raise explained(error, name_of(address)) from error
 
 
-def _delete_in(target: OwnTarget, db: object, projection: Projection, drops: bool) -> None:
+def _delete_in(target: BuiltinTarget, db: object, projection: Projection, drops: bool) -> None:
     target.forget(projection.name)
     if drops:
         call_plain(as_nothing, projection.drop, db)

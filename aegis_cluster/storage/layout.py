@@ -142,8 +142,10 @@ def write_layout(disk: Disk, node_dir: str, shards: int, logs: Sequence[LogState
         remove_tree(disk, following)
     disk.make_dir(following)
     for shard in range(shards):
-        mine = tuple(state for state in logs if state.log_id % shards == shard)
-        _write_shard(disk, f"{following}/{shard}", CheckpointState(1, shard, shards, 0, 0, mine))
+        shard_logs = tuple(state for state in logs if state.log_id % shards == shard)
+        _write_shard(
+            disk, f"{following}/{shard}", CheckpointState(1, shard, shards, 0, 0, shard_logs)
+        )
     write_checked(
         disk, f"{following}/layout", kind=LAYOUT_KIND, version=LAYOUT_VERSION, body=shards
     )

@@ -18,7 +18,7 @@ from aegis_cluster.client.message import Offset, from_ms, now_ms
 from aegis_cluster.errors import ProcessingFailed, RequestTimeout, SourceUnavailable, TopicNotFound
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.common.progress_records import (
-    Shown,
+    ViewProgress,
     decoded,
     key_of_query,
     key_of_task,
@@ -211,7 +211,7 @@ class MaterializedView:
 
     async def _shown(
         self, place: _ProgressLocation, logs: Mapping[TopicPartition, int]
-    ) -> dict[TopicPartition, Shown]:
+    ) -> dict[TopicPartition, ViewProgress]:
         partitions = {key_of_task(partition).encode(): partition for partition in logs}
         found = await last_values(self._engine, place.partition, partitions)
         shown = {partitions[key]: decoded(value) for key, value in found.items()}
@@ -266,7 +266,7 @@ async def _until_shown(
     news: Subscriber,
     logs: Mapping[TopicPartition, int],
     ends: Mapping[TopicPartition, int],
-    shown: dict[TopicPartition, Shown],
+    shown: dict[TopicPartition, ViewProgress],
     place: _ProgressLocation,
     begun_ms: int,
 ) -> None:

@@ -8,7 +8,7 @@ The rule it protects: a seed always gives the same run. All random numbers come 
 from the seed, and `Report.trace` is a hash of everything that was delivered.
 
 The `Adversary` injects the faults of the `Plan`, and `ReplicaWatch` checks Raft's invariants. An
-`Asker` polls end offsets, and `PassingTopic` creates and deletes a topic again and again.
+`OffsetClient` polls end offsets, and `PassingTopic` creates and deletes a topic again and again.
 """
 
 from __future__ import annotations
@@ -27,7 +27,13 @@ from aegis_cluster.testing.convergence import (
     replicas_agree,
 )
 from aegis_cluster.testing.knobs import knobs, replaced
-from aegis_cluster.testing.load.clients import Asker, LoadTopic, Producer, ReadingClient, TopicMaker
+from aegis_cluster.testing.load.clients import (
+    LoadTopic,
+    OffsetClient,
+    Producer,
+    ReadingClient,
+    TopicMaker,
+)
 from aegis_cluster.testing.load.events import EVENTS, EventWriter, lost_event, stored_events
 from aegis_cluster.testing.load.lease import Holder, LeaseService
 from aegis_cluster.testing.load.passing import PASSING, PassingTopic
@@ -119,7 +125,7 @@ class Simulation:
         self.lease: LeaseService | None = None
         self.producers: list[Producer] = []
         self.readers: list[ReadingClient] = []
-        self.askers: list[Asker] = []
+        self.askers: list[OffsetClient] = []
         self._sessions = 0
         self._writing = False
 
@@ -319,7 +325,7 @@ class Simulation:
         if plan.lease_us:
             self._begin_lease()
         if not plan.pause_to_us:  # requests for offsets would keep every log awake
-            self.askers = [Asker(every_us=200 * MS, **self._client())]
+            self.askers = [OffsetClient(every_us=200 * MS, **self._client())]
 
     def _begin_lease(self) -> None:
         """Start a lease, and write under it with one holder after another."""
@@ -519,7 +525,7 @@ class Simulation:
         """Check that a new reader gets everything up to the high watermarks, and that logs
         agree."""
         self.adversary.revive()
-        asker = Asker(every_us=100 * MS, **self._client())
+        asker = OffsetClient(every_us=100 * MS, **self._client())
         everything = range(self.plan.partitions)
         if not self._wait(deadline_us, lambda: len(asker.ends) == len(everything)):
             self._stuck("nobody answers for the end of the log")

@@ -62,7 +62,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.client.publish.columns import Columns as Encoded
-    from aegis_cluster.stream.operators.context import Dead
+    from aegis_cluster.stream.operators.context import FailedRecord
     from aegis_cluster.stream.operators.source_step import Records
     from aegis_cluster.stream.processor import StreamProcessor
     from aegis_cluster.stream.sinks.rejections import Rejection
@@ -396,7 +396,7 @@ class TopologyTestDriver:
                 rows = () if records is None else records.rows()
                 self._outputs[topic] += sent or starmap(_message, rows)
 
-    def _original(self, task: Task, dead: Dead, _: Records | None) -> Message:
+    def _original(self, task: Task, dead: FailedRecord, _: Records | None) -> Message:
         inputs = self._inputs[task.source]
         # No message, if only time has advanced.
         original: Message = inputs.get(dead.offset, Message())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from aegis_cluster.broker.moves.held import Holdings
+from aegis_cluster.broker.moves.held import LeaderReporter
 from aegis_cluster.broker.moves.mover import Mover
 from aegis_cluster.cluster import moves
 
@@ -35,7 +35,7 @@ def a_silent_leader_counts_as_done(patch):
         arrived = {log_id: moves.replicas_of(table, log_id) for log_id in table.moves}
         return advance(table, arrived | settled, steps, up)
 
-    members_among = Holdings._members_among
+    members_among = LeaderReporter._members_among
 
     def of_own_log(self, nodes):
         partitions = self._env.partitions
@@ -46,7 +46,7 @@ def a_silent_leader_counts_as_done(patch):
             self._env.partitions = partitions
 
     patch.setattr(moves, "advance", hopeful)
-    patch.setattr(Holdings, "_members_among", of_own_log)
+    patch.setattr(LeaderReporter, "_members_among", of_own_log)
 
 
 def a_node_goes_before_its_replicas(patch):

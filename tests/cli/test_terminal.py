@@ -60,7 +60,7 @@ class TestLayout:
         monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
         monkeypatch.setenv("COLUMNS", str(columns))
         monkeypatch.setenv("NO_COLOR", "1")
-        rows = [(LONG, "node-1 node-2 node-3", "1,000,000"), ("b", tables.Red("no answer"))]
+        rows = [(LONG, "node-1 node-2 node-3", "1,000,000"), ("b", tables.AlertCell("no answer"))]
         tables.show(("topic", "replicas", "messages"), rows)
         printed = capsys.readouterr().out
         assert {word for row in rows for cell in row for word in cell.split()} <= {*printed.split()}

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from aegis_cluster.broker.delayed.arrivals import Shipper
+from aegis_cluster.broker.delayed.arrivals import BatchForwarder
 from aegis_cluster.errors import Unavailable
 
 
@@ -10,7 +10,7 @@ def hold_outbox_batches(monkeypatch, seconds, *, from_outbox=True):
     """Let the outbox batches of tasks to `__later+` fail for a while, or else those from there."""
     now = asyncio.get_running_loop().time
     until = now() + seconds
-    send = Shipper.send
+    send = BatchForwarder.send
 
     def send_unless_held(self, ship, batch, done):
         if bool(ship.target) == from_outbox and now() < until:
@@ -18,4 +18,4 @@ def hold_outbox_batches(monkeypatch, seconds, *, from_outbox=True):
         else:
             send(self, ship, batch, done)
 
-    monkeypatch.setattr(Shipper, "send", send_unless_held)
+    monkeypatch.setattr(BatchForwarder, "send", send_unless_held)

@@ -208,7 +208,7 @@ def test_silence_is_measured_where_the_kernel_only_counts_bytes(ends, monkeypatc
     now, received = 100.0, 5
     monkeypatch.setattr(tcp_info, "time", SimpleNamespace(monotonic=lambda: now))
     monkeypatch.setattr(system, "tcp_counts", lambda _: system.TcpCounts(received, None))
-    pulse = tcp_info.Pulse(ends[0].fileno())
+    pulse = tcp_info.PeerLiveness(ends[0].fileno())
     assert pulse.left_ms(1_000) == 1_000
     now, received = 105.0, 6
     assert pulse.left_ms(1_000) == 1_000

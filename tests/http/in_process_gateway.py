@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster import StreamingEngine
 from aegis_cluster.client.session import Session
 from aegis_cluster.config import StreamingConfig
-from aegis_cluster.http.access import Entrance, Gate
+from aegis_cluster.http.access import AccessControl, GatewayListener
 from aegis_cluster.http.app import application, routes
 from aegis_cluster.http.own_node import OwnNode
 from aegis_cluster.ids import NodeId
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 async def served(session: Session, node: int = 1) -> AsyncIterator[str]:
     """Serve a door for this session. Returns its address."""
     own = OwnNode(NodeId(node), tuple(session.cluster._bootstrap))
-    table, gate = routes(session, own, Examiner(in_this_process)), Gate(session)
-    app = application(table, Entrance(gate, has_users=False), host="127.0.0.1")
+    table, gate = routes(session, own, Examiner(in_this_process)), AccessControl(session)
+    app = application(table, GatewayListener(gate, has_users=False), host="127.0.0.1")
     try:
         async with listening(app) as (host, port):
             yield f"http://{host}:{port}"

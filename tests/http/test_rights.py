@@ -9,7 +9,7 @@ import pytest
 from starlette.routing import Route
 
 from aegis_cluster.errors import InvariantBroken
-from aegis_cluster.http.access import Entrance, Open, Right
+from aegis_cluster.http.access import GatewayListener, Open, Right
 from aegis_cluster.http.app import application
 from aegis_cluster.ids import AUDIT_TOPIC
 from aegis_cluster.security.acl.model import Mode
@@ -29,7 +29,7 @@ def record(name, *types, references=()):
 
 def test_a_route_that_declares_nothing_is_not_served():
     with pytest.raises(InvariantBroken, match="does not say what it needs"):
-        application([Route("/new", print)], Entrance(None, True), host="127.0.0.1")
+        application([Route("/new", print)], GatewayListener(None, True), host="127.0.0.1")
 
 
 def test_what_changes_or_names_something_needs_a_right_to_it():

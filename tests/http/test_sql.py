@@ -13,7 +13,7 @@ import pytest
 from pyarrow import parquet
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.http.access import Entrance, Gate
+from aegis_cluster.http.access import AccessControl, GatewayListener
 from aegis_cluster.http.app import application, routes
 from aegis_cluster.http.data.engines import Engines
 from aegis_cluster.http.data.routes import DataRoutes
@@ -34,11 +34,11 @@ async def door(path):
         await engine.create_topic("t", partitions=2)
         await engine.publish_many("t", [{"n": n, "=text": "=1+1"} for n in range(100)])
         gate, engines = (
-            Gate(engine.session),
+            AccessControl(engine.session),
             Engines(lambda _: engine._node.another_client()),
         )
         table = routes(engine.session, None, None) + DataRoutes(engines).routes()
-        app = application(table, Entrance(gate, has_users=True), host="127.0.0.1")
+        app = application(table, GatewayListener(gate, has_users=True), host="127.0.0.1")
         async with listening(app) as address:
             yield GatewayCluster(engine, address)
         await engines.close()

@@ -106,13 +106,13 @@ async def served(session):
         if versions.NEWEST > 2:
             from aegis_cluster.http.schemas.examiner import Examiner, in_this_process
 
-            from aegis_cluster.http.access import Entrance, Gate
+            from aegis_cluster.http.access import AccessControl, GatewayListener
             from aegis_cluster.http.own_node import OwnNode
 
-            own, gate = OwnNode(1, tuple(session.cluster._bootstrap)), Gate(session)
+            own, gate = OwnNode(1, tuple(session.cluster._bootstrap)), AccessControl(session)
             stack.push_async_callback(gate.close)
             table = app.routes(session, own, Examiner(in_this_process))
-            parts = table, Entrance(gate, has_users=False)
+            parts = table, GatewayListener(gate, has_users=False)
         async with listening(app.application(*parts, host="127.0.0.1")) as (host, port):
             yield f"http://{host}:{port}"
 

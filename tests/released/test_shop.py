@@ -15,7 +15,7 @@ from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.client.admin.acls import read_acls
 from aegis_cluster.client.admin.quotas import list_quotas
 from aegis_cluster.host import system
-from aegis_cluster.http.access import Entrance, Gate
+from aegis_cluster.http.access import AccessControl, GatewayListener
 from aegis_cluster.http.app import application
 from aegis_cluster.http.data.engines import Engines
 from aegis_cluster.http.data.routes import DataRoutes
@@ -141,8 +141,8 @@ async def go_on_with_rights(engine, folder, date) -> None:
 
 async def topics_seen(engine, logins: dict[str, str]) -> dict:
     """Return the topics that each login sees over HTTP, or the status of its refusal."""
-    gate, engines = Gate(engine.session), Engines(lambda _: engine._node.another_client())
-    app = application(DataRoutes(engines).routes(), Entrance(gate, True), host="127.0.0.1")
+    gate, engines = AccessControl(engine.session), Engines(lambda _: engine._node.another_client())
+    app = application(DataRoutes(engines).routes(), GatewayListener(gate, True), host="127.0.0.1")
     seen = {}
     try:
         async with listening(app) as (_, port):

@@ -12,7 +12,7 @@ from aegis_cluster.client.message import from_ms
 from aegis_cluster.errors import Forbidden, GroupNotEmpty, GroupNotFound, Misuse, OffsetOutOfRange
 from aegis_cluster.stream import delete_application, reset_application
 from aegis_cluster.stream.deployments.application import Application
-from aegis_cluster.stream.runtime.own_offsets import LOG, OwnOffsets
+from aegis_cluster.stream.runtime.state_offsets import LOG, OwnOffsets
 from tests.stream.deploying import opened_shop, processed
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]

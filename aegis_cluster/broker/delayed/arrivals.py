@@ -119,7 +119,7 @@ def append_to_topic(env: Environment, partition: Partition, batch: bytes, note: 
     return partition.append(batch, batch_header(batch), note.encode())
 
 
-class Shipper:
+class BatchForwarder:
     """Sends the outbox batches of one shard."""
 
     def __init__(self, env: Environment) -> None:

@@ -20,7 +20,7 @@ from aegis_cluster.wire.messages.records import HaveInternalTopic
 from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.delayed.arrivals import Shipper
+    from aegis_cluster.broker.delayed.arrivals import BatchForwarder
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
     from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
@@ -35,11 +35,11 @@ class OutboxSender:
     """Empties the outboxes of the coordinators of one shard."""
 
     def __init__(
-        self, env: Environment, subscriptions: SubscriptionRequests, shipper: Shipper
+        self, env: Environment, subscriptions: SubscriptionRequests, batch_forwarder: BatchForwarder
     ) -> None:
         self._env = env
         self._subscriptions = subscriptions
-        self._shipper = shipper
+        self._batch_forwarder = batch_forwarder
         self._under_way: set[LogId] = set()
         self._create_ms = 0
         env.parts.register(jobs=[(EVERY_MS, self._look)])
@@ -81,4 +81,6 @@ class OutboxSender:
         count = len(later.partitions)
         number = partition_for(target[0].encode(), count) if target else source.name.partition
         log = later.partitions[number % count].log_id
-        self._shipper.send(Ship(log, source.log_id, term, index, target or UNSET), batch, done)
+        self._batch_forwarder.send(
+            Ship(log, source.log_id, term, index, target or UNSET), batch, done
+        )

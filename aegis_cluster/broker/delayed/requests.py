@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.delayed import arrivals, checks, task_rows
-from aegis_cluster.broker.delayed.arrivals import Shipper
+from aegis_cluster.broker.delayed.arrivals import BatchForwarder
 from aegis_cluster.broker.delayed.commands import Note
 from aegis_cluster.broker.delayed.follower import Follower
 from aegis_cluster.broker.delayed.outbox import OutboxSender
@@ -58,8 +58,8 @@ class DelayRequests(Coordinators[Scheduler]):
         super().__init__(env, LATER_TOPIC)
         self._machine = machine
         self._subscriptions = subscriptions
-        self._shipper = Shipper(env)
-        self.outbox_sender = OutboxSender(env, subscriptions, self._shipper)
+        self._batch_forwarder = BatchForwarder(env)
+        self.outbox_sender = OutboxSender(env, subscriptions, self._batch_forwarder)
         self._followers: dict[LogId, Follower] = {}
         self._absent: set[LogId] = set()
         """The logs that have no replica here, and no timetable any more."""
@@ -81,7 +81,7 @@ class DelayRequests(Coordinators[Scheduler]):
         )
 
     def make(self, partition: Partition, clients_are_gone: bool) -> Scheduler:
-        return Scheduler(self._env, self._follower(partition), self._shipper, self._machine)
+        return Scheduler(self._env, self._follower(partition), self._batch_forwarder, self._machine)
 
     def close(self) -> None:
         """Close the files, after the helper thread has ended."""

@@ -40,7 +40,7 @@ from aegis_cluster.wire.batch import batch_header, encode_batch
 from aegis_cluster.wire.messages.delayed import Ship, Shipped
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.delayed.arrivals import Shipper
+    from aegis_cluster.broker.delayed.arrivals import BatchForwarder
     from aegis_cluster.broker.delayed.departures import Leaving
     from aegis_cluster.broker.delayed.follower import Follower
     from aegis_cluster.broker.delayed.planning import DueBatch, RoundPlan
@@ -80,7 +80,11 @@ class Scheduler(Coordinator[Any]):
     """One term of the leader of one partition."""
 
     def __init__(
-        self, env: Environment, follower: Follower, shipper: Shipper, machine: MachineClock
+        self,
+        env: Environment,
+        follower: Follower,
+        batch_forwarder: BatchForwarder,
+        machine: MachineClock,
     ) -> None:
         partition = follower.partition
         super().__init__(partition, partition.state.of(DelayStateMachine))
@@ -88,7 +92,7 @@ class Scheduler(Coordinator[Any]):
         self.clock = LivedClock(self.state_machine, partition.time, machine)
         self._failing: dict[LogId, Failing] = {}
         self._env = env
-        self._shipper = shipper
+        self._batch_forwarder = batch_forwarder
         self._space = Space(partition)
         self._forwarder = Forwarder(env, self.hurry)
         self._targets: dict[LogId, TargetTopic] = {}
@@ -340,7 +344,7 @@ class Scheduler(Coordinator[Any]):
         if log_id in self._failing:
             self._failing[log_id].again_ms = NEVER
         ship = Ship(log_id, self.partition.log_id, first.term, first.frame)
-        self._shipper.send(ship, due_batch.batch, done)
+        self._batch_forwarder.send(ship, due_batch.batch, done)
 
     def _note_departures(
         self, target: LogId, tasks: Sequence[Leaving], arrival: tuple[LogId, Shipped] | None

@@ -19,9 +19,9 @@ from aegis_cluster.broker.events.disk_dict import DiskDict
 from aegis_cluster.broker.events.known_ids import KnownIds
 from aegis_cluster.broker.events.rows import (
     NOTHING_HIDDEN,
-    Hiding,
-    Known,
+    AppendedEvents,
     Prepared,
+    RemovableEvents,
     StreamSettings,
     StreamState,
 )
@@ -59,7 +59,7 @@ class Committed:
         self.settings: DiskDict[str, StreamSettings] = DiskDict(
             backing, key_of_name, _settings, cache_share=1 / 4
         )
-        self.hiding: DiskDict[str, Hiding] = DiskDict(
+        self.hiding: DiskDict[str, RemovableEvents] = DiskDict(
             backing, key_of_name, _hiding, cache_share=1 / 8
         )
         """The events that compaction may remove, by state and settings, for each stream that has
@@ -91,7 +91,7 @@ class Committed:
         if settings is None or state is None:
             return
         old = self.hiding.get(name) or NOTHING_HIDDEN
-        new = Hiding(settings.hidden_below(state.version), settings.max_age_ms)
+        new = RemovableEvents(settings.hidden_below(state.version), settings.max_age_ms)
         if new != old:
             self.hiding.put(name, new)
             self.hidden_events += new.below - old.below
@@ -214,7 +214,7 @@ class Committed:
         if kind == _STREAMS:
             self.streams.put(name, _state(row[1:]))
         elif kind == _KNOWN:
-            known = Known(*row)
+            known = AppendedEvents(*row)
             self.known.add(known)
             if not self._has_stamp_row:  # releases up to 0.3 write none
                 self.stamp = max(self.stamp, stamp_at(known.time_ms))
@@ -251,8 +251,8 @@ def _settings(values: Any) -> StreamSettings:
     return StreamSettings(*values)
 
 
-def _hiding(values: Any) -> Hiding:
-    return Hiding(*values)
+def _hiding(values: Any) -> RemovableEvents:
+    return RemovableEvents(*values)
 
 
 def _named(kind: str, rows: list[tuple[bytes, Any]]) -> list[Any]:

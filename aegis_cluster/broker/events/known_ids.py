@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
 from aegis_cluster.broker.events.disk_dict import DiskDict
-from aegis_cluster.broker.events.rows import Known
+from aegis_cluster.broker.events.rows import AppendedEvents
 from aegis_cluster.storage.files.runs import key_of_rank
 from aegis_cluster.wire.event_frames import EVENT_ID_BYTES
 
@@ -87,8 +87,8 @@ class KnownIds:
 
     def __init__(self, backing: Backing | None, capacity: int) -> None:
         # An LSM tree, whose sort key ("rank") is the number of an append's first event. Each
-        # `Known` has the stream and the event ids of one append.
-        self.appends: DiskDict[int, Known] = DiskDict(
+        # `AppendedEvents` has the stream and the event ids of one append.
+        self.appends: DiskDict[int, AppendedEvents] = DiskDict(
             backing, key_of_rank, _known, cache_share=0, merged_rows_max=_MERGED_ROWS_MAX
         )
         self._capacity = capacity
@@ -96,7 +96,7 @@ class KnownIds:
         self._oldest_changed = 0
         self._checksums = _Checksums(capacity)
 
-    def find(self, key: bytes) -> Known | None:
+    def find(self, key: bytes) -> AppendedEvents | None:
         """Return the newest append that has an event, by the event's key; see `keys_of`."""
         for age in self._checksums.find(key):
             number = self._next_number - age
@@ -105,7 +105,7 @@ class KnownIds:
                 return known
         return None
 
-    def add(self, known: Known) -> list[bytes]:
+    def add(self, known: AppendedEvents) -> list[bytes]:
         """Remember an append, and return the keys of its events."""
         keys = keys_of(known)
         if keys:
@@ -148,15 +148,15 @@ class KnownIds:
         return map(_values, self.appends.stored_rows(at_once))
 
 
-def _known(values: Any) -> Known:
-    return Known(*values)
+def _known(values: Any) -> AppendedEvents:
+    return AppendedEvents(*values)
 
 
 def _values(rows: list[tuple[bytes, Any]]) -> list[Any]:
     return [values for _, values in rows]
 
 
-def keys_of(events: Known) -> list[bytes]:
+def keys_of(events: AppendedEvents) -> list[bytes]:
     """Return the key of each event: its id, and then the name of its stream."""
     name = events.stream.encode()
     ids = events.ids

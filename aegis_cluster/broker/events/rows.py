@@ -53,7 +53,7 @@ class StreamSettings(NamedTuple):
 NOTHING_SET: Final = StreamSettings()
 
 
-class Hiding(NamedTuple):
+class RemovableEvents(NamedTuple):
     """The events of one stream that compaction may remove; `storage/compaction/rules.py` reads
     these rows.
 
@@ -64,10 +64,10 @@ class Hiding(NamedTuple):
     max_age_ms: int | None
 
 
-NOTHING_HIDDEN: Final = Hiding(0, None)
+NOTHING_HIDDEN: Final = RemovableEvents(0, None)
 
 
-class Known(NamedTuple):
+class AppendedEvents(NamedTuple):
     """Events of one stream that were appended together, kept to recognise a retry.
 
     offset: the offset of the first one.

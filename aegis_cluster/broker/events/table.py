@@ -22,7 +22,7 @@ from aegis_cluster.broker.events.committed import Committed
 from aegis_cluster.broker.events.known_ids import keys_of
 from aegis_cluster.broker.events.rows import (
     NOTHING_SET,
-    Known,
+    AppendedEvents,
     Prepared,
     StreamSettings,
     StreamState,
@@ -72,7 +72,7 @@ SLICE_ROWS = 2_000
 class _Event(NamedTuple):
     """One event, by its number among those that were appended together."""
 
-    known: Known
+    known: AppendedEvents
     number: int
 
     @property
@@ -90,7 +90,7 @@ class AppendDecision(NamedTuple):
     """
 
     numbered: tuple[StreamEvents, ...] = ()
-    known: tuple[Known, ...] = ()
+    known: tuple[AppendedEvents, ...] = ()
     error: Refused | None = None
     wait_for: LogIndex = LogIndex(0)
 
@@ -116,7 +116,7 @@ class EventStateMachine:
         self._table = Committed(None, remembered)
         self._ahead: dict[str, StreamState] = {}
         self._ahead_settings: dict[str, tuple[StreamSettings, LogIndex]] = {}
-        self._ahead_known: dict[bytes, Known] = {}
+        self._ahead_known: dict[bytes, AppendedEvents] = {}
         self._ahead_prepared: dict[ProducerId, Prepared] = {}
         self._ahead_held: set[str] = set()
 
@@ -233,7 +233,7 @@ class EventStateMachine:
         settings = self._ahead_settings.get(name)
         return LogIndex(max(ahead.index if ahead else 0, settings[1] if settings else 0))
 
-    def _all_known(self, appends: Sequence[StreamAppend]) -> tuple[Known, ...]:
+    def _all_known(self, appends: Sequence[StreamAppend]) -> tuple[AppendedEvents, ...]:
         """Return the stored events if all of them are there already, or else nothing."""
         known = []
         for append in appends:
@@ -243,7 +243,7 @@ class EventStateMachine:
                 known.append(events)
         return tuple(known)
 
-    def _where(self, append: StreamAppend) -> Known | None:
+    def _where(self, append: StreamAppend) -> AppendedEvents | None:
         """Return one stream's events if they are stored in this order with no gap."""
         first = self._find(append.stream, append.ids[:EVENT_ID_BYTES])
         if first is None:
@@ -256,7 +256,9 @@ class EventStateMachine:
             if event is None or event[0].version != version + number:
                 return None
             index = max(index, event[1])
-        return Known(append.stream, version, append.ids, index, offset, start.known.time_ms)
+        return AppendedEvents(
+            append.stream, version, append.ids, index, offset, start.known.time_ms
+        )
 
     def _find(self, stream: str, event_id: bytes) -> tuple[_Event, LogIndex] | None:
         key = event_id + stream.encode()
@@ -342,7 +344,7 @@ class EventStateMachine:
             stream, first, ids, _ = events
             count = len(ids) // EVENT_ID_BYTES
             self._ahead[stream] = StreamState(first + count - 1, index)
-            known = Known(stream, first, ids, index, offset, time_ms)
+            known = AppendedEvents(stream, first, ids, index, offset, time_ms)
             for key in keys_of(known):
                 self._ahead_known[key] = known
             offset = RecordOffset(offset + count)
@@ -410,7 +412,7 @@ class EventStateMachine:
                 raise InvariantBroken("a version was left out or given twice", stream=stream)
             count = len(ids) // EVENT_ID_BYTES
             table.streams.put(stream, StreamState(first + count - 1, index))
-            known = Known(stream, first, ids, index, RecordOffset(at), time_ms)
+            known = AppendedEvents(stream, first, ids, index, RecordOffset(at), time_ms)
             keys = table.known.add(known)
             if stream.startswith(SETTINGS_PREFIX) or table.settings.get(stream) is not None:
                 name, settings = _decided(events, self.settings)
@@ -468,7 +470,7 @@ def _local_state(table: Committed) -> LocalState:
     return LocalState(table.local_slices(SLICE_ROWS), table.runs)
 
 
-def _event_of(event_id: bytes, known: Known) -> _Event:
+def _event_of(event_id: bytes, known: AppendedEvents) -> _Event:
     ids = known.ids
     for number in range(len(ids) // EVENT_ID_BYTES):
         if ids[number * EVENT_ID_BYTES : (number + 1) * EVENT_ID_BYTES] == event_id:

@@ -54,7 +54,7 @@ class MemberSession:
     unacknowledged: int = 0
 
 
-class Left(NamedTuple):
+class FormerMember(NamedTuple):
     """A member that has left.
 
     unacknowledged: as in `MemberSession`.
@@ -80,7 +80,7 @@ class Sessions:
     def __init__(self) -> None:
         self._groups: defaultdict[str, dict[str, MemberSession]] = defaultdict(dict)
         self._last_ms: int | None = None
-        self.last: dict[str, Left] = {}
+        self.last: dict[str, FormerMember] = {}
         """The last member that left each group, if it had not acknowledged any message."""
         self.hosts: dict[str, int] = {}
         """When the Kafka clients of each group expire, unless their gateway is heard before."""
@@ -109,7 +109,7 @@ class Sessions:
             del self._groups[group]
         self.last.pop(group, None)
         if session is not None and session.unacknowledged:
-            self.last[group] = Left(name, session.client, session.unacknowledged)
+            self.last[group] = FormerMember(name, session.client, session.unacknowledged)
         return session
 
     def groups(self) -> list[str]:

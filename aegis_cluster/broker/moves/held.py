@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import Member
 
 
-class Holdings:
+class LeaderReporter:
     """Reports to the controller the logs that are led here, and what still needs a node."""
 
     def __init__(self, env: Environment, leadership: Leadership) -> None:

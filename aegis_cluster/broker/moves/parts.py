@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from aegis_cluster.broker.moves.held import Holdings
+from aegis_cluster.broker.moves.held import LeaderReporter
 from aegis_cluster.broker.moves.mover import Mover
 from aegis_cluster.broker.moves.requests import MoveRequests
 from aegis_cluster.broker.moves.shard_reports import ReportCollector
@@ -35,6 +35,6 @@ def register(
 
     pace.moves = lambda log_id: log_id in env.table.moves
     env.parts.register(tick=keep_pace)
-    Holdings(env, leadership)
+    LeaderReporter(env, leadership)
     collector = ReportCollector(env)
     MoveRequests(env, controller, finalizing, collector, Mover(env, controller, collector))

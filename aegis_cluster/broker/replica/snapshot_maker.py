@@ -29,7 +29,7 @@ AGAIN_MS: Final = 5_000
 
 
 @dataclass(slots=True)
-class _Making:
+class _PendingSnapshot:
     """A snapshot that is being made."""
 
     partition: Partition
@@ -49,7 +49,7 @@ class SnapshotMaker:
         self._store = store
         self._read_later = read_later
         self.wanted: dict[LogId, Partition] = {}
-        self.making: _Making | None = None
+        self.making: _PendingSnapshot | None = None
         self._not_before_ms: dict[LogId, int] = {}
         """By log, because the small snapshot of another one may be what frees space."""
 
@@ -93,9 +93,11 @@ class SnapshotMaker:
         except Corruption as error:
             partition.integrity.damage_met(error)
             return
-        self.making = _Making(partition, partition.applied, package.state_index, ticket, slices)
+        self.making = _PendingSnapshot(
+            partition, partition.applied, package.state_index, ticket, slices
+        )
 
-    def _encode(self, making: _Making, now_ms: int) -> None:
+    def _encode(self, making: _PendingSnapshot, now_ms: int) -> None:
         data = next(making.slices, None)
         if data is not None:
             number = len(making.blocks)
@@ -110,7 +112,7 @@ class SnapshotMaker:
             lambda has_space: self._written(making, now_ms, has_space=has_space),
         )
 
-    def _written(self, making: _Making, now_ms: int, *, has_space: bool) -> None:
+    def _written(self, making: _PendingSnapshot, now_ms: int, *, has_space: bool) -> None:
         store = self._store
         ticket = making.ticket
         if not has_space:
@@ -120,7 +122,7 @@ class SnapshotMaker:
             return
         self._read_later(lambda: store.snapshots.sync(ticket), lambda _: self._saved(making))
 
-    def _saved(self, making: _Making) -> None:
+    def _saved(self, making: _PendingSnapshot) -> None:
         self.making = None
         self._store.snapshots.finish(making.ticket)
         partition = making.partition

@@ -395,12 +395,12 @@ class LiveSubscription:
         key, producer, epoch = key_of(request), ProducerId(request.producer), request.epoch
         if not self.coordinator.accepts(exchange, producer, epoch, f"subscription {key}"):
             return
-        mine = [letter for letter in request.letters if self._may_write(letter, request)]
-        added = [new for new in mine if self.state.transaction_of(new.log, new.offset) is None]
+        allowed = [letter for letter in request.letters if self._may_write(letter, request)]
+        added = [new for new in allowed if self.state.transaction_of(new.log, new.offset) is None]
         if added:
             counted = [Settle(key, lost=min(request.lost, len(added)))] if request.lost else []
             self.append([SettleOnCommit(key, producer, epoch, tuple(added)), *counted])
-        self.answer(exchange, [[[letter.log, letter.offset] for letter in mine]])
+        self.answer(exchange, [[[letter.log, letter.offset] for letter in allowed]])
 
     def _may_write(self, letter: messages.Letter, request: messages.SettleDeadLetters) -> bool:
         delivery = self.dispatcher.dead_letter_of(letter.log, letter.offset, request.consumer)

@@ -63,11 +63,11 @@ class LogScan:
         for start, stop in runs:
             if start > position:
                 gaps.append(OffsetRun(log, position, start))
-            mine = None if keys is None else keys[number : number + stop - start]
+            run_keys = None if keys is None else keys[number : number + stop - start]
             if start >= fresh_from:
-                self._ready.add(log, start, stop, mine)
+                self._ready.add(log, start, stop, run_keys)
             else:
-                self._add_unseen(log, start, stop, mine)
+                self._add_unseen(log, start, stop, run_keys)
             number += stop - start
             position = stop
         if position < end:

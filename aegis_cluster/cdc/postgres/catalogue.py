@@ -15,7 +15,7 @@ from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.names import Tables, is_table, table_hint
 from aegis_cluster.cdc.postgres.basis import Basis, CapturedTable, Name
 from aegis_cluster.cdc.postgres.description import Sending, described, traces
-from aegis_cluster.cdc.postgres.publication import Sent
+from aegis_cluster.cdc.postgres.publication import PublishedPart
 from aegis_cluster.cdc.postgres.rows import TableRows
 from aegis_cluster.cdc.postgres.stamps import has_only_newer_rows, read_stamps
 from aegis_cluster.cdc.postgres.types import OWN_TYPES, TypeTable
@@ -293,7 +293,7 @@ class Catalogue:
         )
 
     def _is_sent(self, oid: int, column: str | None, *, is_generated: bool) -> bool:
-        sent = self._publication.sent.get(oid, Sent())
+        sent = self._publication.sent.get(oid, PublishedPart())
         is_listed = column in (sent.columns or ())
         if is_generated:
             return is_listed and self._version >= WITH_GENERATED
@@ -301,7 +301,7 @@ class Catalogue:
 
     def row_filter(self, oid: int) -> str:
         """Return the condition in SQL for the rows that the stream has."""
-        return self._publication.sent.get(oid, Sent()).rows or "true"
+        return self._publication.sent.get(oid, PublishedPart()).rows or "true"
 
     def gap(self, table: CapturedTable, have: Basis) -> Gap | None:
         """Return the changes of a table that the stream may have missed since a basis, or None."""

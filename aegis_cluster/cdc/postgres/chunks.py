@@ -4,9 +4,9 @@ As in DBLog, a chunk is sent when the stream reaches a message that was logged a
 read. Its `Window` has the rows that changed in between, and is torn if one lacked TOAST values.
 This module selects the next table.
 
-Progress is stored in numbered marks, which the change feed commits with its records. `Asked` is a
-table that waits for a snapshot. The output is settled once the stream is past all that the feed
-has.
+Progress is stored in numbered marks, which the change feed commits with its records.
+`RequestedTable` is a table that waits for a snapshot. The output is settled once the stream is past
+all that the feed has.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from aegis_cluster.cdc.postgres.snapshot import (
     FORGET,
     READ,
     READING,
-    Asked,
     PendingRows,
+    RequestedTable,
     Window,
 )
 from aegis_cluster.cdc.postgres.stream import PREFIX
@@ -71,7 +71,7 @@ class Snapshots:
     lacking: frozenset[int] = frozenset()
     """Partitions that lack the last chunk of the previous connector."""
     _reader: TableReader = field(init=False)
-    _requests: deque[Asked] = field(default_factory=deque)
+    _requests: deque[RequestedTable] = field(default_factory=deque)
     _target: SnapshotTable | None = None
     _whole: Iterator[SourceBatch] | None = None
     _chunk: PendingRows | None = None
@@ -100,7 +100,7 @@ class Snapshots:
 
     # ---- requests
 
-    def ask_for(self, table: str) -> Asked:
+    def ask_for(self, table: str) -> RequestedTable:
         """Request a snapshot of a table."""
         published = self._publication.tables
         names = {f"{schema}.{name}": (schema, name) for schema, name in published}
@@ -112,11 +112,11 @@ class Snapshots:
             meant = others[0]
         if meant is None:
             raise not_captured(self._catalogue.database, table, table_hint(table, published))
-        asked = Asked(*meant, READ, number=-1)
+        asked = RequestedTable(*meant, READ, number=-1)
         self._requests.append(asked)
         return asked
 
-    def has_asked(self, asked: Asked) -> bool:
+    def has_asked(self, asked: RequestedTable) -> bool:
         """Whether the feed has recorded a request."""
         return asked.number >= 0 and self._output.has(asked.number)
 
@@ -151,7 +151,7 @@ class Snapshots:
         ]
         torn.clear()
         for name in names:
-            progress.asked.append(Asked(*name, READ, number=progress.number + 1))
+            progress.asked.append(RequestedTable(*name, READ, number=progress.number + 1))
             log.warning(
                 "Table %s.%s is read again: a row has changed its key, and its large values were"
                 " not sent. REPLICA IDENTITY FULL avoids that.",
@@ -196,7 +196,7 @@ class Snapshots:
         elif progress.asked and self._output.has(progress.asked[0].number):
             self._begin_asked(progress.asked[0])
 
-    def _begin_asked(self, asked: Asked) -> None:
+    def _begin_asked(self, asked: RequestedTable) -> None:
         name = asked.name
         publication = self._publication
         # Both truncate the table in the feed: before it is read, or because it was dropped.
@@ -358,7 +358,7 @@ class Snapshots:
                 changes.append(rows.change(SNAPSHOT_OP, position, moment, None, values, key=key))
         return changes
 
-    def _empty(self, asked: Asked) -> None:
+    def _empty(self, asked: RequestedTable) -> None:
         """Truncate a table in the feed, before it is read or because it was dropped."""
         self._output.batches.append(self._output.truncated([asked.name]))
         if asked.step == FORGET:

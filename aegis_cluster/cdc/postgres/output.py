@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.cdc.postgres.rows import Moment
-from aegis_cluster.cdc.postgres.snapshot import Asked, SnapshotProgress
+from aegis_cluster.cdc.postgres.snapshot import RequestedTable, SnapshotProgress
 from aegis_cluster.cdc.source import SourceBatch
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ class Output:
         ]
         return SourceBatch(changes)
 
-    def ask_for(self, asked: Asked) -> None:
+    def ask_for(self, asked: RequestedTable) -> None:
         """Add a table to those that wait for snapshots, and write a mark."""
         self.progress.asked.append(asked)
         asked.number = self.mark()

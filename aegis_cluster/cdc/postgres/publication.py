@@ -55,7 +55,7 @@ WHERE t.pubname = %s ORDER BY 1, 2
 """Rows are selected as JSON, since each version of the server has other columns."""
 
 
-class Sent(NamedTuple):
+class PublishedPart(NamedTuple):
     """The part of a table that a publication sends.
 
     columns: None: the server does not say.
@@ -80,7 +80,7 @@ class Publication:
         self.tables: dict[Name, int] = {}
         """The published tables that are not left out, with their ids."""
         self._published: dict[Name, int] = {}
-        self.sent: dict[int, Sent] = {}
+        self.sent: dict[int, PublishedPart] = {}
         """The part of each table that the publication sends, by id."""
         self._roots: list[str] = []
         """Partitioned tables under whose names it sends the changes of partitions."""
@@ -121,7 +121,7 @@ class Publication:
             name: oid for name, oid in self._published.items() if oid not in self.left_out
         }
         self.sent = {
-            oid: Sent(listed.get("attnames"), has_list, listed.get("rowfilter"))
+            oid: PublishedPart(listed.get("attnames"), has_list, listed.get("rowfilter"))
             for _, _, oid, _, listed, has_list in rows
         }
 

@@ -126,7 +126,7 @@ class Window:
 
 
 @dataclass(slots=True)
-class Asked:
+class RequestedTable:
     """A table that waits for its snapshot.
 
     step: `EMPTY`, `READ` or `FORGET`.
@@ -172,7 +172,7 @@ class SnapshotProgress:
     stage: str = ANNOUNCED
     number: int = 0
     reached: tuple[str, str] | None = None
-    asked: list[Asked] = field(default_factory=list)
+    asked: list[RequestedTable] = field(default_factory=list)
     chunk: LastChunk | None = None
 
     def mark(self) -> bytes:
@@ -202,7 +202,7 @@ class SnapshotProgress:
         stage, of, number, reached, asked, chunk = newest
         if of != server:
             raise SourceError(f"The feed was filled from another server ({of}). {NEW_FEED}")
-        waiting = [Asked(*entry) for entry in asked]
+        waiting = [RequestedTable(*entry) for entry in asked]
         progress = cls(server, stage, number, reached, waiting, chunk)
         if any(mark[0] == ANNOUNCED for mark in marks.values()):  # it has not heard of the slot
             return cls(server, number=number), frozenset()

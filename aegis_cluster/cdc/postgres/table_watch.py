@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.cdc.postgres.basis import OUTDATED
-from aegis_cluster.cdc.postgres.snapshot import ASKED_MAX, DONE, EMPTY, FORGET, READ, Asked
+from aegis_cluster.cdc.postgres.snapshot import ASKED_MAX, DONE, EMPTY, FORGET, READ, RequestedTable
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.host import system
 
@@ -226,7 +226,7 @@ class TableWatch:
         if table is None:
             log.warning("Table %s.%s of %s was dropped.", *name, catalogue.database)
             del self.basis[name]
-            self._output.ask_for(Asked(*name, FORGET))
+            self._output.ask_for(RequestedTable(*name, FORGET))
             return True
         self.basis[name] = table.basis
         is_void = have is not None and (have.is_void(table.basis) or not is_published)
@@ -236,7 +236,7 @@ class TableWatch:
             log.warning(text, *name, catalogue.database, gap.reason)
         else:
             log.info("Table %s.%s of %s is new or was altered.", *name, catalogue.database)
-        self._output.ask_for(Asked(*name, EMPTY if is_void else READ))
+        self._output.ask_for(RequestedTable(*name, EMPTY if is_void else READ))
         return True
 
     # ---- descriptions in the stream

@@ -279,7 +279,7 @@ def _settle(table: TableSchema, schema: int) -> list[str]:
     """Return the statements that turn replaced candidates into deletes, unless a delete trigger has
     logged them."""
     target = quoted(table.name)
-    mine = f"op = 'x' AND schema = {schema}"
+    of_schema = f"op = 'x' AND schema = {schema}"
     row = _key_of(table, "t")
     logged = _logged_key(table, LOG)
     still_there = (
@@ -292,9 +292,9 @@ def _settle(table: TableSchema, schema: int) -> list[str]:
         f" AND later.schema = {schema} AND {twice}"
     )
     return [
-        f"UPDATE {LOG} SET op = 'd' WHERE {mine} AND NOT EXISTS ({still_there})"
+        f"UPDATE {LOG} SET op = 'd' WHERE {of_schema} AND NOT EXISTS ({still_there})"
         f" AND NOT EXISTS ({noted})",
-        f"DELETE FROM {LOG} WHERE {mine}",
+        f"DELETE FROM {LOG} WHERE {of_schema}",
     ]
 
 

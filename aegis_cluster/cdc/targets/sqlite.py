@@ -33,7 +33,7 @@ _CREATED: Final = "/* created by Aegis */ "
 _INTEGERS: Final = range(-(2**63), 2**63)
 
 
-class _Known(NamedTuple):
+class _TargetTable(NamedTuple):
     """A table of the target, with names as SQLite compares them."""
 
     columns: set[str]
@@ -65,7 +65,7 @@ class SQLiteTarget(Addressed, Target):
         self._address = Address(os.fsdecode(path), False)
         # `place` is the file's path.
         self._database = SQLite(self._address.place, timeout=10, check_same_thread=False)
-        self._known: dict[str, _Known] = {}
+        self._known: dict[str, _TargetTable] = {}
         self._declared: Mapping[str, str] = {}
         """The types of columns that are created. Only a table sink has any."""
 
@@ -132,7 +132,7 @@ class SQLiteTarget(Addressed, Target):
     def _column(self, name: str) -> str:
         return f"{quoted(name)} {self._declared.get(name, '')}".rstrip()
 
-    def _made(self, table: str, columns: Sequence[str], key: Sequence[str]) -> _Known:
+    def _made(self, table: str, columns: Sequence[str], key: Sequence[str]) -> _TargetTable:
         """Create a table with this key. An existing one keeps its columns."""
         names = frozenset(map(without_case, key))
         there = self._columns(table)
@@ -140,7 +140,7 @@ class SQLiteTarget(Addressed, Target):
             self._create(table, columns, key, _CREATED)
         elif names not in self.unique_keys(table):
             self._remake(table, columns, key)
-        return _Known({without_case(column.name) for column in self._columns(table)}, names)
+        return _TargetTable({without_case(column.name) for column in self._columns(table)}, names)
 
     def key_of(self, table: str) -> list[str] | None:
         """See `Target`."""

@@ -178,7 +178,7 @@ class ConnectorLink:
         self._is_silent = True
         topic = await make_topic(engine, self._feed)
         async with engine.subscribe(topic, await _from_now(engine, topic)) as subscriber:
-            # `moving` shifts a time by later quota throttling delays, so that they cause no timeout.
+            # `moving` shifts a time by later quota throttling, which then causes no timeout.
             moving = engine.cluster.delays.moving
             heard_at = moving(system.monotonic())
             repeat_at = 0.0

@@ -96,7 +96,7 @@ def list_command(location: str) -> Output:
             info = summary_of(read_manifest(archive, name))
         except (CorruptLog, UnsupportedVersion) as error:
             values.append({"number": number_of(name), "name": name, "damage": error.message})
-            rows.append((number_of(name), tables.Red("cannot be read"), *[None] * 4))
+            rows.append((number_of(name), tables.AlertCell("cannot be read"), *[None] * 4))
             continue
         values.append(asdict(info))
         sizes = (tables.size(info.size_bytes), tables.size(info.written_bytes))

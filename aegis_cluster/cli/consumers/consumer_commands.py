@@ -14,7 +14,7 @@ import click
 import msgspec
 
 from aegis_cluster.cli.connection import Output, none_seen, on_cluster
-from aegis_cluster.cli.output.tables import Red, amount, show
+from aegis_cluster.cli.output.tables import AlertCell, amount, show
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.topics.topic_report import is_led_elsewhere
 from aegis_cluster.client.admin.status import client_for, cluster_status
@@ -194,7 +194,7 @@ def _row(consumer: ConsumerSummary) -> tuple[object, ...]:
     return (
         consumer.name,
         consumer.kind,
-        Red(consumer.state) if consumer.needs_attention else consumer.state,
+        AlertCell(consumer.state) if consumer.needs_attention else consumer.state,
         f"≥ {lag}" if consumer.lag and consumer.unknown else lag,
         None if consumer.lag_seconds is None else _time(consumer.lag_seconds),
         error and f"{error.type}, {_time(error.age_seconds)} ago",

@@ -14,7 +14,7 @@ import click
 
 from aegis_cluster.cli.connection import Output, none_seen, on_cluster
 from aegis_cluster.cli.consumers.lags import group_lags, note_unknown
-from aegis_cluster.cli.output.tables import Red, amount, show
+from aegis_cluster.cli.output.tables import AlertCell, amount, show
 from aegis_cluster.cli.output.terminal import say
 from aegis_cluster.cli.positions import both_readings, positions_output, start_option
 from aegis_cluster.client.read.group_skip import skip_record
@@ -161,7 +161,7 @@ def _show(described: GroupDescription, lag: GroupLag) -> None:
     members = []
     for member in described.members:
         name = member.member_id if member.static else member.member_id[:MEMBER_CHARS]
-        connected = "yes" if member.connected else Red("no")
+        connected = "yes" if member.connected else AlertCell("no")
         members.append((name, member.client, member.assigned, member.revoking, connected))
     show(("member", "client", "reads", "gives up", "connected"), members)
     rows = [

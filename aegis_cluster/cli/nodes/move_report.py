@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.cli.output.tables import Red, amount, show, size
+from aegis_cluster.cli.output.tables import AlertCell, amount, show, size
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.errors import AegisError
 from aegis_cluster.monitoring.explain.findings import counted, listed, seconds
@@ -95,7 +95,7 @@ def show_rows(rows: Sequence[MoveRow], names: Names, *, are_running: bool) -> No
             yield f"{max(0, 100 - 100 * row.left // whole)} %" if whole else None
         yield size(row.left)
         if any_stuck:
-            yield Red(row.stuck)
+            yield AlertCell(row.stuck)
 
     any_stuck = any(row.stuck for row in rows)
     columns = ["partition", "from", "to", *(["done"] if are_running else []), "to copy"]
@@ -107,7 +107,7 @@ def show_rows(rows: Sequence[MoveRow], names: Names, *, are_running: bool) -> No
 
 def show_nodes(rows: Sequence[NodeRow]) -> None:
     def answers(row: NodeRow) -> str | None:
-        return None if row.state == "removed" else "yes" if row.is_up else Red("no")
+        return None if row.state == "removed" else "yes" if row.is_up else AlertCell("no")
 
     show(
         ["node", "id", "rack", "state", "answers", "replicas"],

@@ -14,7 +14,7 @@ from aegis_cluster.basics.text.stuck import stuck_reason
 from aegis_cluster.basics.text.wall_clock import clock_problem
 from aegis_cluster.cli.consumers.consumer_commands import consumer_problems, show_consumers
 from aegis_cluster.cli.nodes.from_directory import REPLICAS
-from aegis_cluster.cli.output.tables import Red, show, size
+from aegis_cluster.cli.output.tables import AlertCell, show, size
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.topics.topic_report import (
     holders,
@@ -304,7 +304,7 @@ def _show_nodes(nodes: list[dict[str, Any]]) -> None:
         why = "out of reach" if node.get("reached_by") else "no answer"
         why = "stuck" if _is_stuck(node) else why
         why = "waiting" if node.get("waiting") else why
-        rows.append((*row, *figures) if node["alive"] else (*row, Red(why)))
+        rows.append((*row, *figures) if node["alive"] else (*row, AlertCell(why)))
     show(("node", "address", "version", "shards", "up for", "cpu", "memory", "disk free"), rows)
 
 

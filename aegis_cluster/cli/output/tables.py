@@ -24,7 +24,7 @@ from aegis_cluster.cli.output.terminal import (
 _GAP: Final = 2
 
 
-class Red(str):
+class AlertCell(str):
     """A cell that needs attention."""
 
     __slots__ = ()
@@ -53,7 +53,7 @@ def _text(cell: object) -> str:
     if isinstance(cell, tuple):
         cell = ", ".join(map(str, cell)) or None
     text = visible("-" if cell is None else str(cell))
-    return Red(text) if isinstance(cell, Red) else text
+    return AlertCell(text) if isinstance(cell, AlertCell) else text
 
 
 def _widths(table: list[list[str]], available: int | None) -> list[int] | None:
@@ -76,7 +76,7 @@ def _widths(table: list[list[str]], available: int | None) -> list[int] | None:
 
 
 def _show_row(row: list[str], widths: list[int]) -> None:
-    colours = ["red" if isinstance(cell, Red) else None for cell in row]
+    colours = ["red" if isinstance(cell, AlertCell) else None for cell in row]
     cells = [wrapped(cell, width) for cell, width in zip(row, widths, strict=False)]
     if max(map(width_of, cells[0])) > widths[0]:
         say(row[0], colour=colours[0])
@@ -90,7 +90,7 @@ def _show_row(row: list[str], widths: list[int]) -> None:
 def _show_as_list(table: list[list[str]]) -> None:
     for row in table[1:]:
         for at, (name, cell) in enumerate(zip(table[0], row, strict=False)):
-            colour = "red" if isinstance(cell, Red) else None
+            colour = "red" if isinstance(cell, AlertCell) else None
             say(f"{'  ' if at else ''}{name}: {cell}", colour=colour)
 
 

@@ -182,11 +182,11 @@ def shortened(names: Iterable[str]) -> str:
 
 
 def _what_is_wrong(error: csv.Error, text: str) -> str:
-    said = str(error)
-    if "unexpected end" in said or "field limit" in said:
+    error_text = str(error)
+    if "unexpected end" in error_text or "field limit" in error_text:
         return "is not CSV: a quote is opened and never closed"
-    if "new-line character" in said:
+    if "new-line character" in error_text:
         return "is not CSV: a carriage return stands in the middle of a line"
     if '\\"' in text:
         return 'is not CSV: \\" stands for a quote within quotes; write "" there'
-    return f"is not CSV: {said}"
+    return f"is not CSV: {error_text}"

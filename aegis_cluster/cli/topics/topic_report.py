@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, TypeAlias
 
-from aegis_cluster.cli.output.tables import Red, amount, offsets, show, size
+from aegis_cluster.cli.output.tables import AlertCell, amount, offsets, show, size
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.client.admin.status_snapshot import REASONS
 from aegis_cluster.monitoring.explain.findings import counted, listed
@@ -65,7 +65,7 @@ def show_topics(topics: Sequence[Topic], *, empty: str = "") -> None:
             max((len(partition["replicas"]) for partition in topic["partitions"]), default=0),
             _messages(topic),
             size(_total(topic, "bytes")),
-            Red(problem_of(topic)) or "in sync",
+            AlertCell(problem_of(topic)) or "in sync",
         )
         for topic in topics
     ]
@@ -100,11 +100,11 @@ def show_partitions(topics: Sequence[Topic], *, with_names: bool = True) -> None
             held = f"{len(partition['in_sync'])} of {len(partition['replicas'])}"
             row = (
                 f"{topic['name']}/{number}" if with_names else number,
-                Red(f"{partition['leader']} (out of reach)")
+                AlertCell(f"{partition['leader']} (out of reach)")
                 if is_led_elsewhere(partition)
-                else partition["leader"] or Red("none"),
+                else partition["leader"] or AlertCell("none"),
                 " ".join(sorted(partition["replicas"])),
-                Red(held + why_behind([partition]))
+                AlertCell(held + why_behind([partition]))
                 if partition["leader"] is None or is_behind(partition)
                 else held,
                 offsets(partition["log_start"], partition["high_watermark"]),

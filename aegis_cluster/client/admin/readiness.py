@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import NodeInfo
 
 
-class Blame(Enum):
+class FaultOrigin(Enum):
     """Whose failure a shortfall shows."""
 
     NODE = auto()
@@ -37,7 +37,7 @@ class Shortfall(NamedTuple):
 
     what: str
     where: str = ""
-    blame: Blame = Blame.NODE
+    blame: FaultOrigin = FaultOrigin.NODE
 
 
 def shortfalls(snapshot: StatusSnapshot, info: NodeInfo) -> Iterator[Shortfall]:
@@ -47,7 +47,7 @@ def shortfalls(snapshot: StatusSnapshot, info: NodeInfo) -> Iterator[Shortfall]:
         state = (
             "has an empty disk and waits" if info.node in snapshot.waiting else "does not answer"
         )
-        yield Shortfall(f"{info.name} {state}", blame=Blame.UNCLEAR)
+        yield Shortfall(f"{info.name} {state}", blame=FaultOrigin.UNCLEAR)
         return
     # `identity` is the shard's report on itself; `boot_id` changes with each start.
     if shards[0].identity.get("boot_id") != info.boot_id:
@@ -71,10 +71,12 @@ def _of_links(snapshot: StatusSnapshot, info: NodeInfo) -> Iterator[Shortfall]:
             continue
         # `reached_by` lists the nodes that are connected to one that does not answer us.
         if not all(shards) and (any(shards) or snapshot.reached_by.get(other.node)):
-            yield Shortfall(f"{other.name} runs, but does not answer", blame=Blame.UNCLEAR)
+            yield Shortfall(f"{other.name} runs, but does not answer", blame=FaultOrigin.UNCLEAR)
         for shard in filter(None, shards):
             if info.node not in shard.linked or info.node in shard.identity.get("unlinked", ()):
-                blame = Blame.NODE if set(shard.linked) - {other.node} else Blame.UNCLEAR
+                blame = (
+                    FaultOrigin.NODE if set(shard.linked) - {other.node} else FaultOrigin.UNCLEAR
+                )
                 yield Shortfall(f"{other.name} has no link to {info.name}", blame=blame)
 
 
@@ -95,7 +97,7 @@ def _of_log(
 ) -> Iterator[Shortfall]:
     if row.leader is None:
         running = sum(_runs(snapshot, node) for node in row.replicas)
-        blame = Blame.UNCLEAR if 2 * running > len(row.replicas) else Blame.OTHERS
+        blame = FaultOrigin.UNCLEAR if 2 * running > len(row.replicas) else FaultOrigin.OTHERS
         yield Shortfall("there is no leader for", name, blame)
         return
     voters = row.replicas if row.report is None else row.report.voters

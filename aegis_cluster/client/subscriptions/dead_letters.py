@@ -5,8 +5,8 @@ subscription's transactional id, which aborts an open transaction of an earlier 
 the acknowledgement of the messages to the transaction, writes the letters, and commits. So either a
 message stays in the subscription, or its letter is stored, but never both or neither.
 
-`Unwritten` is a failed message whose letter is still due. If the letter can never be written, the
-message is parked: set aside in its subscription for an operator.
+`PendingLetter` is a failed message whose letter is still due. If the letter can never be written,
+the message is parked: set aside in its subscription for an operator.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from aegis_cluster.wire.payload import TASK_HEADER, true_headers
 
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.holdings import MessageLock
-    from aegis_cluster.client.subscriptions.loader import Unwritten
+    from aegis_cluster.client.subscriptions.loader import PendingLetter
     from aegis_cluster.client.subscriptions.session import SubscriptionSession
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -36,13 +36,13 @@ if TYPE_CHECKING:
 
 
 class _Letter(NamedTuple):
-    original: Unwritten
+    original: PendingLetter
     row: Row
     partition: int
 
 
 async def write_dead_letters(
-    session: SubscriptionSession, dead_letters: Sequence[Unwritten]
+    session: SubscriptionSession, dead_letters: Sequence[PendingLetter]
 ) -> None:
     """Write these messages to the dead letter topic, and settle them. After a failure, the
     coordinator chooses a consumer again."""
@@ -83,7 +83,7 @@ async def write_dead_letters(
             session.notices.abandoned(partition, original.lock.offset, info.name)
 
 
-def _park(session: SubscriptionSession, original: Unwritten, why: str) -> None:
+def _park(session: SubscriptionSession, original: PendingLetter, why: str) -> None:
     """Park a message whose letter cannot be written, with its error after that reason."""
     reason = "; ".join(filter(None, (why, original.error)))[:SUBSCRIPTION_REASON_CHARS_MAX]
     session.settle_soon(SettleDecision("park", reason=reason), [original.lock])
@@ -96,7 +96,7 @@ def _lost(session: SubscriptionSession, letters: Sequence[_Letter]) -> list[Mess
 
 
 def _letters(
-    session: SubscriptionSession, dead_letters: Sequence[Unwritten], info: TopicInfo
+    session: SubscriptionSession, dead_letters: Sequence[PendingLetter], info: TopicInfo
 ) -> list[_Letter]:
     """Create the dead letters. Messages that the topic would never accept are parked instead."""
     letters = []
@@ -112,7 +112,7 @@ def _letters(
     return letters
 
 
-def _letter(session: SubscriptionSession, original: Unwritten, info: TopicInfo) -> _Letter:
+def _letter(session: SubscriptionSession, original: PendingLetter, info: TopicInfo) -> _Letter:
     """Create a dead letter: the original message, with its position in additional headers."""
     lock, record, error, trace = original
     where: list[tuple[str, bytes | None]] = [
@@ -167,8 +167,8 @@ async def _settle_within(
     messages this consumer may still settle."""
     rows = tuple(Letter(*letter.original.lock[:3]) for letter in letters)
     request = SettleDeadLetters(*session.key, *identity, rows, len(_lost(session, letters)))
-    mine = (await session.calls.ask(request, deadline)).messages
-    granted = {(message.log, message.offset) for message in mine}
+    allowed = (await session.calls.ask(request, deadline)).messages
+    granted = {(message.log, message.offset) for message in allowed}
     return [
         (partition, row) for original, row, partition in letters if original.lock[:2] in granted
     ]

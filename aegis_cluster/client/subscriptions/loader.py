@@ -53,7 +53,7 @@ LONG_TRY_EVERY: Final = 8
 """One in so many of these attempts gets the usual time, because the network may be slow."""
 
 
-class Unwritten(NamedTuple):
+class PendingLetter(NamedTuple):
     """A message to write to the dead letter topic.
 
     record: None if it no longer exists.
@@ -240,7 +240,7 @@ class MessageLoader:
         partition = None if info is None else number_of(info, log)
         return -1 if partition is None else partition
 
-    async def load_dead_letters(self, letters: Sequence[Unwritten]) -> list[Unwritten]:
+    async def load_dead_letters(self, letters: Sequence[PendingLetter]) -> list[PendingLetter]:
         """Return the letters with their records, and release those that cannot be read now."""
         deadline = self._loop.time() + SETTLE_TIMEOUT_S
         dead_letters = []

@@ -35,7 +35,7 @@ from aegis_cluster.client.subscriptions.holdings import (
 from aegis_cluster.client.subscriptions.letter_release import release_letters
 from aegis_cluster.client.subscriptions.loader import (
     MessageLoader,
-    Unwritten,
+    PendingLetter,
     locks_of,
 )
 from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS, Notices
@@ -107,7 +107,7 @@ class SubscriptionSession:
         skip_lost: bool,
         make: Callable[[int, MessageLock, Record], Any],
         write_dead_letters: Callable[
-            [SubscriptionSession, list[Unwritten]], Coroutine[Any, Any, None]
+            [SubscriptionSession, list[PendingLetter]], Coroutine[Any, Any, None]
         ],
         typed: Typed | None = None,
         time_at: Callable[[int], int] = lambda real_ms: real_ms,
@@ -306,7 +306,9 @@ class SubscriptionSession:
     def settle_soon(self, decision: SettleDecision, locks: Sequence[MessageLock]) -> None:
         """Settle messages that the program does not settle itself."""
         if locks:
-            self.settling.settle(decision, locks, self._loop.time() + SETTLE_TIMEOUT_S, own=True)
+            self.settling.settle(
+                decision, locks, self._loop.time() + SETTLE_TIMEOUT_S, is_automatic=True
+            )
 
     def lose(self, locks: Sequence[MessageLock]) -> None:
         """Handle messages of one log that retention has removed. Without `skip_lost` they stay
@@ -364,7 +366,7 @@ class SubscriptionSession:
             (SettleDecision("nack"), self._held.in_hand),
         ):
             if left:
-                self.settling.settle(decision, left, deadline, own=True)
+                self.settling.settle(decision, left, deadline, is_automatic=True)
         if self._sending is None or self._sending.done():  # the event loop has cancelled all tasks
             self._sending = self._tasks.start(self.settling.run())
         await self.settling.finish()
@@ -431,7 +433,7 @@ class SubscriptionSession:
     def _settled(self, wanted: PendingSettlement, refused: set[tuple[int, int]]) -> None:
         now = self._loop.time()
         self.owes_letters |= wanted.decision.kind == "nack"
-        if wanted.own:
+        if wanted.is_automatic:
             self._held.lost(lock for lock in wanted.locks if lock[:2] in refused)
         elif wanted.decision == EXTEND:
             for lock in wanted.locks:
@@ -527,7 +529,7 @@ class SubscriptionSession:
         if reply.dead_letters:
             self.owes_letters = True
             letters = [
-                Unwritten(MessageLock(log, offset, count, deliveries), None, error, trace)
+                PendingLetter(MessageLock(log, offset, count, deliveries), None, error, trace)
                 for log, offset, count, deliveries, error, trace in reply.dead_letters
             ]
             self._writing = self._tasks.start(self._read_dead_letters(letters))
@@ -542,7 +544,7 @@ class SubscriptionSession:
         self.cancelled = self.cancelled & in_hand | stopped
         self.settle_soon(STOPPING, sorted({*stopped, *self.on_cancelled(cancelled)}))
 
-    async def _read_dead_letters(self, letters: Sequence[Unwritten]) -> None:
+    async def _read_dead_letters(self, letters: Sequence[PendingLetter]) -> None:
         await self._write_dead_letters(self, await self.loader.load_dead_letters(letters))
 
     # ---- tasks

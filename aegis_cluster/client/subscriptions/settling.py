@@ -109,14 +109,14 @@ class PendingSettlement:
     """Messages to settle in the same way.
 
     future: ends when they are settled.
-    own: whether the consumer does this itself, and not its program.
+    is_automatic: whether the consumer does this itself, and not its program.
     """
 
     decision: SettleDecision
     locks: Sequence[MessageLock]
     deadline: float
     future: asyncio.Future[None]
-    own: bool = False
+    is_automatic: bool = False
     results: Sequence[Result] = ()
 
 
@@ -159,7 +159,7 @@ class Settling:
         locks: Sequence[MessageLock],
         deadline: float,
         *,
-        own: bool = False,
+        is_automatic: bool = False,
         results: Sequence[Result] = (),
     ) -> asyncio.Future[None]:
         """Settle messages. The returned future ends when the result is durable. Its error is
@@ -169,7 +169,9 @@ class Settling:
         if self._failure is not None:
             future.set_exception(self._failure)
             return future
-        self._gathered.append(PendingSettlement(decision, locks, deadline, future, own, results))
+        self._gathered.append(
+            PendingSettlement(decision, locks, deadline, future, is_automatic, results)
+        )
         self._alarm.ring_by(deadline)
         self._news.set()
         return future
@@ -207,7 +209,7 @@ class Settling:
         unsure = sum(
             len(wanted.locks)
             for wanted in pending
-            if not wanted.own and isinstance(wanted.future.exception(), OutcomeUnknown)
+            if not wanted.is_automatic and isinstance(wanted.future.exception(), OutcomeUnknown)
         )
         if unsure:
             log.warning(
@@ -281,10 +283,12 @@ class Settling:
                 break
             offsets |= named
             taken.append(self._gathered.popleft())
-        goes_on = any(wanted.decision != EXTEND and not wanted.own for wanted in taken)
+        goes_on = any(wanted.decision != EXTEND and not wanted.is_automatic for wanted in taken)
         if goes_on and full < 1 and (coming := self._coming()):
             taken.append(
-                PendingSettlement(EXTEND, coming, taken[0].deadline, self._future(), own=True)
+                PendingSettlement(
+                    EXTEND, coming, taken[0].deadline, self._future(), is_automatic=True
+                )
             )
         return taken
 

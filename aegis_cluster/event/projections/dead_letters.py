@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.message import Message
 from aegis_cluster.errors import MessageTooLarge, UnsupportedPayload
-from aegis_cluster.event.target import OwnTarget, Target, note_name
+from aegis_cluster.event.target import BuiltinTarget, Target, note_name
 
 if TYPE_CHECKING:
     from aegis_cluster.event.model import Event
@@ -53,8 +53,7 @@ class UnsentLetters:
 
     def __init__(self, target: Target, projection: str) -> None:
         self._target = target
-        # `OwnTarget` is the base class of the SQLite and PostgreSQL targets.
-        self._builtin = target if isinstance(target, OwnTarget) else None
+        self._builtin = target if isinstance(target, BuiltinTarget) else None
         self._projection = projection
         self._note = note_name("dead letters", projection)
 

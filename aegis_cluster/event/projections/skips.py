@@ -11,7 +11,7 @@ from typing import Final
 
 from aegis_cluster.databases.address import Address
 from aegis_cluster.errors import Misuse
-from aegis_cluster.event.target import SKIPS_NOTE, OwnTarget, note_name
+from aegis_cluster.event.target import SKIPS_NOTE, BuiltinTarget, note_name
 
 SKIPS_MAX: Final = 1_000
 """Older events are forgotten."""
@@ -21,13 +21,12 @@ def event_id(stream: str, version: int) -> str:
     return f"{stream}@{version}"
 
 
-# An `OwnTarget` is one of the built-in targets, SQLite or PostgreSQL.
-def stored(target: OwnTarget, projection: str) -> list[str]:
+def stored(target: BuiltinTarget, projection: str) -> list[str]:
     row = target.read_row(note_name(SKIPS_NOTE, projection))
     return [] if row is None else list(json.loads(row[1]))
 
 
-def add(target: OwnTarget, projection: str, event: str) -> None:
+def add(target: BuiltinTarget, projection: str, event: str) -> None:
     """Store the id of an event in an open target. Raises `Misuse` if it lacks the projection."""
     with target.transaction():
         if target.progress(projection) is None:
@@ -37,7 +36,7 @@ def add(target: OwnTarget, projection: str, event: str) -> None:
         target.write_row(note_name(SKIPS_NOTE, projection), 0, text)
 
 
-def how_to_skip(target: OwnTarget, projection: str, event: str) -> str:
+def how_to_skip(target: BuiltinTarget, projection: str, event: str) -> str:
     address = Address.of(target)
     assert address is not None
     # The address of a server may have a password.

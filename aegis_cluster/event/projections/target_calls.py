@@ -21,7 +21,7 @@ from aegis_cluster.errors import (
     Misuse,
     SourceUnavailable,
 )
-from aegis_cluster.event.target import OwnTarget, Target
+from aegis_cluster.event.target import BuiltinTarget, Target
 from aegis_cluster.host.loop_thread import in_thread_to_end
 
 if TYPE_CHECKING:
@@ -52,8 +52,8 @@ class TargetCalls:
         subject: Subject,
         warning: RepeatedWarning,
     ) -> None:
-        self._is_builtin = isinstance(target, OwnTarget)
-        self.is_remote = isinstance(target, OwnTarget) and target.is_remote
+        self._is_builtin = isinstance(target, BuiltinTarget)
+        self.is_remote = isinstance(target, BuiltinTarget) and target.is_remote
         self._name = name
         self._store = store
         self._subject = subject

@@ -2,8 +2,8 @@
 
 All calls block. `ProjectionRunner` reads the events, and decides when to call.
 
-The built-in targets, SQLite and PostgreSQL (`OwnTarget`), also keep metadata rows (*notes*). The
-note "decoding" records the upcasters and keys with which the applied events were read.
+The built-in targets, SQLite and PostgreSQL (`BuiltinTarget`), also keep metadata rows (*notes*).
+The note "decoding" records the upcasters and keys with which the applied events were read.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from aegis_cluster.event.projections.base import (
 from aegis_cluster.event.projections.dead_letters import Failed
 from aegis_cluster.event.projections.decoding import Decoding, types_in
 from aegis_cluster.event.projections.target_calls import is_configuration_error
-from aegis_cluster.event.target import NOT_ITS_OWN, OwnTarget, Target, note_name
+from aegis_cluster.event.target import ENDS_TRANSACTION, BuiltinTarget, Target, note_name
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
@@ -72,7 +72,7 @@ class ProjectionWriter:
     ) -> None:
         self.projection = projection
         self._target = target
-        self._builtin = target if isinstance(target, OwnTarget) else None
+        self._builtin = target if isinstance(target, BuiltinTarget) else None
         self._warning = warning
         self.decoding = Decoding.of(store, projection) if self._builtin else Decoding("", {})
         self._on_error = on_error
@@ -175,8 +175,8 @@ class ProjectionWriter:
         if isinstance(error, UnknownRelease):
             raise error
         failed = Failed.of(event, error)
-        # `NOT_ITS_OWN` is the message for a projection that tries to end the transaction.
-        is_general = is_configuration_error(error) or str(error) == NOT_ITS_OWN
+        # `ENDS_TRANSACTION` is the message for a projection that tries to end the transaction.
+        is_general = is_configuration_error(error) or str(error) == ENDS_TRANSACTION
         is_outage = isinstance(error, SourceUnavailable) or (
             is_drivers(error) and is_unavailable(error)
         )

@@ -1,7 +1,7 @@
 """The route table for messages and events: each route's permission, parameters and response.
 
-A followed route streams its response. An `Entrance` is a listener with its access control (`gate`),
-`visit_of` gives a request's user, and `Turns` lets long requests yield to others.
+A followed route streams its response. A `GatewayListener` is a listener with its access control
+(`gate`), `visit_of` gives a request's user, and `Turns` lets long requests yield to others.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.types import Receive, Scope, Send
 
-    from aegis_cluster.http.access import Entrance, Handler, Needs
+    from aegis_cluster.http.access import GatewayListener, Handler, Needs
     from aegis_cluster.http.data.engines import Engines
 
 RESERVE: Final = 16
@@ -122,7 +122,7 @@ class DataRoutes:
     async def _handle(self, row: Described, request: Request) -> Response:
         lists = [name for name in row.parameters if row.glossary[name][0]["type"] == "array"]
         parameters.check(request, row.parameters, lists, stores=row.stores)
-        entrance: Entrance = request.app.state.entrance
+        entrance: GatewayListener = request.app.state.entrance
         caller = entrance.gate.acls.caller_on_links(visit_of(request).caller)
         reserve = _reserve(row, request)
         with ExitStack() as opened:
@@ -148,7 +148,7 @@ class _DataRoute(DeclaredRoute):
 
     async def _respond(self, request: Request) -> Response:
         try:
-            at: Entrance = request.app.state.entrance
+            at: GatewayListener = request.app.state.entrance
             if why := refused_data(request.headers, has_users=at.has_users, proxy=at.proxy):
                 return answer(problem_of(Refusal(403, why)), 403)
             return await super()._respond(request)

@@ -3,8 +3,8 @@
 The rule it protects: only who has the secret of its link gets the permissions of that key. The
 secret is no cookie, because a browser would send that to every port of this machine.
 
-A `Gate` checks logins and ACLs for a listening address (`Entrance`). The `Watch` collects the
-dashboard's figures, and the `Examiner` parses schemas in worker processes.
+An `AccessControl` checks logins and ACLs for a listening address (`GatewayListener`). The `Watch`
+collects the dashboard's figures, and the `Examiner` parses schemas in worker processes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from urllib.parse import parse_qs
 
 from uvicorn.server import ServerState
 
-from aegis_cluster.http.access import Entrance, Gate, Open
+from aegis_cluster.http.access import AccessControl, GatewayListener, Open
 from aegis_cluster.http.app import application
 from aegis_cluster.http.authentication import Logins
 from aegis_cluster.http.data.engines import CLUSTER_S, Engines
@@ -63,7 +63,7 @@ class _Secret(Logins):
         return ANONYMOUS
 
 
-class _KeyGate(Gate):
+class _KeyGate(AccessControl):
     """Access control without ACLs: the nodes judge each request by the key."""
 
     def __init__(self, session: Session, secret: str) -> None:
@@ -111,7 +111,7 @@ async def dashboard(
         *page_routes(Open.TO_ALL),
         *SchemaRoutes(session, Examiner(workers.answer)).routes(),
     ]
-    app = application(table, Entrance(gate, has_users=True), host=host)
+    app = application(table, GatewayListener(gate, has_users=True), host=host)
 
     async def with_login(scope: Scope, receive: Receive, send: Send) -> None:
         await _with_login(app, scope, receive, send)
@@ -125,7 +125,7 @@ async def dashboard(
         server = await asyncio.get_running_loop().create_server(accept, sock=listener)
         ends.callback(server.close)
         if for_metrics is not None:
-            monitor = Entrance(gate, has_users=False, is_monitor=True)
+            monitor = GatewayListener(gate, has_users=False, is_monitor=True)
             only = application([metrics.of_cluster()], monitor, host=for_metrics.getsockname()[0])
             accept = partial(HttpConnection, config_of(only), state, {})
             server = await asyncio.get_running_loop().create_server(accept, sock=for_metrics)

@@ -143,7 +143,7 @@ class _UserSearcher(Searcher):
         yield None
 
 
-class _Oldest(_UserSearcher):
+class _OldestSearcher(_UserSearcher):
     """The oldest by timestamp among the first matches of each partition. A plain search would give
     those of the partition that answers first."""
 
@@ -243,7 +243,9 @@ async def search(watch: Watch, call: HttpCall) -> following.Items:
     first = count(call, "first", 0)
     if first and asked.last:
         raise Misuse("Give either `first` or `last`.")
-    reader = _Oldest(call, codec, asked, first) if first else _UserSearcher(call, codec, asked)
+    reader = (
+        _OldestSearcher(call, codec, asked, first) if first else _UserSearcher(call, codec, asked)
+    )
     limit = count(call, default=0 if first or asked.last else FOUND)
     await reader.check_start()
 

@@ -175,7 +175,7 @@ class _Proof:
                 yield from self._inner(needed, having, path)
 
     def _properties(self, reader: Node, writer: Parts, path: str) -> Iterator[str]:
-        mine = reader.get("properties", {})
+        reader_properties = reader.get("properties", {})
         patterns = reader.get("patternProperties", {})
         rest = reader.get("additionalProperties", ANY)
         theirs = dict.fromkeys(name for named in _all(writer, "properties") for name in named)
@@ -186,12 +186,12 @@ class _Proof:
                 expected, [x.get(pattern, ANY) for x in _all(writer, "patternProperties")]
             )
         }
-        for name in theirs | mine:
+        for name in theirs | reader_properties:
             expected = [
                 schema for pattern, schema in changed.items() if matches(pattern, name) is not False
             ]
-            if name in mine or not any(matches(pattern, name) for pattern in patterns):
-                expected.append(mine.get(name, rest))
+            if name in reader_properties or not any(matches(pattern, name) for pattern in patterns):
+                expected.append(reader_properties.get(name, rest))
             written = _written(writer, name)
             here = f"{path}/{name}"
             problems = [why for schema in expected for why in self._inner(schema, written, here)]

@@ -87,10 +87,10 @@ class ProtobufSchema:
 
     def problems_reading(self, written: ProtobufSchema) -> list[str]:
         """The reasons why this schema cannot read messages of another one; none if it can."""
-        mine = self._file.package
+        file_package = self._file.package
         theirs = written._file.package
-        if mine != theirs:
-            return [f"The package was {theirs!r:.200}, and is {mine!r:.200} now."]
+        if file_package != theirs:
+            return [f"The package was {theirs!r:.200}, and is {file_package!r:.200} now."]
         names = [name for name, proto in messages_of(written._file) if not proto.options.map_entry]
         return problems_reading(self._types, written._types, names)
 

@@ -1,9 +1,9 @@
 """Finds the records that a later one with the same key replaces, in linear time.
 
-The idea, as in a hash join: the hashes of the keys are partitioned into piles (buckets that spill
-to disk), so that all records of a key are in one pile, and only one pile at a time needs a table.
-The offsets of replaced records then go into one pile for each span (offset range) of the log. If
-the disk has no space for all hashes, the log is read again for each share of the piles.
+The idea, as in a hash join: the hashes of the keys are partitioned into buckets that spill to disk,
+so that all records of a key are in one bucket, and only one bucket at a time needs a table. The
+offsets of replaced records then go into one bucket for each span (offset range) of the log. If the
+disk has no space for all hashes, the log is read again for each share of the buckets.
 
 The rule it protects: records are named by their offsets throughout, so the last one of a key is
 never taken for replaced.
@@ -18,7 +18,7 @@ from hashlib import blake2b
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.storage.compaction.piles import Piles, PilesFull
+from aegis_cluster.storage.compaction.buckets import Buckets, BucketsFull
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.compaction.job import CompactionJob
@@ -31,7 +31,7 @@ _HASH_BYTES: Final = 16
 _ENTRY: Final = Struct(f"{_HASH_BYTES}sq")
 """The hash of a record's key, and its offset."""
 _OFFSET: Final = Struct("q")
-_HASH_PILES: Final = 1_024
+_HASH_BUCKETS: Final = 1_024
 """One for each value of a hash's first ten bits."""
 _BYTES_IN_A_SET: Final = 128
 BYTES_OF_A_RECORD: Final = _ENTRY.size + _OFFSET.size
@@ -54,7 +54,7 @@ class Replaced:
         self._job = job
         self._limits = job.memory_bytes // 2, job.disk_bytes // 2
         self._keys_path, path = temporary_paths(job)
-        self._offsets = Piles(disk, path, *self._limits)
+        self._offsets = Buckets(disk, path, *self._limits)
         self._spans: list[int] = []
         """The first offset of each span."""
         self._loaded: tuple[int, frozenset[int]] = (-1, frozenset())
@@ -67,12 +67,12 @@ class Replaced:
         Raises `OSError`, `CorruptRecord`.
         """
         first = 0
-        count = _HASH_PILES
-        while first < _HASH_PILES:
-            with closing(Piles(self._disk, self._keys_path, *self._limits)) as hashes:
+        count = _HASH_BUCKETS
+        while first < _HASH_BUCKETS:
+            with closing(Buckets(self._disk, self._keys_path, *self._limits)) as hashes:
                 try:
                     self._partition(read(), hashes, first, first + count)
-                except PilesFull:
+                except BucketsFull:
                     if count == 1:
                         raise
                     count //= 2
@@ -81,9 +81,9 @@ class Replaced:
                         self._compare(hashes.chunks(number))
                     first += count
 
-    def _partition(self, batches: Batches, hashes: Piles, first: int, end: int) -> None:
-        """Fill the piles from `first` to before `end`, and cut the log into spans."""
-        piles = hashes.open
+    def _partition(self, batches: Batches, hashes: Buckets, first: int, end: int) -> None:
+        """Fill the buckets from `first` to before `end`, and cut the log into spans."""
+        buckets = hashes.open
         pack = _ENTRY.pack
         self._spans = []
         left = 0
@@ -97,19 +97,19 @@ class Replaced:
                 if key is not None:
                     digest = blake2b(key, digest_size=_HASH_BYTES).digest()
                     if first <= (number := digest[0] << 2 | digest[1] >> 6) < end:
-                        piles[number] += pack(digest, offset)
+                        buckets[number] += pack(digest, offset)
                         added += 1
             hashes.grew(added * _ENTRY.size)
 
-    def _compare(self, pile: Iterable[bytes]) -> None:
-        piles = self._offsets.open
+    def _compare(self, bucket: Iterable[bytes]) -> None:
+        buckets = self._offsets.open
         spans = self._spans
         last: dict[bytes, int] = {}
-        for chunk in pile:
+        for chunk in bucket:
             known = len(last)
             for digest, offset in _ENTRY.iter_unpack(chunk):
                 if (before := last.get(digest)) is not None:
-                    piles[bisect_right(spans, before)] += _OFFSET.pack(before)
+                    buckets[bisect_right(spans, before)] += _OFFSET.pack(before)
                 last[digest] = offset
             self._offsets.grew((len(chunk) // _ENTRY.size - (len(last) - known)) * _OFFSET.size)
         self.keys += len(last)

@@ -25,7 +25,7 @@ _PATTERN_POSITION: Final = 8
 """The position of these fields in the header."""
 
 
-class Good(NamedTuple):
+class ValidFrame(NamedTuple):
     """A frame whose checksums match.
 
     continues: whether its chain, the running hash over all frames so far, matches too.
@@ -46,7 +46,7 @@ class Gap(NamedTuple):
 
 def walk(
     log_id: LogId, data: bytes, position: int, previous_chain: bytes | None
-) -> Iterator[Good | Gap]:
+) -> Iterator[ValidFrame | Gap]:
     """Yield all frames and gaps from `position` to the end of `data`, in order.
 
     previous_chain: chain of the frame before, or None if it is not known.
@@ -61,7 +61,7 @@ def walk(
             position = end
             chain = None
             continue
-        yield Good(position, header, continues)
+        yield ValidFrame(position, header, continues)
         position += header.size
         chain = header.chain
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.errors import Corruption
 from aegis_cluster.storage.files.disk import read_file
-from aegis_cluster.storage.inspect.frame_walk import Good, walk
+from aegis_cluster.storage.inspect.frame_walk import ValidFrame, walk
 from aegis_cluster.storage.inspect.replica import segment_paths
 from aegis_cluster.storage.inspect.segment import DISK, SeenFrame, frames_of, read_segment
 from aegis_cluster.wire.frame import FrameHeader, FrameKind, check_frame, frame_payload
@@ -128,7 +128,7 @@ def _all_sources(replica: LogFiles) -> dict[int, _FrameSource]:
             sources[header.index] = _FrameSource(header.term, "", 0, header.size, data)
     for path in _salvage_paths(replica):
         for part in walk(log_id, read_file(DISK, path), 0, None):
-            if isinstance(part, Good):
+            if isinstance(part, ValidFrame):
                 _note(sources, part.header, path, part.position)
     return sources
 

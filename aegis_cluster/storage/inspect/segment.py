@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.errors import CorruptLog
 from aegis_cluster.storage.files.disk import read_file
-from aegis_cluster.storage.inspect.frame_walk import Gap, Good, walk
+from aegis_cluster.storage.inspect.frame_walk import Gap, ValidFrame, walk
 from aegis_cluster.storage.inspect.read_only import ReadOnlyDisk
 from aegis_cluster.storage.log.segment import (
     HEADER_BYTES,
@@ -192,7 +192,7 @@ def frames_of(segment: Segment) -> Iterator[SeenFrame | Problem | int]:
             case Gap(position, end, reason):
                 yield Problem(position, end - position, reason, last_index)
                 after_gap = True
-            case Good(position, frame, continues):
+            case ValidFrame(position, frame, continues):
                 newer = frame.index > last_index and frame.term >= last_term
                 if not newer or not (continues or after_gap):
                     yield len(data) - position

@@ -45,7 +45,7 @@ from aegis_cluster.stream.deployments.plan import DeploymentComparison, Plan, St
 from aegis_cluster.stream.deployments.sink_checks import checked_sinks, require_usable_sinks
 from aegis_cluster.stream.deployments.topology_warnings import topology_warnings
 from aegis_cluster.stream.runtime.catalogs import check_catalogs
-from aegis_cluster.stream.runtime.own_offsets import losses, read_entries
+from aegis_cluster.stream.runtime.state_offsets import losses, read_entries
 from aegis_cluster.stream.runtime.stored_order import RANKS, holds_records
 from aegis_cluster.stream.tables.planner import distributed
 from aegis_cluster.stream.tables.specs import TableSpec

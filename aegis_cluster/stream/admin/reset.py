@@ -39,7 +39,7 @@ from aegis_cluster.stream.common.reading import read_some, stored_offsets
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.deployment import Deployment
 from aegis_cluster.stream.running import state_directory
-from aegis_cluster.stream.runtime.own_offsets import read_entries
+from aegis_cluster.stream.runtime.state_offsets import read_entries
 from aegis_cluster.stream.topology import SINGLE
 
 if TYPE_CHECKING:

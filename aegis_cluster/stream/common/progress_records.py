@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
 
 
-class Shown(msgspec.Struct, frozen=True, omit_defaults=True):
+class ViewProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     """The offset up to which the results of one task are visible.
 
     log: the id of its partition's log, which changes if its topic is created again.
@@ -33,26 +33,26 @@ class Shown(msgspec.Struct, frozen=True, omit_defaults=True):
     offset: int
     commit: list[Any] | None = None
     generation: int = 0
-    held: dict[str, Shown] = {}
-    others: Shown | None = None
+    held: dict[str, ViewProgress] = {}
+    others: ViewProgress | None = None
     error: str = ""
     failed_at: int = -1
     failed_in: int = 0
     is_computed: bool = False
     current_ms: int | None = None
 
-    def of_view(self, name: str) -> Shown:
+    def of_view(self, name: str) -> ViewProgress:
         return self.held.get(name) or self.others or self
 
 
-def decoded(value: Any) -> Shown | None:
+def decoded(value: Any) -> ViewProgress | None:
     with suppress(msgspec.DecodeError, TypeError):  # any client may write there
-        return msgspec.json.decode(value, type=Shown)
+        return msgspec.json.decode(value, type=ViewProgress)
     return None
 
 
 def key_of_task(partition: TopicPartition) -> str:
-    """Return the key of a task's `Shown`."""
+    """Return the key of a task's `ViewProgress`."""
     return f"task {partition}"
 
 

@@ -116,15 +116,15 @@ def _check(topology: Topology, node: Node, stored: Deployment, report: SinkRepor
 
 
 def _check_key(topology: Topology, node: Node, target: Any) -> None:
-    from aegis_cluster.stream.sinks import own_tables
+    from aegis_cluster.stream.sinks import managed_tables
 
     sink = node.spec.target
     view = view_before(topology, node)
     may_change = sink.migrate and view is not None and not view.spec.topics
-    if not sink.key or (may_change and own_tables.is_created(target, sink.table)):
+    if not sink.key or (may_change and managed_tables.is_created(target, sink.table)):
         return
     # A key that is too long for a unique constraint has hash indexes instead.
-    hashed = frozenset(own_tables.hashed_key(target, sink.table) or ())
+    hashed = frozenset(managed_tables.hashed_key(target, sink.table) or ())
     keys = [key for key in (hashed, *target.unique_keys(sink.table)) if key]
     if frozenset(map(target.spelled, sink.key)) not in keys:
         has = f"the key ({', '.join(sorted(keys[0]))})" if keys else "no key"

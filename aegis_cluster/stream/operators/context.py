@@ -50,7 +50,7 @@ class Sent(NamedTuple):
     stamp: int
 
 
-class Marked(NamedTuple):
+class SentWatermark(NamedTuple):
     """A new watermark for a repartition topic. `NO_TIME`: only the stamp is new.
 
     ready: the epoch of a rebuild for which the task is ready, in the place of a watermark.
@@ -69,7 +69,7 @@ class Published(NamedTuple):
     batch: list[tuple[bytes, bytes | None]]
 
 
-class Dead(NamedTuple):
+class FailedRecord(NamedTuple):
     """A record, a window (key, start, end) or a table's row (key, row) that failed."""
 
     step: str
@@ -89,8 +89,8 @@ class Output:
     states: how often a window's state was taken up to be changed.
     """
 
-    sent: list[Sent | Marked | Published] = field(default_factory=list)
-    dead: list[Dead] = field(default_factory=list)
+    sent: list[Sent | SentWatermark | Published] = field(default_factory=list)
+    dead: list[FailedRecord] = field(default_factory=list)
     dropped: Counter[str] = field(default_factory=Counter)
     ahead: int = 0
     counts: Counter[str] = field(default_factory=Counter)
@@ -215,7 +215,7 @@ class Context:
                 or not last
                 or (last.step, last.offset, last.window) != (node.name, origin, window)
             ):
-                self.output.dead.append(Dead(node.name, origin, error, window, row))
+                self.output.dead.append(FailedRecord(node.name, origin, error, window, row))
 
     def failed_at(self, node: Node, batch: Columns, index: int, error: Exception) -> None:
         """Call `failed` for a record of a batch."""

@@ -29,7 +29,7 @@ from aegis_cluster.stream.runtime.catalogs import Catalogs
 from aegis_cluster.stream.runtime.commit_cycle import Cycle
 from aegis_cluster.stream.runtime.fill import FillTask
 from aegis_cluster.stream.runtime.key_checks import KeyChecks
-from aegis_cluster.stream.runtime.own_offsets import OwnOffsets
+from aegis_cluster.stream.runtime.state_offsets import OwnOffsets
 from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.sinks.fencing import DatabaseSinks, FencedWriter, Member, Written
 from aegis_cluster.stream.stores.state import MemoryStore

@@ -2,9 +2,10 @@
 
 Within a partition, the records of a task come before its next watermark.
 
-A task's output has records (`Sent`), watermarks (`Marked`), rows of SQL views (`Published`) and
-failures (`Dead`). In an ordered repartition topic, each record has the name of its writing task and
-a stamp, the log append time of its source. The reader holds records back to sort them by stamp.
+A task's output has records (`Sent`), watermarks (`SentWatermark`), rows of SQL views (`Published`)
+and failures (`FailedRecord`). In an ordered repartition topic, each record has the name of its
+writing task and a stamp, the log append time of its source. The reader holds records back to sort
+them by stamp.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from aegis_cluster.stream.common.message_keys import (
 )
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.node_specs import Repartition
-from aegis_cluster.stream.operators.context import Dead, Marked, Published, Sent
+from aegis_cluster.stream.operators.context import FailedRecord, Published, Sent, SentWatermark
 from aegis_cluster.stream.runtime.repartition import (
     ONLY_A_STAMP,
     packed_mark,
@@ -57,7 +58,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.operators.source_step import Records
     from aegis_cluster.stream.runtime.task import Task
 
-    Original = Callable[[Task, Dead, Records | None], Message]
+    Original = Callable[[Task, FailedRecord, Records | None], Message]
 
 _HELD_BYTES: Final = 64
 """The bytes by which a record grows in the changelog while it is held."""
@@ -118,7 +119,7 @@ class Cycle:
             list
         )
         """The values and stamps for ordered topics, by topic, writer and partition."""
-        self._marks: dict[tuple[str, str], Marked] = {}
+        self._marks: dict[tuple[str, str], SentWatermark] = {}
         """The last watermark, by topic and writer."""
         self._stamps: dict[tuple[str, str], int] = {}
         self._changes: list[Outgoing] = []
@@ -149,9 +150,9 @@ class Cycle:
             limit = self._layout.message_bytes[topic]
             self._messages[topic].append(dead_message(dead, task.source, original, limit))
 
-    def _encode(self, task: Task, results: list[Sent | Marked | Published]) -> None:
+    def _encode(self, task: Task, results: list[Sent | SentWatermark | Published]) -> None:
         for sent in results:
-            if isinstance(sent, Marked):
+            if isinstance(sent, SentWatermark):
                 self._mark(task.name, sent)
             elif isinstance(sent, Published):
                 keys, values = zip(*sent.batch, strict=True)
@@ -217,7 +218,7 @@ class Cycle:
         if float in kinds and any(type(k) is float and k.is_integer() for k in sent.batch.keys):
             self.whole_keys.add((sent.node.name, float))
 
-    def _mark(self, writer: str, marked: Marked) -> None:
+    def _mark(self, writer: str, marked: SentWatermark) -> None:
         topic = self._layout.topology.repartition_topic(marked.node)
         # `ready` announces that the writer has sent all rows of that rebuild.
         if marked.ready is not None:
@@ -338,7 +339,7 @@ def _text_key(encoded: Callable[[Any], bytes], key: str) -> bytes:
     return record_key(encoded(key))
 
 
-def _original(task: Task, dead: Dead, records: Records | None) -> Message:
+def _original(task: Task, dead: FailedRecord, records: Records | None) -> Message:
     """Return the record at which a step failed. It is empty if the step failed because event time
     advanced."""
     # `held.taken` has the buffered records that the task has just processed.

@@ -4,7 +4,8 @@ That is the whole feed while nothing has expired, or all from a snapshot on that
 noted (`cdc.snapshot_notes`). If that part is mostly history, a new snapshot costs less.
 
 A feed is a CDC topic, and its history is the changes that later ones have replaced. A `Note` has
-the offsets at which a table's snapshot begins and ends, and a `Wish` is a request for a snapshot.
+the offsets at which a table's snapshot begins and ends, and a `RowsRequest` is a request for a
+snapshot.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cdc import commands, control_topic
 from aegis_cluster.cdc.engine import running_connector
-from aegis_cluster.cdc.snapshot_notes import Wish, notes_in
+from aegis_cluster.cdc.snapshot_notes import RowsRequest, notes_in
 from aegis_cluster.client.read.continuity import has_lost_records
 from aegis_cluster.client.read.message_batch import Block
 from aegis_cluster.errors import Corruption, Forbidden, SourceError, TopicNotFound
@@ -221,7 +222,7 @@ class FeedRows:
                 f"{self._app} needs a snapshot of {note.table}, since {self._reason}. {note.error}"
             )
         if self._now() >= self._ask_at:
-            wishes = [Wish(table, self._source.partition, offset) for table in tables]
+            wishes = [RowsRequest(table, self._source.partition, offset) for table in tables]
             if await self._send(wishes):
                 self._ask_at = self._now() + ASK_AGAIN_S
         if self._now() >= self._warn_at and self._fallback is None:
@@ -233,7 +234,7 @@ class FeedRows:
                 *(self._app, ", ".join(tables), self._source),
             )
 
-    async def _send(self, wishes: list[Wish]) -> bool:
+    async def _send(self, wishes: list[RowsRequest]) -> bool:
         """Ask the connector for rows. Return False if no connector can hear of them yet."""
         feed = self._source.topic
         if (connector := running_connector(self._engine, feed)) is not None:

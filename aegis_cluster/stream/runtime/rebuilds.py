@@ -44,7 +44,7 @@ CHANGES_PER_ROW: Final = 2
 
 
 @dataclass(slots=True)
-class _Known:
+class _SourceInfo:
     """The cluster's answers about a task's source.
 
     end: the offset at which it is caught up.
@@ -70,7 +70,7 @@ class Rebuilds:
         self._app = Application(tasks.engine, tasks.application_id)
         # The feeds that are read only for copies of their tables ("captured" tables).
         self._table_feeds = table_feeds(tasks.layout.topology)
-        self._known: dict[Task, _Known] = {}
+        self._known: dict[Task, _SourceInfo] = {}
         self._look_at = 0.0
         self._is_time = True
         """When to ask the cluster for snapshots again; and whether this round does."""
@@ -80,7 +80,7 @@ class Rebuilds:
     async def advance(self, subscriber: Subscriber) -> bool:
         """Do the next step of each rebuild. Returns whether there is more to do at once."""
         active = [task for task in self._tasks.values() if task.rebuild.is_active]
-        self._known = {task: self._known.get(task) or _Known() for task in active}
+        self._known = {task: self._known.get(task) or _SourceInfo() for task in active}
         if self._is_guarded and not active and self._engine.cluster.now() >= self._guard_at:
             await self.lift_guard()
         # If the subscriber has to go back, the next poll does that first.
@@ -162,7 +162,7 @@ class Rebuilds:
         known.rows = known.rows or self._rows_of(task, task.captured, may_skip=True)
         if not self._is_time or (is_shorter := await known.rows.has_shortcut(known.unread)) is None:
             return None
-        self._known[task] = _Known(unread=range(0))
+        self._known[task] = _SourceInfo(unread=range(0))
         if is_shorter:
             task.reload()
         return is_shorter
@@ -195,7 +195,7 @@ class Rebuilds:
         # A `HOLE` means that these records were deleted meanwhile.
         if await self._app.continuity(task.source, Point(offsets.start)) is Continuity.HOLE:
             task.rebuild.progress.reload([])
-            self._known[task] = _Known()
+            self._known[task] = _SourceInfo()
             return
         for columns in stored:
             for batch in decodable(Block(task.source, columns)):

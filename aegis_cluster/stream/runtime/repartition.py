@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.message import to_row
-from aegis_cluster.stream.operators.context import Context, Marked
+from aegis_cluster.stream.operators.context import Context, SentWatermark
 from aegis_cluster.stream.stores.state import NO_TIME
 from aegis_cluster.wire.values import pack, pack_record, unpack
 
@@ -92,14 +92,15 @@ class Repartitions:
         self._marks: dict[int, int] = {}
         self._stamp = 0
 
-    def new_marks(self, steps: list[Step]) -> list[Marked]:
+    def new_marks(self, steps: list[Step]) -> list[SentWatermark]:
         """Return the watermarks that these steps have not sent yet."""
         watermark = self._context.watermark
         stamp = self._context.stamp
         # A step's `delay` is how far its watermark lags the task's.
         times = (max(watermark - s.delay, self.followed.get(s.node.number, NO_TIME)) for s in steps)
-        # `Marked` is a watermark that waits in the task's output.
-        marks = (Marked(step.node, time, stamp) for step, time in zip(steps, times, strict=True))
+        marks = (
+            SentWatermark(step.node, time, stamp) for step, time in zip(steps, times, strict=True)
+        )
         return [new for new in marks if new.mark > self._marks.get(new.node.number, NO_TIME)]
 
     def send_marks(self, steps: list[Step]) -> None:
@@ -112,11 +113,15 @@ class Repartitions:
         context = self._context
         # `before_tables` are the nodes that feed materialized tables.
         nodes = (s.node for s in self.steps if s.node.number in context.topology.before_tables)
-        context.output.sent += [Marked(node, NO_TIME, context.stamp, epoch) for node in nodes]
+        context.output.sent += [
+            SentWatermark(node, NO_TIME, context.stamp, epoch) for node in nodes
+        ]
 
     def send_progress(self) -> None:
         """Send all new watermarks, and a new stamp."""
         self.send_marks(self.steps)
         if (stamp := self._context.stamp) > self._stamp:
             self._stamp = stamp
-            self._context.output.sent += [Marked(s.node, NO_TIME, stamp) for s in self.ordered]
+            self._context.output.sent += [
+                SentWatermark(s.node, NO_TIME, stamp) for s in self.ordered
+            ]

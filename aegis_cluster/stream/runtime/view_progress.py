@@ -22,7 +22,7 @@ from aegis_cluster.client.message import Message
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.common.progress_records import (
-    Shown,
+    ViewProgress,
     decoded,
     key_of_query,
     key_of_task,
@@ -44,7 +44,7 @@ message of a replaced worker does not stay."""
 RETRY_S: Final = 1.0
 
 
-class ShownOffsets:
+class ProgressPublisher:
     """The offsets of one worker."""
 
     def __init__(self, tasks: ActiveTasks) -> None:
@@ -61,8 +61,10 @@ class ShownOffsets:
         self._unsent: dict[str, Any] = {}
         self._has_news = asyncio.Event()
         self._repeat_at = 0.0
-        self._last: WeakKeyDictionary[Task, Shown] = WeakKeyDictionary()
-        self._requests: WeakKeyDictionary[ViewStep, dict[int, Shown | None]] = WeakKeyDictionary()
+        self._last: WeakKeyDictionary[Task, ViewProgress] = WeakKeyDictionary()
+        self._requests: WeakKeyDictionary[ViewStep, dict[int, ViewProgress | None]] = (
+            WeakKeyDictionary()
+        )
         """For each open request of a view to its source, how far its answer will take the view."""
 
     async def note(self, subscriber: Subscriber) -> None:
@@ -84,7 +86,7 @@ class ShownOffsets:
             self._unsent |= news
             self._has_news.set()
 
-    def _shown(self, task: Task, read: int | None) -> Shown | None:
+    def _shown(self, task: Task, read: int | None) -> ViewProgress | None:
         """Return how far a task's results have come.
 
         read: the offset up to which its partition was read, with the ends of transactions.
@@ -97,9 +99,9 @@ class ShownOffsets:
         # A settled task has sent all results, and a rebuild computes its tables again.
         is_idle = task.context.consistency.is_settled and not task.rebuild.progress.is_active
         generation = self._tasks.layout.deployment.generation
-        return Shown(task.log, max(offset, read) if is_idle else offset, commit, generation)
+        return ViewProgress(task.log, max(offset, read) if is_idle else offset, commit, generation)
 
-    async def _with_held_views(self, task: Task, shown: Shown) -> Shown:
+    async def _with_held_views(self, task: Task, shown: ViewProgress) -> ViewProgress:
         """Let each view that has failed, or waits for its source, stay where it has come to."""
         if views := [view for view in task.views if view.error or view.is_computed]:
             last = self._last.get(task) or await self._published(task, shown.log)
@@ -108,11 +110,13 @@ class ShownOffsets:
                 for step in views
             }
             first = min(held.values(), key=lambda place: (place.generation, place.offset))
-            shown = Shown(shown.log, first.offset, first.commit, first.generation, held, shown)
+            shown = ViewProgress(
+                shown.log, first.offset, first.commit, first.generation, held, shown
+            )
         self._last[task] = shown
         return shown
 
-    def _held(self, view: ViewStep, before: Shown, shown: Shown) -> Shown:
+    def _held(self, view: ViewStep, before: ViewProgress, shown: ViewProgress) -> ViewProgress:
         # `untried` names the sinks that have rejected a row, and have got changes since.
         reached = None if view.is_outdated or view.untried else shown
         if view.is_computed:
@@ -129,12 +133,12 @@ class ShownOffsets:
             )
         return replace(reached or before, error="", is_computed=True, current_ms=view.current_ms)
 
-    async def _published(self, task: Task, log: int) -> Shown:
+    async def _published(self, task: Task, log: int) -> ViewProgress:
         """Return what an earlier worker has said of a task."""
         key = key_of_task(task.source).encode()
         partition = TopicPartition(self._topology.shown_topic, 0)
         last = decoded((await last_values(self._tasks.engine, partition, [key])).get(key))
-        return last if last is not None and last.log == log else Shown(log, 0, generation=-1)
+        return last if last is not None and last.log == log else ViewProgress(log, 0, generation=-1)
 
     async def publish(self) -> None:
         """Run until cancelled."""

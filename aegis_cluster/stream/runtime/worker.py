@@ -37,14 +37,14 @@ from aegis_cluster.stream.runtime.feed_ends import FeedEnds
 from aegis_cluster.stream.runtime.fill import FillTask
 from aegis_cluster.stream.runtime.key_moves import KeyMoves
 from aegis_cluster.stream.runtime.membership import Membership
-from aegis_cluster.stream.runtime.own_offsets import with_advice
 from aegis_cluster.stream.runtime.rebuilds import Rebuilds
 from aegis_cluster.stream.runtime.reporting import definition_of, report_of, subject_of
 from aegis_cluster.stream.runtime.shared_time import EventTime, WatermarkExchange
 from aegis_cluster.stream.runtime.source_ends import JoinOrder
 from aegis_cluster.stream.runtime.state_files import StateFiles
+from aegis_cluster.stream.runtime.state_offsets import with_advice
 from aegis_cluster.stream.runtime.table_sinks import Databases, TableSinks
-from aegis_cluster.stream.runtime.view_progress import ShownOffsets
+from aegis_cluster.stream.runtime.view_progress import ProgressPublisher
 from aegis_cluster.stream.stores.state import NO_TIME
 from aegis_cluster.stream.stores.state_queries import Answer, QueryRouter
 from aegis_cluster.wire.values import ZONES
@@ -116,7 +116,7 @@ class StreamWorker(Work):
             engine, layout.topology.questions_topic, folder.identity, self._answer
         )
         self._table_sinks = TableSinks(tasks, self._committer.notices)
-        self._shown = ShownOffsets(tasks)
+        self._shown = ProgressPublisher(tasks)
         self._end: EndOfInput | None = None
         # For the monitoring: the processor's identity, and what it reads and writes.
         self._subject = subject_of(layout.topology)

@@ -66,7 +66,7 @@ class _Unclaimed(Exception):
     """The task's row does not have its token."""
 
 
-class _Behind(Exception):
+class _MissingRows(Exception):
     """The database has only so many rows of the task, and so lacks some before this batch."""
 
 
@@ -102,7 +102,7 @@ class _Fenced(BatchWriter):
         if token != self._token:
             raise _Unclaimed
         if written < self.first:
-            raise _Behind(written)
+            raise _MissingRows(written)
         if self.is_first:
             self.first = written
             self.is_first = False
@@ -332,8 +332,8 @@ class FencedWriter:
                 try:
                     refused = await self._attempt(sink, rows, batch)
                     break
-                except _Behind as behind:
-                    with suppress(_Behind):  # once more
+                except _MissingRows as behind:
+                    with suppress(_MissingRows):  # once more
                         await self._write_again(sink, range(behind.args[0], batch.first), batch)
                     continue
             except Exception as error:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.stream.common.columns import Columns as Batch
     from aegis_cluster.stream.common.columns import WindowBounds
-    from aegis_cluster.stream.operators.context import Dead
+    from aegis_cluster.stream.operators.context import FailedRecord
 
 
 _RESULTS_TOGETHER_MIN: Final = 4
@@ -85,7 +85,9 @@ def _headers(window: WindowBounds | None) -> dict[str, str | bytes]:
     }
 
 
-def dead_message(dead: Dead, source: TopicPartition, original: Message, limit: int) -> Message:
+def dead_message(
+    dead: FailedRecord, source: TopicPartition, original: Message, limit: int
+) -> Message:
     """Return a dead letter: a record that failed, with the reason in its headers.
 
     original: the record as it was read; an empty one if a window failed. A payload that no message

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from aegis_cluster.client.message import Message
-from aegis_cluster.stream.operators.context import Dead
+from aegis_cluster.stream.operators.context import FailedRecord
 from aegis_cluster.stream.sinks.messages import dead_message
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class Rejection(NamedTuple):
 
     def dead_letter(self, bytes_max: int) -> Message:
         step, _, key, row = self.change
-        dead = Dead(step.node.name, -1, self.error, None)  # no offset stands for it
+        dead = FailedRecord(step.node.name, -1, self.error, None)  # no offset stands for it
         return dead_message(dead, step.context.source, Message(key, row), bytes_max)
 
 

@@ -27,7 +27,7 @@ from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MIB
 from aegis_cluster.stream.common.failure_ids import how_to_skip, result_id
-from aegis_cluster.stream.sinks import own_tables, sql_types
+from aegis_cluster.stream.sinks import managed_tables, sql_types
 from aegis_cluster.stream.sinks.rejections import Change, OnRejected, Rejection
 from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS, key_columns
 from aegis_cluster.stream.sinks.write_table_step import NeedsAllTasks
@@ -294,7 +294,7 @@ class TableWriter:
         is_dropped = offsets and self._target.key_of(step.sink.table) is None
         is_in_log = self._first_of(step) <= self._next <= step.end
         may_be_outdated = step not in self._rewrites and self._is_unchecked(step)
-        if may_be_outdated and own_tables.other_key(self._target, step.sink) is not None:
+        if may_be_outdated and managed_tables.other_key(self._target, step.sink) is not None:
             raise _Rewrite(step, True)
         if before != history or is_dropped or not is_in_log:
             if self._confirmed.get(step) != (before, self._next):
@@ -317,7 +317,7 @@ class TableWriter:
     def _drop_columns(self, step: WriteTableStep, *more: str) -> None:
         if self._is_unchecked(step):
             kept = [*step.shape.fields, *step.sink.key]
-            own_tables.drop_columns(self._target, step.sink.table, [*step.columns, *more], kept)
+            managed_tables.drop_columns(self._target, step.sink.table, [*step.columns, *more], kept)
             self._migrated[step.sink.table] = step.shape
 
     def _begin_rewrite(self, step: WriteTableStep, history: int, *, is_new: bool) -> None:
@@ -333,11 +333,11 @@ class TableWriter:
             text = "Table %s is not where the application has left it, and is written again."
             LOG.warning(text, table)
             raise _Rewrite(step, not is_new)
-        old_key = own_tables.other_key(target, step.sink) if step.may_migrate else None
+        old_key = managed_tables.other_key(target, step.sink) if step.may_migrate else None
         if self._rewrites[step] or old_key is not None:
             target.empty([table])
         if old_key is not None:
-            own_tables.change_key(target, step.sink, step.expected(step.sink.key))
+            managed_tables.change_key(target, step.sink, step.expected(step.sink.key))
         self._create_if_known(step)
         self._drop_columns(step, *(old_key or ()))
         target.move_offset(self._key(step.sink), HISTORY, history)
@@ -347,7 +347,7 @@ class TableWriter:
         """Return the columns on which its table needs a unique constraint."""
         table = step.sink.table
         if step.view is not None and table not in self._hashed:
-            self._hashed[table] = own_tables.hashed_key(self._target, table) is not None
+            self._hashed[table] = managed_tables.hashed_key(self._target, table) is not None
         return () if self._hashed.get(table) else names
 
     def _allow_long_keys(self, step: WriteTableStep, keys: Iterable[Any]) -> None:
@@ -355,9 +355,9 @@ class TableWriter:
         table = step.sink.table
         if step.view is None or not isinstance(target, PostgresTarget) or self._hashed[table]:
             return
-        is_long = any(len(key_bytes(key)) > own_tables.KEY_BYTES_MAX for key in keys)
-        if is_long and own_tables.is_created(target, table):
-            own_tables.index_by_hashes(target, table, step.sink.key)
+        is_long = any(len(key_bytes(key)) > managed_tables.KEY_BYTES_MAX for key in keys)
+        if is_long and managed_tables.is_created(target, table):
+            managed_tables.index_by_hashes(target, table, step.sink.key)
             self._hashed[table] = True
 
     def _begin_history(self, step: WriteTableStep, before: int | None, history: int) -> None:

@@ -4,6 +4,11 @@ Some columns of their input are the key of the group. They store it as `k0`, `k1
 
 A `Relation` is a part of a query with its own table in DuckDB. Its delta has the rows that the last
 change has removed or added, with a weight `w` of -1 or 1.
+
+This is incremental view maintenance with weighted deltas. For example, a median cannot be updated
+from a delta alone, so its query runs again over the rows of the changed groups:
+
+    FROM input own SEMI JOIN input_delta other ON own.c0 IS NOT DISTINCT FROM other.c0
 """
 
 from __future__ import annotations

@@ -10,6 +10,12 @@ the rows as they were.
 An `Item` is one use of a relation in the query, and a `Link` is an equality between two items. A
 relation's delta has the rows that the last change has removed or added, with a weight `w` of -1 or
 1.
+
+For example, when orders change in a join with users, the new results come from a statement of this
+form, which runs the original join over only the affected orders:
+
+    WITH o AS NOT MATERIALIZED (FROM orders_delta WHERE w >= 0), u AS NOT MATERIALIZED (FROM users)
+    FROM (SELECT u.country, o.total, o.id, u.id FROM o JOIN u ON ...) AS q(c0, c1, origin0, origin1)
 """
 
 from __future__ import annotations

@@ -5,6 +5,11 @@ one does not matter. So the input is sorted again only once too many stored rows
 
 A relation is a part of a query with its own table. Its delta has the rows that the last change has
 removed or added, with a weight `w` of -1 or 1.
+
+For `ORDER BY total DESC LIMIT 10`, the stored rows are chosen by a statement of this form, where
+`"#1"` is the column `total` and the other terms decide ties:
+
+    FROM (candidates) ORDER BY "#1" DESC, "#0", "#1" LIMIT 120
 """
 
 from __future__ import annotations

@@ -239,7 +239,7 @@ class ReadingClient(Client):
             await asyncio.sleep(RETRY_S)
 
 
-class Asker(Client):
+class OffsetClient(Client):
     """Asks for offsets regularly. Each answer must cover everything that was known before the
     read."""
 

@@ -112,7 +112,7 @@ class Closing(Workload):
         for posted in self._posted:
             for partition in (0, 1):
                 kept = [positions[number] for number in posted if number in positions]
-                mine = [offset for where, offset in kept if where == partition]
-                if mine != sorted(mine):
+                kept_offsets = [offset for where, offset in kept if where == partition]
+                if kept_offsets != sorted(kept_offsets):
                     self.broken("the messages of one producer are stored in another order")
         self.counts["sent"] = self._last

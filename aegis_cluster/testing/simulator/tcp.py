@@ -259,9 +259,9 @@ async def connect(program: Program, ports: Ports, host: str, port: int, factory:
         if not (network.is_cut(here, there) or network.is_cut(there, here)):
             break
         await asyncio.sleep(RESEND_US / SECOND)
-    mine = (program.name, next(ports.free))
-    near = Stream(program, {"sockname": mine, "peername": server.address})
-    far = Stream(server.program, {"sockname": server.address, "peername": mine})
+    local_address = (program.name, next(ports.free))
+    near = Stream(program, {"sockname": local_address, "peername": server.address})
+    far = Stream(server.program, {"sockname": server.address, "peername": local_address})
     near.other = far
     far.other = near
     server.program.loop.call_soon(far.open, server.factory)

@@ -13,7 +13,7 @@ import pytest
 
 from aegis_cluster import errors
 from aegis_cluster.broker.delayed import checks, planning, requests, scheduler, space, timetable
-from aegis_cluster.broker.delayed.arrivals import Shipper, append_to_topic
+from aegis_cluster.broker.delayed.arrivals import BatchForwarder, append_to_topic
 from aegis_cluster.broker.delayed.commands import Note
 from aegis_cluster.broker.delayed.follower import Follower
 from aegis_cluster.broker.index_file import IndexDamaged, IndexUnavailable
@@ -60,7 +60,7 @@ def answers(exchange):
 
 def lose_replies(site, monkeypatch, is_lost):
     """Return the times of all tries whose reply was lost."""
-    send, times = Shipper.send, []
+    send, times = BatchForwarder.send, []
 
     def unanswered(shipper, ship, batch, done):
         if is_lost(ship):
@@ -69,7 +69,7 @@ def lose_replies(site, monkeypatch, is_lost):
         else:
             send(shipper, ship, batch, done)
 
-    monkeypatch.setattr(Shipper, "send", unanswered)
+    monkeypatch.setattr(BatchForwarder, "send", unanswered)
     return times
 
 
@@ -256,7 +256,7 @@ def test_a_topic_that_this_node_does_not_know_yet_is_not_taken_for_deleted(site)
         site.shard.table.next_log_id,
     )
     site.scheduler.take(batch, batch_header(batch), Note(target=log_id, topic="new"))
-    Shipper(site.shard.env).send(Ship(log_id, 1, 1, 1), batch, done := Mock())
+    BatchForwarder(site.shard.env).send(Ship(log_id, 1, 1, 1), batch, done := Mock())
     assert isinstance(done.call_args.args[0], errors.Unavailable)
     site.wait(2)
     site.do(lambda engine: engine.create_topic("new"))
@@ -268,7 +268,7 @@ def test_a_topic_that_this_node_does_not_know_yet_is_not_taken_for_deleted(site)
 def test_long_delays_of_a_queue_wait_here_unseen_and_return_once(lost, monkeypatch):
     monkeypatch.setattr(dispatcher, "SUBSCRIPTION_UNSETTLED_MAX", 12)
     monkeypatch.setattr(spilling, "LONG_MS", 500)
-    send, tries = Shipper.send, []
+    send, tries = BatchForwarder.send, []
 
     def lossy(shipper, ship, batch, done):
         tries.append(ship)
@@ -295,7 +295,7 @@ def test_long_delays_of_a_queue_wait_here_unseen_and_return_once(lost, monkeypat
                 await job.ack()
             assert await jobs.poll(timeout=3) == []
 
-    monkeypatch.setattr(Shipper, "send", lossy)
+    monkeypatch.setattr(BatchForwarder, "send", lossy)
     with site_of(nodes=1) as site:
         site.do(work)
     assert len(tries) - len({repr(ship) for ship in tries}) == lost

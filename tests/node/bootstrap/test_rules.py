@@ -6,10 +6,10 @@ from itertools import pairwise, permutations
 
 import pytest
 
-from aegis_cluster.client.admin.readiness import Blame, Shortfall
+from aegis_cluster.client.admin.readiness import FaultOrigin, Shortfall
 from aegis_cluster.cluster.disk_marks import RUNS_KEPT, Marks
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.http.keeping_up import LASTING_S, KeepingUp
+from aegis_cluster.http.readiness import LASTING_S, KeepingUp
 from aegis_cluster.ids import Member
 from aegis_cluster.node.supervision import EXIT_WENT_BACK
 from aegis_cluster.security import secret
@@ -46,10 +46,10 @@ def test_no_shard_runs_when_the_disk_becomes_a_new_member():
 
 
 def test_a_node_that_was_ready_fails_only_by_its_own_lasting_fault():
-    own, unclear = Shortfall("own"), Shortfall("unclear", blame=Blame.UNCLEAR)
+    own, unclear = Shortfall("own"), Shortfall("unclear", blame=FaultOrigin.UNCLEAR)
     node = KeepingUp()
     assert node.judge([own, unclear], 0) == [own, unclear]
-    assert node.judge([Shortfall("another's", blame=Blame.OTHERS)], 1) == []
+    assert node.judge([Shortfall("another's", blame=FaultOrigin.OTHERS)], 1) == []
     assert node.judge([own, unclear], 2) == []
     assert node.judge([own, unclear], 2 + LASTING_S) == [own]
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from aegis_cluster.client.admin.readiness import Blame, Shortfall
+from aegis_cluster.client.admin.readiness import FaultOrigin, Shortfall
 
 LASTING_S: Final = 10.0
 AGAIN_S: Final = 5.0
@@ -33,7 +33,7 @@ class KeepingUp:
 
     def judge(self, found: Iterable[Shortfall], now: float) -> list[Shortfall]:
         """Return those of a new snapshot's shortfalls that count."""
-        counted = {Blame.NODE} if self._was_ready else {Blame.NODE, Blame.UNCLEAR}
+        counted = {FaultOrigin.NODE} if self._was_ready else {FaultOrigin.NODE, FaultOrigin.UNCLEAR}
         self._since = {
             shortfall: self._since.get(shortfall, now)
             for shortfall in found

@@ -6,7 +6,7 @@ from collections.abc import Hashable
 from typing import NamedTuple
 
 
-class Still(NamedTuple):
+class Stall(NamedTuple):
     """For how long a consumer has not moved.
 
     has_moved: the beginning of this time was seen; otherwise it may be longer.
@@ -20,7 +20,7 @@ class Still(NamedTuple):
         return self.seconds if self.has_moved else max(self.seconds, reported_s)
 
 
-class Stillness:
+class StallTracker:
     """The last observed progress value (mark) of each key, such as an offset. A key that an
     observation leaves out is forgotten.
     """
@@ -35,9 +35,9 @@ class Stillness:
         self._earlier = self._marks
         self._marks = {}
 
-    def of(self, key: Hashable, mark: object) -> Still:
+    def of(self, key: Hashable, mark: object) -> Stall:
         before = self._earlier.get(key)
         if before is None or before[0] != mark:
             before = mark, self._now_s, before is not None
         self._marks[key] = before
-        return Still(self._now_s - before[1], before[2])
+        return Stall(self._now_s - before[1], before[2])

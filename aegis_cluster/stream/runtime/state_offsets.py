@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Topology
     from aegis_cluster.wire.messages.groups import GroupPosition
 
-LOG = logging.getLogger(__name__)
+LOG = logging.getLogger("aegis_cluster.stream.runtime.own_offsets")
 
 
 class SourceProgress(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -1,4 +1,4 @@
-"""Numbered append-only buffers (piles) that spill to a temporary file above a memory limit."""
+"""Numbered append-only buffers (buckets) that spill to a temporary file above a memory limit."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk, File
 
 
-class PilesFull(OSError):
+class BucketsFull(OSError):
     """The file would exceed its size limit."""
 
 
-class Piles:
+class Buckets:
     """Buffers that spill to a file.
 
-    open: the end of each pile, which is in memory; add to it, and call `grew`.
+    open: the end of each bucket, which is in memory; add to it, and call `grew`.
     """
 
     def __init__(self, disk: Disk, path: str, memory_bytes: int, disk_bytes: int) -> None:
@@ -35,16 +35,16 @@ class Piles:
         self._disk_bytes = disk_bytes
         self._file: File | None = None
         self._stored: defaultdict[int, array[int]] = defaultdict(lambda: array("q"))
-        """The position, size and checksum of each chunk of a pile in the file."""
+        """The position, size and checksum of each chunk of a bucket in the file."""
         self._open_bytes = 0
 
     def grew(self, size: int) -> None:
-        """Count added bytes. Raises `PilesFull`, and other `OSError`s."""
+        """Count added bytes. Raises `BucketsFull`, and other `OSError`s."""
         self._open_bytes += size
         if self._open_bytes <= self._memory_bytes:
             return
         if self.file_bytes + self._open_bytes > self._disk_bytes:
-            raise PilesFull(errno.ENOSPC, "No room for a temporary file", self._path)
+            raise BucketsFull(errno.ENOSPC, "No room for a temporary file", self._path)
         file = self._file = self._file or self._disk.open(self._path, create=True)
         for number, chunk in self.open.items():
             file.pwrite(bytes(chunk), self.file_bytes)
@@ -54,11 +54,11 @@ class Piles:
         self._open_bytes = 0
 
     def numbers(self) -> list[int]:
-        """Return the piles that are not empty."""
+        """Return the buckets that are not empty."""
         return sorted({*self._stored, *self.open})
 
     def chunks(self, number: int) -> Iterator[bytes]:
-        """Yield a pile in order. Raises `CorruptRecord`, `OSError`."""
+        """Yield a bucket in order. Raises `CorruptRecord`, `OSError`."""
         stored = iter(self._stored.get(number, ()))
         for position, size, checksum in zip(stored, stored, stored, strict=True):
             assert self._file is not None

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     Target = PostgresTarget | SQLiteTarget
 
-LOG = logging.getLogger(__name__)
+LOG = logging.getLogger("aegis_cluster.stream.sinks.own_tables")
 KEY_BYTES_MAX: Final = 2_000
 """A B-tree of PostgreSQL takes about 2,700 bytes for a key."""
 _HASHED: Final = "An Aegis TableSink finds rows by the key "
