@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -91,17 +92,23 @@ def save(block: Block, directory: Path) -> str:
 
 def run(command: list[str], directory: Path, place: str = "") -> str:
     """Run a command that must succeed, and return its output."""
-    done = subprocess.run(
+    with subprocess.Popen(
         command,
         cwd=directory,
         env=environment(),
-        capture_output=True,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
         text=True,
-        timeout=540,
-        check=False,
-    )
-    assert done.returncode == 0, f"{place}\n{command}\n{done.stdout}\n{done.stderr}"
-    return done.stdout
+        process_group=0,
+    ) as process:
+        try:
+            output, errors = process.communicate(timeout=540)
+        except BaseException:
+            os.killpg(process.pid, signal.SIGKILL)  # with the jobs that a page has started
+            raise
+    assert process.returncode == 0, f"{place}\n{command}\n{output}\n{errors}"
+    return output
 
 
 def commands(block: Block) -> list[tuple[str, str]]:

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import textwrap
 
 import pytest
 
@@ -50,6 +51,22 @@ async def main() -> None:
     count.enqueue_blocking("a").result().upper()
     build.outbox_task("May")
 """
+AROUND_A_FRAGMENT = """import contextlib
+
+import aegis_cluster.event
+from aegis_cluster import Background, Postpone, Producer, Schedule, StreamingEngine, Worker
+from aegis_cluster.cdc import CDCEngine
+from aegis_cluster.event import EventStore, ProjectionRunner
+from aegis_cluster.stream import DatabaseSink, Stream, StreamProcessor, TableSink
+from aegis_cluster.testing.topology import TopologyTestDriver
+
+async def fragment(
+    engine: StreamingEngine, producer: Producer, cdc: CDCEngine, store: EventStore,
+    counts: Stream, orders: Stream, driver: TopologyTestDriver, revenue, url, upsert, row, db,
+    database, item, order, failed_id, hopeless_id, send, call, is_paid, to_cents, Items, Session,
+):
+"""
+"""Defines the names that the fragments of the reference take for granted."""
 
 
 def test_pyright_accepts_the_programs_of_the_pages_and_the_examples(tmp_path):
@@ -61,6 +78,11 @@ def test_pyright_accepts_the_programs_of_the_pages_and_the_examples(tmp_path):
                 folder.mkdir(exist_ok=True)
                 if save(block, folder) == UNNAMED:
                     (folder / UNNAMED).rename(folder / f"line_{block.line}.py")
+            elif block.language == "py" and page.parent.name == "reference":
+                if page.stem == "django":  # its fragments need Django 6
+                    continue
+                program = AROUND_A_FRAGMENT + textwrap.indent(block.text, "    ")
+                (tmp_path / f"{page.stem}_line_{block.line}.py").write_text(program, "utf-8")
     (tmp_path / "examples").mkdir()
     for example in (ROOT / "examples").glob("*.py"):
         (tmp_path / "examples" / example.name).write_bytes(example.read_bytes())
