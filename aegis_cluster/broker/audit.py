@@ -1,8 +1,8 @@
 """Writes the denied requests and administrative changes of a shard and of gateways to the audit
 topic.
 
-Each shard sends its entries to the topic's leader, again and again until they are committed. So
-an entry may be there twice, and those of a process that is killed may be missing.
+Each shard (broker process) sends its entries to the topic's leader, again and again until they are
+committed. So an entry may be there twice, and those of a process that is killed may be missing.
 
 The rule it protects: only shards write to the topic.
 """
@@ -89,6 +89,7 @@ class Audit:
         env = self._env
         if AUDIT_TOPIC not in env.table.topics:
             if env.controller == env.here:
+                # Unfit nodes are unreachable, or have a full disk.
                 self._controller.submit(
                     lambda table: create_audit_topic(table, env.unfit_nodes()), lambda *_: None
                 )
@@ -100,6 +101,7 @@ class Audit:
         env = self._env
         local = env.partitions.get(log_id)
         replicas = env.replicas_of(log_id)
+        # `linked_leader` is None unless the leader is known and connected.
         leader = (local and local.replica.linked_leader) or replicas[self._tries % len(replicas)]
         waited_ms = env.now_ms - self._taken_ms
         entries = [entry._replace(age_ms=entry.age_ms + waited_ms) for entry in self._entries]

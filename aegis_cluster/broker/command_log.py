@@ -163,7 +163,8 @@ class Coordinator(Generic[F]):
 
     @property
     def is_current(self) -> bool:
-        """Whether this shard still leads the partition in the same term."""
+        """Whether this shard (broker process) still leads the partition in the same term."""
+        # `serving`: the replica leads, and has applied an entry of its own term.
         return self.partition.serving and self.partition.replica.term == self.term
 
     def at(self, now_ms: int) -> None:
@@ -190,6 +191,7 @@ class Coordinator(Generic[F]):
             (now_ms, None, self.state_machine.encode(command), []) for command in commands
         ]
         batch = encode_batch(rows, compression=compression)
+        # A command that frees space is accepted even on a full disk.
         frees = any(command.frees_space for command in commands)
         return self.partition.append(batch, batch_header(batch), annotation, frees_space=frees)
 

@@ -112,6 +112,7 @@ class ShardContext:
 
     @property
     def hello(self) -> Hello:
+        # The handshake message, with which this shard introduces itself to others.
         return Hello(
             PROTOCOL_VERSION,
             "peer",

@@ -5,6 +5,8 @@ other's marks, and show them in their greeting, which comes before any message o
 
 The rule it protects: a disk neither votes for, nor gets a vote from, a shard that has seen more of
 it.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -129,6 +131,7 @@ class RollbackDetector:
                 for key in self._listeners():
                     self._announce(key)
 
+        # `read_later` runs blocking work in a helper thread.
         env.transport.read_later(lambda: self._write(marks), done)
 
     def _write(self, marks: Marks) -> bool:

@@ -3,6 +3,8 @@
 Every part receives this small object, and by name the few other parts that it works with. It
 registers its requests, jobs and report with `parts`. No part holds the whole shard: only `loop.py`
 knows `shard.py`, which makes the parts.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -52,6 +54,7 @@ class Environment:
     partitions: Mapping[LogId, Partition]
     parts: Parts
     find_table: Callable[[], MetadataTable]
+    # A `Part` is no component, but one binary frame of a multipart message.
     answer_here: Callable[[Api, list[Any], Done, Sequence[Part]], None]
     now_ms: int
     active_ms: int = 0
@@ -98,6 +101,7 @@ class Environment:
     def leader(self, log_id: LogId) -> Partition:
         """Return the local replica if it leads its partition. Raises `NotLeader`, `CorruptLog`."""
         partition = self.replica(log_id)
+        # `serving`: the replica leads, and has applied an entry of its own term.
         if not partition.serving:
             raise partition.integrity.unable()
         return partition
@@ -180,6 +184,7 @@ class Environment:
         """Return the next shard of a third node, if we have no link to this one."""
         if key.node == self.context.me.node or self.links.is_up(key):
             return None
+        # `greeting` is a peer's handshake, whose `newest` is its release. Older ones cannot relay.
         thirds = [
             third
             for third in self.links.ups()
@@ -194,6 +199,7 @@ class Environment:
     def controller(self) -> PeerKey | None:
         """The shard that leads `__cluster/0`. None if no local replica knows the leader."""
         partition = self.partitions.get(METADATA_LOG)
+        # `linked_leader` is None unless the leader is known and connected.
         leader = partition.replica.linked_leader if partition else None
         return PeerKey(leader.node, ShardId(0)) if leader else None
 

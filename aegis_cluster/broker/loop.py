@@ -145,7 +145,9 @@ class ShardLoop:
             self._turn()
         if self._stopping:
             self._prepare_stop(maintains=maintains)
+            # The rate-limited log of protocol violations.
             self.shard.violations.flush()
+            # Writes to the segments what is only in the journal (the write-ahead log).
             self._store.rounds.write_behind()
         if self._stopping and self._unsynced is not None and not self._syncing_behind:
             self._store.rounds.sync(self._unsynced)

@@ -1,4 +1,7 @@
-"""Says in a sentence why the cluster has no controller, as far as this shard can see."""
+"""Says in a sentence why the cluster has no controller, as far as this shard can see.
+
+A shard is one of a node's broker processes.
+"""
 
 from __future__ import annotations
 
@@ -51,12 +54,15 @@ def wanted_voters(env: Environment) -> list[NodeId]:
 def _voters(env: Environment) -> list[NodeId]:
     partition = env.partitions.get(METADATA_LOG)
     table = env.table
+    # A node is left out if it should have no replica of the metadata log.
     if partition is not None and not is_left_out(table, env.here.node):
         voters = partition.replica.membership.voters
         if voters and partition.replica.log.last_index:
             return sorted({member.node for member in voters})
+    # Whether the number of voters grows and shrinks with the cluster.
     if follows_size(table):
         return replica_nodes(table)
+    # The address book, which the node stores between starts.
     if env.context.book is not None and env.context.book.voters:
         return list(env.context.book.voters)
     return sorted(table.nodes or env.addresses)[:METADATA_VOTERS]

@@ -2,6 +2,8 @@
 
 The rule it protects: a message is attributed to the node incarnation that said hello on its
 connection. Only members of a partition and registered nodes are heard.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -51,7 +53,9 @@ class RaftMessages:
     """
 
     env: Environment
+    # Limits how many replicas start an election at once.
     campaigns: Campaigns
+    # The rate-limited log of protocol violations.
     violations: ViolationLog
     join_metadata: Callable[[Member], Partition | None]
     heard: Callable[[Client], object]
@@ -136,6 +140,7 @@ class RaftMessages:
     def link_up(self, key: PeerKey, member: Member) -> None:
         for partition in self._shared_with(key, member):
             partition.replica.link_up(member)
+            # The preferred leader starts the election.
             if partition.replica.leader is None and prefers_us(self.env, partition):
                 self.campaigns.want(partition)
             partition.due()

@@ -205,6 +205,7 @@ class Shard:
             answer_here=lambda *call: self.peer_api.answer_here(*call),
             now_ms=now_ms,
         )
+        # The rate-limited log of protocol violations.
         self.violations = ViolationLog(log, lambda: env.now_ms)
         campaigns = Campaigns(context.me.node)
         self.raft = RaftMessages(
@@ -238,6 +239,7 @@ class Shard:
         env.parts.register(tick=self._tick)
         self.replay = ReplayBudget(env)
         self.clients = clients = Clients(transport, context.memory_share)
+        # Delays the replies to clients that exceed a quota.
         self.delays = Delays(env, clients)
         self.client_api = ClientListeners(env, self.violations, clients, self.delays)
         self.rollback_detector = RollbackDetector(env)
@@ -257,6 +259,7 @@ class Shard:
         self.removal = Removal(env, metadata)
         self.addresses = AddressKeeper(env, metadata, store_book)
         self.controller = controller = Controller(env)
+        # Completes upgrades, after which no downgrade is possible.
         self.finalizing = finalizing = Finalizing(env, controller, note_release)
         self.producer_ids = ProducerIds(env)
         self.admission = Admission(env)
@@ -264,6 +267,7 @@ class Shard:
         self.fetches = Fetches(env, clients, self.delays, rng)
         self.offsets = Offsets(env)
         self.subscriptions = SubscriptionRequests(env)
+        # Delayed messages.
         self.later = DelayRequests(env, clock, self.subscriptions)
         self.tasks = TaskRequests(env, self.subscriptions, self.later.outbox_sender)
         Produce(env, clients, self.admission.admit, self.elections, self.later.take)
@@ -281,6 +285,7 @@ class Shard:
         ListenerWarnings(env)
         self.groups = GroupRequests(env)
         self.transactions = TransactionRequests(env, self.producer_ids)
+        # Change feeds are CDC topics.
         FeedRequests(env, clients)
         self.events = EventRequests(env, clients, self.admission.admit)
         self.event_tables = TableMaintenance(env, lambda: finalizing.release)
@@ -368,6 +373,7 @@ class Shard:
         for client_gone in self.env.parts.on_client_gone:
             client_gone((listener, origin), was_silent=was_silent)
 
+    # A `Part` is one binary frame of a multipart message.
     def link_message(self, key: PeerKey, message: Sequence[Part]) -> None:
         try:
             self.links.received(key, message)

@@ -50,8 +50,10 @@ def changes_of(request: Request[Any], reply: list[Any]) -> list[AuditedChange]:
             for stream in append.streams
             if result[0] == 0 and stream.hides_events
         ]
+    # `CancelLater` cancels a delayed message; the reply says whether that was in time.
     if getattr(request, "dry_run", False) or (isinstance(request, CancelLater) and not reply[0]):
         return []
+    # `DECLARED` has the permissions that each type of request needs.
     permission, name = next(
         (permission, name)
         for permission in DECLARED[type(request)].needs
@@ -73,6 +75,7 @@ def _details(request: Request[Any]) -> list[str]:
 
 def _parts(request: Request[Any]) -> list[str]:
     """Only plain names and numbers are logged, because other fields may hold secrets."""
+    # These rules are ACLs; those of `OpenSubscription` are a queue's options.
     if isinstance(request, ChangeRules):
         parts = [f"added {rule}" for rule in request.added]
         parts += [f"removed {rule}" for rule in request.removed]

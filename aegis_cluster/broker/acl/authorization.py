@@ -9,6 +9,8 @@ The rule it protects: no handler gets a request whose needs are not declared and
 
 A `Need` is a required permission, and `On` finds the resources for one in a request. A client's
 `proof` is the authenticated identity of its key.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -100,6 +102,7 @@ class Authorization:
     def identify(self, client: Client) -> None:
         """Set the caller of a connection, from its key and the user that its hello has named."""
         if not client.proof:
+            # The hello is the handshake request. `UNKNOWN` is the trusted, anonymous caller.
             client.caller = client.named or UNKNOWN
             return
         owner = KeyOwner.read(client.proof)
@@ -156,7 +159,9 @@ class Authorization:
             return True
         if client.is_revoked:
             raise self._revoked_key(client.caller, request.api.name)
+        # Fresh metadata has caught up with the controller since this process started.
         if not self._metadata.is_fresh:
+            # `repairs` marks the requests that an operator needs to repair a cluster.
             self._require_rules(declared.repairs)
         if declared.for_gateways:
             self._authorizer.refuse(client.caller, request.api.name, _AS_GATEWAY)
@@ -166,6 +171,7 @@ class Authorization:
         if client.named is not None and client.caller is client.key_owner:
             self._refuse_impersonation(client.caller, request)
         self._check_request(client, request, declared)
+        # The name of a list in the request whose items are authorized one by one.
         if declared.items:
             return self._admit_items(exchange, request, declared)
         self._follow(exchange, request, declared)
@@ -226,6 +232,7 @@ class Authorization:
     def _require_rules(self, repairs: bool) -> None:
         """Raise `NotReady`, because the rules may have changed while this process was down."""
         env = self._env
+        # A feature may be written only once the cluster has irreversibly upgraded to its release.
         if not versions.may_write(versions.ACLS, max(env.context.finalized, env.table.release)):
             return
         is_starting = env.now_ms - self._started_ms < STARTING_MS
@@ -243,6 +250,7 @@ class Authorization:
         """Programs make sure of a topic by creating it, which needs no ACL if it is there."""
         table = self._env.table
         if name in table.topics:
+            # `instead` lists other permissions, each of which is enough.
             needs = Need(creating.operation, Kind.TOPIC, name), *creating.instead
             may_create = any(decide(table.acls.rules, caller, need).is_allowed for need in needs)
             seeing = Need(Operation.DESCRIBE, Kind.TOPIC, name)
@@ -266,6 +274,7 @@ class Authorization:
             return  # there is no replica here, and the handler says so
         need = Need(on.operation, on.kind, name)
         rules = self._env.table.acls.rules
+        # The permission on any resource of this kind is enough.
         if on.for_any:
             if not self._authorizer.allows_any(caller, request, need, *on.instead):
                 raise self._authorizer.forbidden(caller, need)

@@ -1,4 +1,7 @@
-"""Lists the client keys that a node accepts, warns of doubtful ones, issues and revokes keys."""
+"""Lists the client keys that a node accepts, warns of doubtful ones, issues and revokes keys.
+
+A shard is one of a node's broker processes.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +49,7 @@ class KeyRequests:
     def _issue(self, exchange: Exchange, request: IssueKey) -> None:
         if not is_key_name(request.user):
             raise Refused(f"{request.user!r} cannot name a key.")
+        # `with_index` replies with the log index of the committed change.
         self._controller.submit(
             lambda table: issue_key(table, request.user, request.public), with_index(exchange)
         )
@@ -79,6 +83,7 @@ class KeyRequests:
         for key in (key for key in active if key.file != ISSUED):
             stem = key.file.removesuffix(".pub")
             is_additional = counts[key.user] > 1 and stem != key.user
+            # Whether the ACLs let this user change the ACLs.
             if is_additional and has_administrator(rules, KeyUsers([key.user], "")):
                 key.warning = f"{key.file!r} holds a further key of the administrator {key.user!r}."
             elif not stem.lower().startswith(key.user.lower()):

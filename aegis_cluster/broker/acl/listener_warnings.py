@@ -27,6 +27,7 @@ class ListenerWarnings:
         before = self._mode
         self._mode = self._env.table.acls.mode
         if self._mode not in (before, Mode.OFF):
+            # `machine()` returns the node's diagnostics, which describe its listeners.
             for listener in open_listeners(self._env.context.machine()):
                 # `what` describes the risk, and `do` the remedy.
                 log.warning("The cluster has ACLs in use. %s %s", listener.what, listener.do)

@@ -7,6 +7,8 @@ request claims.
 In the names of requests, `Later` means delayed messages, `Letters` dead letters, `Parked` failed
 messages that a queue has set aside, and `Feed` a CDC topic. `Stamps` are the logical timestamps of
 events, and `hosted` groups are those of Kafka clients.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -123,6 +125,7 @@ def _queue(operation: Operation, on_topic: Operation = READ) -> tuple[On, On]:
     return _on(operation, Kind.QUEUE, "name"), _topic(on_topic, "topic")
 
 
+# `Beat` is a group heartbeat. `without_reader` drops the entry of its topics that names the user.
 def _named_topics(request: groups.Beat) -> Iterable[str]:
     return (topic for topic in without_reader(request.topics) if not is_pattern(topic))
 
@@ -158,6 +161,7 @@ def _dead_letter(request: subscriptions.OpenSubscription) -> list[str | None]:
 
 
 def _logs_with_deletions(append: events.Append) -> list[int]:
+    # Marks change a stream's settings, and hide events if they delete or truncate it.
     return [append.log for stream in append.streams if stream.marks and stream.hides_events]
 
 
@@ -193,6 +197,7 @@ _CONSUME: Final = RequestNeeds(_queue(READ))
 DECLARED: Final[dict[type[Request[Any]], RequestNeeds]] = {
     # ---- topics
     records.AskMetadata: RequestNeeds(repairs=True),  # its handler leaves out what is hidden
+    # Creates an internal topic unless it exists.
     records.HaveInternalTopic: RequestNeeds(),
     records.CreateTopic: RequestNeeds(
         (
@@ -349,8 +354,10 @@ DECLARED: Final[dict[type[Request[Any]], RequestNeeds]] = {
     # ---- the cluster
     records.AskStatus: RequestNeeds(reply_filter=reply_filters.status, repairs=True),
     records.AskNodeState: RequestNeeds(repairs=True),
+    # The view is the agreed list of live nodes.
     records.AskView: RequestNeeds(reply_filter=reply_filters.view, repairs=True),
     records.StepDown: _NODE_CHANGE._replace(repairs=True),
+    # Completes an upgrade, after which no downgrade is possible.
     records.Finalize: _NODE_CHANGE,
     joining.AddNode: _NODE_CHANGE,
     bootstrap.AskBootstrapStatus: RequestNeeds((_cluster(DESCRIBE),), repairs=True),
@@ -369,6 +376,7 @@ DECLARED: Final[dict[type[Request[Any]], RequestNeeds]] = {
     backups.CutLogs: _AS_CLUSTER._replace(is_audited=True),
     backups.ReadState: _AS_CLUSTER,
     backups.NoteBackup: _AS_CLUSTER,
+    # Frames are log entries.
     backups.ReadFrames: _AS_CLUSTER,
     # ---- users and rules
     users.SetUser: _ADMIN_CHANGE,

@@ -2,6 +2,8 @@
 
 A grant records the preset or ACL that a user was given with `aegis acl add`. Key users are those
 who can log in with a client key; one of them has to remain an administrator.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -58,6 +60,7 @@ class AclRequests:
         added = request.added
         removed = request.removed
         key_users = self._key_users(exchange.client)
+        # `with_index` replies with the log index of the committed change.
         self._controller.submit(
             lambda table: decisions.change_rules(table, added, removed, key_users),
             with_index(exchange),
@@ -99,6 +102,7 @@ class AclRequests:
 
     def _ask(self, exchange: Exchange, request: AskAcls) -> None:
         acls = self._env.table.acls
+        # Fresh metadata has caught up with the controller since this process started.
         if not self._metadata.is_fresh or (request.version or 0) > acls.version:
             raise NotReady("This node has not caught up with the cluster's metadata.")
         changed = None if request.version is None else acls.changes.since(request.version)

@@ -1,4 +1,4 @@
-"""Reports the status of a shard and its replicas."""
+"""Reports the status of a shard (broker process) and its replicas."""
 
 from __future__ import annotations
 
@@ -65,7 +65,9 @@ class StatusRequests:
             # The release whose formats the cluster has irreversibly upgraded to.
             "release": self.finalizing.release,
             "metadata_index": env.table.index,
+            # The number of messages that broke the protocol.
             "violations": self.violations.count,
+            # Rounds are group commits.
             "syncs": env.store.rounds.syncs,
             "leader_changes": self.replicas.changes.counts,
             "corruptions": self.replicas.corruptions,
@@ -81,6 +83,7 @@ class StatusRequests:
             "reduced_topics": len(env.table.factors.keys() - env.table.own_topics),
             # The nodes that should vote in the metadata log.
             "keepers": wanted_voters(env),
+            # The initial members that have never registered.
             "unstarted": [[info.node, info.name] for info in unstarted(env)],
             "unlinked": _unlinked(env),
             "states": [[node, state.value] for node, state in sorted(env.table.states.items())],
@@ -99,9 +102,11 @@ class StatusRequests:
         for partition in partitions:
             report = _replica_status(partition)
             report.compaction = self.compaction.report(partition)
+            # A summary of the log's history. Its `tail` caches the last offsets without records.
             timeline = partition.applier.timeline
             state = partition.state
             end = report.high_watermark
+            # `serving`: the replica leads, and has applied an entry of its own term.
             is_read = (
                 partition.serving and not partition.is_internal and tail_bytes < TAIL_BYTES_MAX
             )
@@ -153,6 +158,7 @@ def _limits(partition: Partition) -> list[str]:
     reached = []
     if len(state.producers.open_transactions) >= OPEN_TRANSACTIONS_PER_PARTITION_MAX:
         reached.append("transactions")
+    # `noted` has the state machines that read the metadata of entries.
     if any(
         isinstance(state_machine, EventStateMachine) and state_machine.is_full
         for state_machine in state.noted.values()

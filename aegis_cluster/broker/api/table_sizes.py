@@ -1,4 +1,7 @@
-"""Counts the entries of a shard's tables that grow with use, for its status and metrics."""
+"""Counts the entries of a shard's tables that grow with use, for its status and metrics.
+
+A shard is one of a node's broker processes.
+"""
 
 from __future__ import annotations
 

@@ -72,10 +72,12 @@ def admit(env: Environment, partition: Partition, batch: bytes) -> Note:
             _check_staged(env, topic, schedule)
         else:
             check_schedule(topic, schedule)
+    # A topic's identity is the id of its first log, which no later topic reuses.
     return Note(target=topic.identity, topic=name)
 
 
 def _check_staged(env: Environment, topic: TopicInfo, schedule: Schedule) -> None:
+    # A feature may be written only once the cluster has irreversibly upgraded to its release.
     if not versions.may_write(versions.STAGED_TASKS, env.table.release):
         raise NotReady("This node has not heard yet that the cluster is finalized.")
     try:

@@ -59,7 +59,7 @@ _NOTES: Final = msgspec.msgpack.Decoder(Note)
 
 
 def decode_note(data: Bytes) -> Note:
-    """The annotations of event stores and feeds give an empty note."""
+    """The annotations of event stores and CDC topics give an empty note."""
     return _NOTES.decode(data)
 
 

@@ -73,8 +73,10 @@ def batch_for(
         keep_ms = min(until_ms - now.lived_ms, TASK_KEPT_MS_MAX)
         departure = Departure(task.key, max(0, now.wall_ms), keep_ms, task.order)
         if arrival is not None:
+            # After a repeated delivery, the offset is only an upper bound.
             log, (offset, is_exact) = arrival
             departure.arrival = (log, offset + task.place if is_exact else offset)
             departure.is_exact = is_exact
         rows.append(departure.row())
+    # Task rows are stored as delayed messages that expire instead of being delivered.
     return encode_batch(messages_with(rows, topic.identity))

@@ -64,6 +64,7 @@ class Follower:
     @property
     def _is_intact(self) -> bool:
         partition = self.partition
+        # `resetting`: a snapshot is replacing the log.
         return (
             self._env.has(partition)
             and partition.integrity.is_usable
@@ -134,6 +135,7 @@ class Follower:
                 reached = self.timetable.follow(self.partition.log, upto)
                 self.timetable.file.shrink(at_once=space.is_full)
             except IndexUnavailable:
+                # Frees some of the space that is reserved for a full disk.
                 if not space.lend():
                     raise
             else:
@@ -146,6 +148,7 @@ class Follower:
         if isinstance(error, IndexDamaged):
             log.info("The timetable of %s is built again from its log: %s.", name, error)
             self.reached = 0
+            # `serving`: the replica leads, and has applied an entry of its own term.
             if isinstance(error, HoldsDeleted) and self.partition.serving:
                 self.dropped = [*(self.dropped or ()), *error.targets]
         else:

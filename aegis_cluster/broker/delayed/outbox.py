@@ -3,6 +3,8 @@
 The batches go from `__subscriptions` to `__later+`. They have tasks with a caller-chosen id, and
 messages with long retry delays that were spilled out of a coordinator's memory.
 `broker.subscriptions.spilling` describes their whole way.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -58,6 +60,7 @@ class OutboxSender:
 
     def _create(self) -> None:
         env = self._env
+        # A feature may be written only once the cluster has irreversibly upgraded to its release.
         if env.now_ms >= self._create_ms and versions.may_write(versions.LATER, env.table.release):
             self._create_ms = env.now_ms + CREATE_MS
             env.call_controller(HaveInternalTopic(LATER_TOPIC), lambda _: None, wait_ms=CREATE_MS)
@@ -69,6 +72,7 @@ class OutboxSender:
         later = self._env.table.topics.get(LATER_TOPIC)
         if not outbox or later is None or source.log_id in self._under_way:
             return
+        # `target` is the topic of a batch of tasks; None for spilled messages.
         term, index, batch, target = outbox[0]
 
         def done(reply: AegisError | Shipped) -> None:
@@ -81,6 +85,7 @@ class OutboxSender:
         count = len(later.partitions)
         number = partition_for(target[0].encode(), count) if target else source.name.partition
         log = later.partitions[number % count].log_id
+        # The receiver of a `Ship` request deduplicates by source, term and index.
         self._batch_forwarder.send(
             Ship(log, source.log_id, term, index, target or UNSET), batch, done
         )

@@ -184,6 +184,7 @@ def _ship(timetable: Timetable, inputs: RoundInputs, plan: RoundPlan) -> set[Log
         route = inputs.routes.get(first.target)
         assert log is not None
         if log in inputs.arrived:
+            # `Send` has formed the outbox batch, and `Sent` records its delivery.
             plan.commands.append(Sent(log))
             continue
         busy.add(log)
@@ -222,6 +223,7 @@ def _send_due(
         not route.logs and target in plan.targets and plan.targets[target].waiting
         for target, route in inputs.routes.items()
     )
+    # The first waiting message of each partition, by due time.
     for target, partition, due_ms in timetable.heads():
         route = inputs.routes.get(target)
         if route is None:

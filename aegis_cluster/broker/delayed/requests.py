@@ -4,6 +4,8 @@ Delayed messages wait in the internal topic `__later+`. Each replica has a `Foll
 them by due time in a timetable (SQLite), on the monotonic clock `lived_ms`. The timetable also
 stores task rows: the states and results that coordinators have flushed. `Ship` delivers a batch
 from one log to another exactly once, and a `Note` is the metadata of a log entry.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -259,6 +261,7 @@ def _answer(scheduler: Scheduler, exchange: Exchange, read: Callable[[Timetable]
         else:
             exchange.reply(reply)
 
+    # `on_read` first confirms the leadership (Raft's read index).
     scheduler.partition.on_read(partial(scheduler.follower.run, read, done), exchange.refuse)
 
 

@@ -10,6 +10,8 @@ It works in rounds, one at a time:
 
 The rule it protects: every round decides on a timetable that has all earlier decisions, and only
 outbox batches that are committed here are sent.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -86,6 +88,7 @@ class Scheduler(Coordinator[Any]):
         batch_forwarder: BatchForwarder,
         machine: MachineClock,
     ) -> None:
+        # The follower keeps the timetable up to date with the log.
         partition = follower.partition
         super().__init__(partition, partition.state.of(DelayStateMachine))
         self.follower = follower
@@ -135,6 +138,7 @@ class Scheduler(Coordinator[Any]):
 
         if (decision := self._may_delete(exchange, request)).rule and not decision.is_allowed:
             self._env.authorizer.require(exchange.client.caller, request.api.name, _need(request))
+        # `on_read` first confirms the leadership (Raft's read index).
         self.partition.on_read(confirmed, exchange.refuse)
 
     def _may_delete(self, exchange: Exchange, request: CancelLater) -> AclDecision:
@@ -180,6 +184,7 @@ class Scheduler(Coordinator[Any]):
             self._begin_round()
         if self._targets and self.clock.is_note_due:
             with suppress(Refused):  # the next tick tries again
+                # A position entry has no records, only data for the state machines.
                 self.partition.append_position(Note(self.clock.note()).encode())
 
     def hurry(self) -> None:
@@ -343,6 +348,7 @@ class Scheduler(Coordinator[Any]):
         self._under_way.add(log_id)
         if log_id in self._failing:
             self._failing[log_id].again_ms = NEVER
+        # The receiver of this request deduplicates by source, term and index.
         ship = Ship(log_id, self.partition.log_id, first.term, first.frame)
         self._batch_forwarder.send(ship, due_batch.batch, done)
 

@@ -39,6 +39,7 @@ class Space:
         needed_from: the first offset that a waiting message needs.
         """
         partition = self._partition
+        # `log_starts` includes start offsets that are not committed yet.
         start = max([partition.log_start_offset, *(at for _, at in partition.log.log_starts)])
         segments = partition.log.segments
         begins = [segment.header.before.offset for segment in segments]

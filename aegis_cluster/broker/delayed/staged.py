@@ -80,6 +80,7 @@ class Forwarder:
     def forward(self, entries: Sequence[TimetableEntry]) -> None:
         """Try once to have the coordinator store these tasks of one topic."""
         target = entries[0].target
+        # A schedule is a delayed message with its due time.
         schedules = [SCHEDULE.decode(entry.schedule) for entry in entries]
         tasks = tuple(NAMED_TASK.decode(schedule.staged_task) for schedule in schedules)
         request = EnqueueTasks(entries[0].topic, self._queues.get(target, ""), target, tasks)
@@ -94,6 +95,7 @@ class Forwarder:
         def answered(reply: Reply | AegisError) -> None:
             self._in_flight.discard(target)
             if isinstance(reply, SubscriptionNotFound):
+                # The states of the tasks have moved to this queue.
                 self._queues[target] = reply.details["holder"]
             elif isinstance(reply, AegisError):
                 self._leaders.failed(log_id, reply)

@@ -18,6 +18,8 @@ A target is a destination topic, `spread` the hash that selects a partition, and
 log's monotonic clock. A `Note` is a frame's metadata, and `Keep` copies a message to the log's end.
 `STAGED` entries are tasks of transactions, and `FILED` ones store task results. If the leader's
 clock seemed wrong, `doubted` is the requested time of day, and `least` the earliest due time.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -7,4 +7,6 @@ the frames of a stream, and `requests` handles the clients' requests.
 
 This code never decodes a batch. It never trusts the index either, but compares what it reads with
 the frames.
+
+A shard is one of a node's broker processes.
 """

@@ -53,6 +53,7 @@ class Committed:
 
     def __init__(self, backing: Backing | None, remembered: int) -> None:
         self.stamp = 0  # the highest hybrid logical timestamp of an append
+        # A `DiskDict` is an LSM tree, whose memtable is `changed`.
         self.streams: DiskDict[str, StreamState] = DiskDict(
             backing, key_of_name, _state, cache_share=1
         )

@@ -83,12 +83,14 @@ class Reads:
     def _look(self, asked: ReadStream, stable: int, time_ms: int) -> list[Any]:
         state_machine = self._state_machine
         name = asked.stream
+        # An open transaction holds (locks) the streams that it has appended to.
         if state_machine.is_held(name):
             # The transaction may be committed already, and a client may have seen that elsewhere.
             return refusal(StreamHeld(f"Stream {name!r} is held by a transaction; ask again."))
         last, before, deleted = _head(state_machine, name)
         state = state_machine.stream(name)
         settings = state_machine.settings(name)
+        # A stream's settings, such as its truncation, are events of a companion stream.
         has_settings = state_machine.stream(SETTINGS_PREFIX + name) is not None
         result: list[Any] = [0, last, before, deleted, None, [], stable, settings.before]
         result += [time_ms, state_machine.stamp, has_settings]

@@ -4,6 +4,8 @@ A span locates consecutive events of one stream in a frame (log entry).
 
 The rule it protects: cached spans last for one term, in which the last append that got a version is
 the one that has it. So the span of an aborted transaction is replaced before anybody asks for it.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ class RecentSpans:
 
     def appended(self, numbered: Sequence[StreamEvents], frame: int, offset: int) -> None:
         spans = []
+        # `first` is the version of the first event, and `ids` are the concatenated event ids.
         for stream, first, ids, _ in numbered:
             if count := len(ids) // EVENT_ID_BYTES:
                 spans.append(Span(stream, first, count, frame, offset))

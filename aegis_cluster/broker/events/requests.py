@@ -10,6 +10,8 @@ to them have to retry.
 Each append gets a stamp, a hybrid logical timestamp by which readers merge partitions. Sealing a
 stamp promises that no lower one will be written. Marks are changes of a stream's settings, and a
 frame's annotation lists its streams and versions.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -151,6 +153,7 @@ class EventRequests:
         return self._env.leader(log_id), settings.max_message_bytes
 
     def _lead(self, partition: Partition) -> _LeaderState:
+        # `serving`: the replica leads, and has applied an entry of its own term.
         if not partition.serving:
             raise partition.integrity.unable()
         led = self._led.get(partition.log_id)
@@ -205,6 +208,7 @@ class EventRequests:
                 if item.stamp:
                     self._lead(partition).sequencer.seal(item.stamp, answer, refuse)
                 else:
+                    # `on_read` first confirms the leadership (Raft's read index).
                     partition.on_read(answer, refuse)
             except AegisError as error:
                 refuse(error)
@@ -225,6 +229,7 @@ class EventRequests:
             except AegisError as error:
                 call.refuse(slot, error)
 
+    # A `Part` is one buffer of a multipart network message.
     def _admit_append(self, call: ProduceCall, slot: int, item: Append, part: Part) -> None:
         partition, largest = self._partition(item.log)
         batch = bytes(part)

@@ -112,6 +112,7 @@ class EventStateMachine:
     ) -> None:
         self._streams_max = streams_max
         self.remembered = remembered
+        # The files and the memory budget of the tables, which are LSM trees.
         self.backing: Backing | None = None
         self._table = Committed(None, remembered)
         self._ahead: dict[str, StreamState] = {}

@@ -3,6 +3,8 @@
 Each append stores a point: the connector's fencing epoch, its position (`major`, `minor`) in the
 source database, and opaque data of its own (`mark`). `ahead_index` is the log index of the newest
 uncommitted point, and `moved_in` the term in which the position last advanced.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -49,6 +51,7 @@ class FeedRequests:
     def _read(self, exchange: Exchange, request: ReadFeed) -> None:
         partition, _ = self._of(request.log)
         feed = partition.state.of(FeedTable)
+        # `on_read` first confirms the leadership (Raft's read index).
         partition.on_read(lambda: exchange.reply(feed.committed), exchange.refuse)
 
     def _fence(self, exchange: Exchange, request: FenceFeed) -> None:
@@ -60,6 +63,7 @@ class FeedRequests:
             _refuse(partition, feed, exchange, refusal)
             return
         if point is not None:
+            # A position entry has no records, only data for the state machines.
             feed.appended(point, partition.append_position(point.encode()))
         partition.on_commit(
             feed.ahead_index,
@@ -70,6 +74,7 @@ class FeedRequests:
 
     def _append(self, exchange: Exchange, request: AppendToFeed) -> None:
         size = sum(map(len, exchange.parts))
+        # Counts the bytes against the client's memory limit.
         self._clients.take(exchange.client, size)
         exchange.on_answer(partial(self._clients.give_back, exchange.client, size))
         partition, settings = self._of(request.log)

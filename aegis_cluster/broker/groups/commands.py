@@ -90,6 +90,7 @@ class PutMember(Command, frozen=True, tag="put_member"):
 class DropMember(Command, frozen=True, tag="drop_member"):
     group: str
     name: str
+    # A command that frees space is accepted even on a full disk.
     frees_space = True  # only an empty group can be deleted
 
 
@@ -124,6 +125,7 @@ class CommitOffsets(Command, frozen=True, tag="commit_offsets"):
     number: int
     positions: tuple[OffsetToCommit, ...]
     notes: tuple[Note, ...] = ()
+    # An empty last field is not stored, so that older releases can read the command.
     omits_empty_end = True
 
 

@@ -1,4 +1,4 @@
-"""Coordinates the groups of one partition of `__groups` while this shard leads it.
+"""Coordinates the groups of one partition of `__groups` while this shard (broker process) leads it.
 
 It appends what `decisions` returns, and answers once that is committed.
 

@@ -110,6 +110,7 @@ class GroupDecision:
         holders = self._holders
         # A late report proves nothing: the member may be about to read what it was given since.
         is_current = seen.version == member.version
+        # One step of incremental rebalancing: a partition is assigned only once it is released.
         assigned, revoking = hand_over(
             member.assigned,
             member.revoking,
@@ -228,6 +229,7 @@ def _admit(
     """Add a new member, or replace the dead process of a member with the same name."""
     if beat.version != JOINING:
         raise fenced(beat.group, beat.member)
+    # Hosted members are Kafka clients, which a gateway coordinates.
     if decision.group.hosted.members:
         raise MemberInUse(
             f"Kafka clients are members of group {beat.group}, and a group has members of one"
@@ -297,6 +299,7 @@ def _retarget(
     # A member that names a topic has seen it, even if this node learns of the topic later.
     named = _names_of(topic for member in group.members.values() for topic in member.topics)
     seen = newly_subscribed | (named - recreated)
+    # The partitions from this count on are new to the group, and are read from their start.
     first_seen = {
         name: topic.partitions if group.epoch == 0 or name in seen else 0
         for name, topic in followed.items()

@@ -5,6 +5,8 @@ or commit takes that note away. So the time survives restarts and changes of the
 none of it passes before the setting is made.
 
 The rule it protects: a group with a member, an open transaction or a pending command stays.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -86,6 +88,7 @@ class Expiry:
         coordinator = self._coordinator
         state_machine = self._coordinator.state_machine
         group = state_machine.table.groups.get(name)
+        # An uncommitted command, or offsets in an open transaction.
         if state_machine.index_of(name) or state_machine.table.pending_partitions(name):
             return False
         if group is None or group.size:

@@ -2,6 +2,8 @@
 
 A subject identifies the reporting consumer. Until the cluster's upgrade is finalized, reports stay
 in the coordinator's memory.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -68,6 +70,7 @@ class ReportRequests:
 
     def _maintain(self) -> None:
         for coordinator in (known for known in self._coordinators if known.is_current):
+            # Leftovers are old errors, and old reports about deleted topics.
             if old := coordinator.reports.forget_leftovers(self._env.table.topics.__contains__):
                 with suppress(Refused):  # the next coordinator finds them again
                     coordinator.write(old)

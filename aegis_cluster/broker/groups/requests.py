@@ -5,6 +5,8 @@ leadership (read index).
 
 Hosted members are Kafka clients, whose group protocol a gateway (their host) runs. The heading is
 the gateway's state of such a group as a whole.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -56,6 +58,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         ReportRequests(env, self)
         env.parts.register(
             handlers={
+                # A member's heartbeat.
                 messages.Beat: self.passes(GroupCoordinator.beat),
                 messages.LeaveGroup: self.passes(GroupCoordinator.leave),
                 messages.CommitOffsets: self.passes(GroupCoordinator.commit),
@@ -99,6 +102,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
 
     def tick(self) -> None:
         super().tick()
+        # A feature may be written only once the cluster has irreversibly upgraded to its release.
         if versions.may_write(versions.FORGOTTEN_TOPICS, self._env.table.release):
             for coordinator in self:
                 coordinator.forgetting.tick(self._env.now_ms, self._is_gone)
@@ -210,9 +214,11 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         known = committed.get(partition)
         if group is None:
             return NO_POSITION, 0
+        # The offset belongs to a deleted topic of the same name.
         is_old = known is not None and group.has_left(partition, known.log)
         if known is not None and not is_old and not self._is_gone(known.log):
             return known.offset, known.time_ms
+        # `is_later`: the partition was created after the group subscribed to its topic.
         return (FROM_BEGINNING if group.is_later(partition) else NO_POSITION), 0
 
     def _is_gone(self, log: LogId) -> bool:
@@ -287,6 +293,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
             member.client,
             member.static,
             member.epoch,
+            # Without the entry that names the member's user for ACL checks.
             without_reader(member.topics),
             messages.numbers_by_topic(member.assigned),
             messages.numbers_by_topic(member.revoking),

@@ -119,6 +119,7 @@ class StoredGroup:
     def is_settled(self) -> bool:
         """Whether every member holds exactly its target."""
         if self.hosted.members:
+            # The heading is the gateway's state of the group as a whole.
             return self.hosted.heading.settled
         return all(
             member.epoch == self.epoch

@@ -1,4 +1,4 @@
-"""Frees what a shard keeps only for speed, once that is old.
+"""Frees what a shard (broker process) keeps only for speed, once that is old.
 
 Caches and the cluster's own logs have limits by size. A cluster with little traffic takes months to
 reach them, and would grow all that time. So they also have a limit by age.
@@ -32,7 +32,7 @@ TERMS_KEPT: Final = 2
 
 
 class Registry(Protocol):
-    """The connections that have said hello at some listeners."""
+    """The connections that have completed a handshake at some listeners."""
 
     def __iter__(self) -> Iterator[Client]: ...
 

@@ -1,8 +1,8 @@
 """A shard's part in backups, which copy a consistent cut: all logs as of one instant.
 
-The idea: no frame (log entry) is visible before its leader has applied it. So while all shards are
-*held*, and apply nothing, their leaders have the cluster of one instant. A *pin* keeps retention
-and compaction from the frames of that instant while they are copied.
+The idea: no frame (log entry) is visible before its leader has applied it. So while all shards
+(broker processes) are *held*, and apply nothing, their leaders have the cluster of one instant. A
+*pin* keeps retention and compaction from the frames of that instant while they are copied.
 
 The rules it protects: holds and pins end by themselves, and with their client's connection. A
 client learns up to where compaction has left its cut intact.
@@ -128,6 +128,7 @@ class Backups:
         command: Command = NoteFailedBackup()
         if not request.has_failed:
             command = SetLastBackup(max(1, self._replicas.clock.wall_ms() - request.age_ms))
+        # `with_index` replies with the log index of the committed change.
         self._controller.submit(
             lambda table: command if command.version <= table.release else None,
             with_index(exchange),
@@ -203,12 +204,15 @@ class Backups:
         cut = ShardCut(env.context.me, table.index, table.release, [], {}, [])
         # Until replicas agree on their compaction progress ("settling"), a leader removes
         # tombstones whose older values its followers still have.
+        # A feature may be written only once the cluster has irreversibly upgraded to its release.
         are_alike = versions.may_write(versions.SETTLED, table.release)
         for log_id, partition in env.partitions.items():
+            # `resetting`: a snapshot is replacing the log.
             if not partition.integrity.is_usable or partition.log.resetting:
                 continue
             # Followers report their terms too: a majority of them proves who the leader is.
             cut.terms[log_id] = partition.replica.term
+            # `serving`: the replica leads, and has applied an entry of its own term.
             if are_alike or partition.serving:
                 pin.trusted[log_id] = (partition, self._installs(log_id), partition.applied)
             if partition.serving:
@@ -248,6 +252,7 @@ class Backups:
             raise partition.log.out_of_range(first, last)
 
         def done(result: ReadResult | None) -> None:
+            # Counts the bytes against the client's memory limit.
             self._clients.set_aside(exchange.client, -FRAMES_BYTES)
             if result is not None:
                 exchange.reply([self._trusted_to(request, partition)], [result.data])
@@ -285,6 +290,7 @@ def _cut_of(partition: Partition, *, is_settled: bool) -> LogCut:
         begin=end if partition.is_table else log.begin,
         end=end,
         size=0 if partition.is_table else log.size,
+        # All replicas are compacted below `clean_to`; tombstones below `expired_to` may be gone.
         clean_to=partition.settled.clean_to,
         expired_to=partition.settled.expired_to if is_settled else end.offset,
         # From here on, records may belong to open or aborted transactions.

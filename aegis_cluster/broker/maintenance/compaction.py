@@ -1,11 +1,11 @@
 """Compacts topics to the latest record of each key, and event stores to their visible events.
 
-The idea: each replica compacts its own closed segments, with one pass at a time in the whole shard.
-The pass runs elsewhere (`transport.compact_later`), in a child process if there is one. It is due
-when half of the closed data was never compacted, when some has waited for an hour, or when
-tombstones have expired; Kafka's configs can make it due sooner or later. The new segments replace
-the old ones from the oldest on, and each is durable before the next. No write is needed for any of
-this: each replica also closes its growing segment when that is due.
+The idea: each replica compacts its own closed segments, with one pass at a time in the whole shard
+(broker process). The pass runs elsewhere (`transport.compact_later`), in a child process if there
+is one. It is due when half of the closed data was never compacted, when some has waited for an
+hour, or when tombstones have expired; Kafka's configs can make it due sooner or later. The new
+segments replace the old ones from the oldest on, and each is durable before the next. No write is
+needed for any of this: each replica also closes its growing segment when that is due.
 
 The rules it protects: only data is compacted that is committed here and covered by a checkpoint.
 Frames (log entries) only go ("shrinking") if a durable snapshot covers them. What other replicas

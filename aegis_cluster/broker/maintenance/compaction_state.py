@@ -5,6 +5,8 @@
 `Settled` is what the log records about all replicas: the frames (log entries) that they hold, how
 far they have compacted, and which tombstones have expired. A cluster writes it only once its
 upgrade is finalized.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -90,6 +92,7 @@ def settled_alone(partition: Partition, state: CompactionState, settings: TopicS
     last = state.last
     if last is None:
         return NOTHING_SETTLED
+    # `timed` starts the retention of new tombstones, and lets old ones expire.
     state.own = state.own._replace(clean_to=last.clean_to).timed(
         last.last_tombstone, partition.time, settings.tombstone_retention_ms
     )
@@ -100,6 +103,7 @@ def settled_alone(partition: Partition, state: CompactionState, settings: TopicS
 def all_hold(partition: Partition, index: LogIndex) -> bool:
     """Whether this replica leads, and knows that every member has the frames up to `index`."""
     others = partition.replica.progress.values()
+    # `serving`: the replica leads, and has applied an entry of its own term.
     return partition.serving and all(progress.matched >= index for progress in others)
 
 
@@ -124,6 +128,7 @@ def old_enough_to(
     partition: Partition, state: CompactionState, settings: TopicSettings
 ) -> RecordOffset:
     """Return the offset from which records may be too young to be compacted."""
+    # Kafka's `min.compaction.lag.ms`.
     lag_ms = number_of(settings, UNCOMPACTED_MS) if settings.compacts else None
     if not lag_ms:
         return partition.log.end_offset

@@ -1,4 +1,7 @@
-"""The advice for a full disk: what takes most of it, and which command frees that."""
+"""The advice for a full disk: what takes most of it, and which command frees that.
+
+A shard is one of a node's broker processes.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +46,7 @@ def advice_for(env: Environment) -> str:
 
 
 def _how_to_shrink(topic: TopicInfo) -> str:
+    # A topic that a stream processor keeps for itself, such as a changelog.
     if topic.role is PROCESSOR:
         return "It belongs to a processor, whose state `aegis stream delete APP` removes."
     if topic.role is not USER:

@@ -1,4 +1,4 @@
-"""Tracks whether the disks of this shard and of others are full or slow.
+"""Tracks whether the disks of this shard (broker process) and of others are full or slow.
 
 The idea: a shard sends the state of its disk with each heartbeat (`liveness`), and at once when
 the disk becomes full or has space again. So a leader sends nothing to a follower whose disk is
@@ -114,6 +114,7 @@ class Disks:
 
     def _why_full(self) -> str:
         store = self._env.store
+        # The reserve is the space that is set aside for work on a full disk.
         has_free = store.space.free_bytes >= max(
             2 * store.limits.reserve_bytes, store.space.snapshot_space
         )

@@ -48,7 +48,7 @@ log = logging.getLogger(__name__)
 
 
 class Leadership:
-    """Moves the leadership of partitions that this shard leads."""
+    """Moves the leadership of partitions that this shard (broker process) leads."""
 
     def __init__(self, env: Environment, disks: Disks, liveness: Liveness) -> None:
         self._env = env
@@ -79,6 +79,7 @@ class Leadership:
         everyone = is_full or is_slow or is_lossy or is_drained
         also = {*self._steady_since_ms, *table.moves}
         for partition in self._rotation.due(everyone=everyone, also=also):
+            # `serving`: the replica leads, and has applied an entry of its own term.
             if not partition.serving:
                 self._steady_since_ms.pop(partition.log_id, None)
             elif partition.admission.lacks_space:

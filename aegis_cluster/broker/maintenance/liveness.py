@@ -1,4 +1,4 @@
-"""Detects which other shards work, which are stuck, and which are only busy.
+"""Detects which other shards (broker processes) work, which are stuck, and which are only busy.
 
 The idea: an open connection proves nothing, because other threads answer its pings. So each shard's
 own loop sends its state to all linked shards once a second, and their loops reply. A shard that
@@ -192,6 +192,7 @@ class Liveness:
 
     def heard(self, client: Client) -> PeerKey:
         """Note a message from the loop of another shard, and return that shard."""
+        # The peer's handshake message.
         hello = client.hello
         member = client.member
         assert hello is not None, "a peer has greeted"

@@ -16,8 +16,8 @@ A follower whose disk is full lags, so it does not get that frame. It asks its l
 The rules it protects: the start of a log never moves back under any leader. Only data is deleted
 that is committed and durable here, and covered by the snapshot on disk.
 
-The reserve is the space that a shard sets aside for a full disk. A table (`is_table`) is a log of
-commands, which a snapshot replaces.
+The reserve is the space that a shard (broker process) sets aside for a full disk. A table
+(`is_table`) is a log of commands, which a snapshot replaces.
 """
 
 from __future__ import annotations
@@ -65,6 +65,7 @@ class Retention:
 
     def __init__(self, env: Environment) -> None:
         self._env = env
+        # Spreads a periodic check over time, a share of the replicas in each run.
         self._rotation = CheckRotation(env.partitions)
         self._follower = Follower()  # a cursor in the metadata's list of changes
         self._starts = 0
@@ -95,6 +96,7 @@ class Retention:
         self._reserve_space()
 
     def _check(self, partition: Partition) -> None:
+        # `resetting`: a snapshot is replacing the log.
         if partition.replica.damaged or partition.log.resetting:
             return
         try:
@@ -148,6 +150,7 @@ class Retention:
     def prepare(self, partition: Partition) -> None:
         """Set the segment limits of a replica that was opened, before its first append."""
         topic = self._env.topic_of(partition.log_id)
+        # `keeps_records`: nothing may be removed, as in the schema registry's topic.
         if topic is not None and not partition.is_internal and not topic.role.keeps_records:
             _set_rolls(partition, topic.settings)
 
@@ -156,6 +159,7 @@ class Retention:
         if partition.is_internal:
             if not partition.is_table:  # its scheduler moves its start
                 partition.log.roll_bytes = compaction.SEGMENT_BYTES
+            # `serving`: the replica leads, and has applied an entry of its own term.
             elif partition.serving:
                 self._cut_to_snapshot(partition)
         elif topic is not None and not topic.role.keeps_records:
@@ -260,6 +264,7 @@ class Retention:
 
     def _ask_leader(self, partition: Partition) -> None:
         env = self._env
+        # `linked_leader` is None unless the leader is known and connected.
         leader = partition.replica.linked_leader
 
         def answered(reply: Reply | AegisError) -> None:
@@ -319,6 +324,7 @@ def _set_rolls(partition: Partition, settings: TopicSettings) -> None:
         log.roll_bytes = compaction.SEGMENT_BYTES
         log.roll_ms = compaction.SEGMENT_MS
     elif settings.holds_events:
+        # Scavenging is the compaction of event stores.
         log.roll_bytes = scavenging.SEGMENT_BYTES
         log.roll_ms = scavenging.SEGMENT_MS
     else:

@@ -1,10 +1,10 @@
 """Slowly rereads all stored data, to find damage while other replicas can still repair it.
 
 The idea: frames (log entries) that nobody reads can be damaged unnoticed, until the last good copy
-is gone. So each shard checks its durable, committed frames again and again: the checksum, batch,
-chain (running hash of the log) and index of each, and then the runs (SSTables) of the log's
-snapshot. Damage is handled as if a client's read had found it: a leader hands over, and the replica
-is rebuilt (`repair`).
+is gone. So each shard (broker process) checks its durable, committed frames again and again: the
+checksum, batch, chain (running hash of the log) and index of each, and then the runs (SSTables) of
+the log's snapshot. Damage is handled as if a client's read had found it: a leader hands over, and
+the replica is rebuilt (`repair`).
 
 The rule it protects: other work has priority. There is at most one small read at a time, in the
 helper thread, and the bytes per second are limited.
@@ -170,6 +170,7 @@ class Scrub:
         ref = self._runs.pop()
         if error is None or not self._env.has(partition):
             return
+        # The files of an event store's tables; `kept` are the runs that a restart needs.
         backing = partition.state.of(EventStateMachine).backing
         if backing is not None and ref in backing.files.kept:
             self._damages += 1
@@ -179,6 +180,7 @@ class Scrub:
 def _last(partition: Partition) -> LogIndex:
     """Return the last durable, committed frame that is in a file, or 0 for a damaged replica."""
     log_ = partition.log
+    # `resetting`: a snapshot is replacing the log.
     if partition.replica.damaged or partition.integrity.damage is not None or log_.resetting:
         return LogIndex(0)
     return LogIndex(min(log_.durable_index, partition.applied, log_.written.index))

@@ -8,6 +8,8 @@ removes them.
 
 The rule it protects: a reader that began at the start of the log gets the tombstone of every value
 that it has seen, if it ends within the tombstones' time, whichever replicas it has read from.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -73,8 +75,10 @@ class Settling:
 
     def tick(self) -> None:
         env = self._env
+        # A feature may be written only once the cluster has irreversibly upgraded to its release.
         if not versions.may_write(versions.SETTLED, env.table.release):
             return
+        # `serving`: the replica leads, and has applied an entry of its own term.
         led = {
             partition.log_id: (partition, local_pass)
             for partition, local_pass in self._compaction.passed()
@@ -87,6 +91,7 @@ class Settling:
             if log_id in self._busy:
                 continue
             settled = partition.settled
+            # Starts the retention of new tombstones, and lets old ones expire.
             if (timed := self._timed(partition, settled, last_pass)) != settled:
                 self._write(partition, timed)
             elif last_pass.clean_to <= settled.clean_to and not has_old_terms(partition):
@@ -177,6 +182,7 @@ class Settling:
 
     def _write(self, partition: Partition, settled: Settled) -> None:
         try:
+            # A position entry has no records, only data for the state machines.
             index = partition.append_position(settled.encode())
         except AegisError:
             return  # the next check tries again

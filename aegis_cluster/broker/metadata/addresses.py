@@ -1,4 +1,4 @@
-"""Keeps this shard linked to all nodes of its cluster, wherever they are now.
+"""Keeps this shard (broker process) linked to all nodes of its cluster, wherever they are now.
 
 The idea: a shard sends its address to each node that it gets a link to, and learns where that node
 reaches the others. While it misses a node, it asks again, and tries the addresses in its
@@ -137,6 +137,7 @@ class AddressKeeper:
 
     def _ask(self, key: PeerKey) -> None:
         env = self._env
+        # The peer's handshake message, whose `newest` is its release.
         hello = env.links.greeting(key)
         self._unnotified.discard(key.node)
         if hello is None or hello.newest < versions.ADDRESSES.since:
@@ -235,4 +236,5 @@ class AddressKeeper:
             if is_stored:
                 self._stored = book
 
+        # `read_later` runs blocking work in a helper thread.
         env.transport.read_later(write, done)

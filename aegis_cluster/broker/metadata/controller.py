@@ -1,7 +1,7 @@
 """Appends commands to the metadata log and answers once they are committed.
 
-The *controller* is the shard that leads `__cluster/0`. All other shards refuse, and name the
-leader.
+The *controller* is the shard (broker process) that leads `__cluster/0`. All other shards refuse,
+and name the leader.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ class Controller:
     def pending_logs(self) -> int:
         """Return the number of new partitions whose commands are not committed yet."""
         partition = self._env.partitions.get(METADATA_LOG)
+        # `serving`: the replica leads, and has applied an entry of its own term.
         if partition is None or not partition.serving:
             return 0
         state_machine = partition.state.of(MetadataStateMachine)

@@ -100,6 +100,7 @@ class Finalizing:
                 versions.name_of(release),
             )
 
+        # `read_later` runs blocking work in a helper thread.
         self._env.transport.read_later(write, done)
 
     # ---- on the controller
@@ -161,6 +162,7 @@ class Finalizing:
                 programs.append(controller.Running(versions.NEWEST, versions.PROGRAM))
                 continue
             self._env.ensure_link(key)  # so that it answers next time
+            # The peer's handshake message, with its release and its version.
             hello = self._env.links.greeting(key)
             programs.append(
                 None if hello is None else controller.Running(hello.newest, hello.program)

@@ -47,6 +47,8 @@ class Joining:
         """Whether a node answers as it is registered."""
         env = self._env
         is_here = info.node == env.here.node
+        # The node's handshake message. Its incarnation identifies its data directory. A shard is
+        # one of a node's broker processes.
         hello = env.context.hello if is_here else env.links.greeting(first_shard(info.node))
         return (
             hello is not None
@@ -67,6 +69,7 @@ class Joining:
                 raise NotReady(f"Node {info.node} runs at {known.host}:{known.base_port}.")
             return controller.register_node(table, info)
 
+        # `with_index` replies with the log index of the committed change.
         self._controller.submit(decide, with_index(exchange))
 
     def _add(self, exchange: Exchange, request: AddNode) -> None:
@@ -87,6 +90,7 @@ class Joining:
                     each for node, each in initial_members.items() if node not in table.nodes
                 ],
             )
+            # A node has no boot id until its first start.
             is_new = (
                 info.node not in initial_members and not table.nodes.get(info.node, info).boot_id
             )
@@ -118,11 +122,13 @@ class Joining:
         env = self._env
         partition = env.partitions.get(METADATA_LOG)
         table = env.table
+        # `serving`: the replica leads, and has applied an entry of its own term.
         if partition is None or not partition.serving or table.index == self._sized_at:
             return
         if next(internal_logs.to_resize(table), None) is None:
             self._sized_at = table.index
             return
+        # Unfit nodes are unreachable, or have a full disk.
         down = (table.nodes.keys() - self._running()) | env.unfit_nodes()
         self._controller.submit(partial(internal_logs.resized, down=down), _ignore)
 

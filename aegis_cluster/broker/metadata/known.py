@@ -7,6 +7,8 @@ A process that has just started only knows the old state on its disk. It must no
 does not exist until it has caught up with the controller once: a new client has no index yet that
 it could ask for. From then on the metadata is *fresh* until the process ends. While connected it is
 at most one heartbeat behind, and clients name the index that they need.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -133,6 +135,7 @@ class Metadata:
         partition = env.partitions.get(METADATA_LOG)
         if partition is None or state_machine is None or partition.replica.damaged:
             return False
+        # The leader's log contradicts entries that are committed here.
         if partition.replica.conflict is not None:
             return True  # the other history would have this node delete topics that it lacks
         if partition.leads:
@@ -154,6 +157,7 @@ class Metadata:
         partition = self._env.partitions.get(METADATA_LOG)
         if self.is_fresh or self.reader is not None or partition is None:
             return  # the reader reports this itself
+        # `serving`: the replica leads, and has applied an entry of its own term.
         if partition.serving or (
             self._needed is not None and partition.high_watermark >= self._needed
         ):

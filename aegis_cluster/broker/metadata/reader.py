@@ -1,8 +1,8 @@
 """Follows the metadata log, `__cluster/0`, from a shard without a replica, as a consumer.
 
-It keeps a long poll open at the first shard of a node that holds a replica, and applies what
-arrives. If that node does not answer, it asks the next one. If the log no longer holds its offset,
-it fetches a snapshot of the table and continues after that.
+It keeps a long poll open at the first shard (broker process) of a node that holds a replica, and
+applies what arrives. If that node does not answer, it asks the next one. If the log no longer holds
+its offset, it fetches a snapshot of the table and continues after that.
 """
 
 from __future__ import annotations

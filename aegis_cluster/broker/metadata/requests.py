@@ -1,6 +1,7 @@
 """Handles requests about the cluster's nodes, topics and release.
 
-Only the controller (`controller`) decides on changes. All other shards refuse them.
+Only the controller (`controller`) decides on changes. All other shards (broker processes) refuse
+them.
 
 Finalizing completes an upgrade: the cluster may then write a release's formats, and cannot go back.
 Metadata is fresh once it has caught up with the controller after a start.
@@ -145,6 +146,7 @@ class MetadataRequests:
         is_limited = not caller.is_trusted
         listed, wanted = to_list(table, request, table.acls.version if is_limited else 0)
         hidden = []
+        # `LATER_TOPIC` is the internal topic of delayed messages.
         if exchange.client.release < versions.LATER.since:  # it would take it for a user's topic
             wanted = [name for name in wanted if name != LATER_TOPIC]
         if is_limited:
@@ -191,6 +193,7 @@ class MetadataRequests:
     def _leader_of(self, log_id: LogId) -> tuple[int, int]:
         """Return the node that leads the log, and its term; zeros if this shard knows neither."""
         partition = self._env.partitions.get(log_id)
+        # `linked_leader` is None unless the leader is known and connected.
         leader = partition.replica.linked_leader if partition else None
         return (leader.node, partition.replica.term) if partition and leader else (0, 0)
 
@@ -200,6 +203,7 @@ class MetadataRequests:
         name, partitions, replicas, fields, token = request
         settings = settings_from_fields(fields)
         initial_size = len(self._env.context.initial_members)
+        # Unfit nodes are unreachable, or have a full disk.
         down = self._env.unfit_nodes()
         self._require_files(name, partitions or 1, replicas)
         self._allow_folders(name, 0, partitions or 1)

@@ -1,4 +1,7 @@
-"""Handles requests about users: the controller changes them, and every shard can list them."""
+"""Handles requests about users: the controller changes them, and every shard can list them.
+
+A shard is one of a node's broker processes.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +39,7 @@ class UserRequests:
         )
 
     def _set(self, exchange: Exchange, request: SetUser) -> None:
+        # `with_index` replies with the log index of the committed change.
         self._controller.submit(
             lambda table: users.set_user(table, request.user, replace=request.replace),
             with_index(exchange),
@@ -64,6 +68,7 @@ class UserRequests:
         exchange.reply(Tokens(sorted(tokens, key=lambda token: (token.created_ms, token.id))))
 
     def _fresh_table(self) -> MetadataTable:
+        # Fresh metadata has caught up with the controller since this process started.
         if not self._metadata.is_fresh:  # it may have users that were removed while it was down
             raise NotReady("This node has not caught up with the cluster's metadata.")
         return self._metadata.table()

@@ -2,6 +2,8 @@
 
 `Led` describes a partition that is led here. A `Tie` is a reason why a node cannot be drained or
 removed yet.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ class LeaderReporter:
         partitions = self._env.partitions
         logs = partitions if request.logs is None else request.logs
         asked = (partitions[log_id] for log_id in logs if log_id in partitions)
+        # `serving`: the replica leads, and has applied an entry of its own term.
         led = [self._led(partition) for partition in asked if partition.serving]
         chunks = [led[start : start + ROWS_MAX] for start in range(0, len(led), ROWS_MAX)]
         ties = [*self._members_among(set(request.leaving))]

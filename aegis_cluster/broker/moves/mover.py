@@ -7,6 +7,8 @@ cache of this controller. Its successor makes a new one from the same table.
 The rule it protects: a node is removed only after a round of reports that began when it was already
 empty, and in which every node that answers knew that. A leader with older metadata could add it
 again.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -65,6 +67,7 @@ class Mover:
     @property
     def is_controller(self) -> bool:
         partition = self._env.partitions.get(METADATA_LOG)
+        # `serving`: the replica leads, and has applied an entry of its own term.
         return partition is not None and partition.serving
 
     def tick(self) -> None:
@@ -98,6 +101,7 @@ class Mover:
     def _needs_plan(self, table: MetadataTable) -> bool:
         if not self._is_stale or self._env.now_ms < self._plan_at_ms:
             return False
+        # `holds` counts the replicas of each member.
         if any(table.state_of(member.node) is NodeState.LEAVING for member in table.holds):
             return True
         return table.is_rebalancing and not (table.moves and self._plans)

@@ -1,6 +1,6 @@
-"""Creates the components of a shard that move replicas between nodes.
+"""Creates the components of a shard (broker process) that move replicas between nodes.
 
-`Pace` throttles the copying, `Holdings` reports this shard's partitions to the controller, and
+`Pace` throttles the copying, `LeaderReporter` reports partitions to the controller, and
 `Finalizing` knows which release's features the cluster may use.
 """
 

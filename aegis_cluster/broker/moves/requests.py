@@ -2,7 +2,7 @@
 
 A move reassigns a partition's replicas, and `take_back` cancels moves. These requests need a
 cluster whose upgrade is finalized. The shards' reports have sizes and free space; they are "sure"
-once every shard has answered or is known to be down.
+once every shard (broker process) has answered or is known to be down.
 """
 
 from __future__ import annotations
@@ -161,12 +161,14 @@ class MoveRequests:
             if (command := decide(table)) is not None:
                 table.apply(LogIndex(table.index + 1), command)
             done = _refusing(exchange, partial(planned, table, reports))
+            # `read_later` runs blocking work in a helper thread.
             self._env.transport.read_later(lambda: planner.plan(table, usage), done)
 
         def planned(table: MetadataTable, reports: ShardReports, plan: planner.MovePlan) -> None:
             if leaving is not None and leaving in table.nodes:
                 moves.check_can_leave(table, leaving, plan, reports.free_bytes)
             answering = reports.free_bytes.keys()
+            # Holders are the nodes that may have replicas.
             notes = [
                 f"{info.name} {'is drained' if info.node in answering else 'does not answer'},"
                 " and is left as it is."
@@ -216,6 +218,7 @@ class MoveRequests:
 
     def _limit(self, exchange: Exchange, request: LimitMoves) -> None:
         self._table()
+        # `with_index` replies with the log index of the committed change.
         self._controller.submit(partial(moves.set_rate, rate=request.rate), with_index(exchange))
 
     # ---- progress
@@ -223,6 +226,7 @@ class MoveRequests:
     def _ask_moves(self, exchange: Exchange, request: AskMoves) -> None:
         def collected(reports: ShardReports) -> None:
             # A deposed controller would say that nothing moves.
+            # `on_read` first confirms the leadership (Raft's read index).
             self._env.leader(METADATA_LOG).on_read(
                 lambda: exchange.reply(self._moves(reports)), exchange.refuse
             )

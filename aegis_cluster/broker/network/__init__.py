@@ -1,1 +1,4 @@
-"""The sockets and links of a shard."""
+"""The sockets and links of a shard.
+
+A shard is one of a node's broker processes.
+"""

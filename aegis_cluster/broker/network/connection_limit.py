@@ -2,6 +2,8 @@
 
 The idea: a connection above the limit is accepted for a moment, so that its greeting can be
 answered with the reason. Then it is closed, and its client tries again.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -55,6 +57,7 @@ class ConnectionLimit:
             log.error("New clients are turned away. %s", self._why())
         return False
 
+    # A `Part` is one binary frame of a multipart message.
     def refusal(self) -> list[Part]:
         """The answer to the greeting of a client that may not stay."""
         code, fields = error_to_reply(Unavailable(self._why()))

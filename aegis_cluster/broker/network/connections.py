@@ -118,6 +118,7 @@ class Connections:
         self._past[origin] = time.monotonic() + PAST_S
 
     def _is_connected(self, origin: bytes) -> bool:
+        # Any use of a ZeroMQ socket can clear its wake-up signal, so the poller must know.
         self._readiness.used(self._socket)
         try:
             self._socket.send_multipart([origin, *encode_probe()], zmq.DONTWAIT)

@@ -1,6 +1,8 @@
 """A request together with the way to answer it, which every handler of a shard gets.
 
 A handler calls `reply` or `refuse` exactly once, at once or later, or it raises its refusal.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -34,6 +36,7 @@ class Exchange:
         self.request = request
         self.client = client
         self._on_answer: tuple[Callable[[], object], ...] = ()
+        # A `Part` is one binary frame of a multipart message.
         self.hold: Callable[[Exchange, list[Part]], None] | None = None
         """Sends a reply in the place of this object, when a quota allows it."""
         self.edit: Callable[[list[Any]], Iterable[Any]] | None = None

@@ -1,4 +1,4 @@
-"""Links from this shard to the shards of other nodes, for Raft messages and calls.
+"""Links from this shard (broker process) to the shards of other nodes, for Raft messages and calls.
 
 The idea: every link has one direction. We send requests on the links that we opened, and receive
 them on those that others opened to us, so both ends always know who speaks first. A link is *up*
@@ -80,6 +80,7 @@ class PeerLink:
     hello: Hello | None = None
     """The last hello from the other end. While the link is down, it may be out of date."""
     raft: list[list[Any]] = field(default_factory=list)
+    # A `Part` is one buffer of a multipart network message.
     parts: list[Part] = field(default_factory=list)
     parts_bytes: int = 0
     calls: dict[int, PeerCall] = field(default_factory=dict)
@@ -195,6 +196,7 @@ class Links:
     def _greet(self, link: PeerLink) -> None:
         link.state = LinkState.GREETING
         link.greet_again_ms = 0
+        # The hello is the handshake message, which identifies this process.
         fields = [*self._me.to_fields(), None, self._marks_of(link.key)]
         hello = encode_request(Api.HELLO, fields, correlation=0, ms_left=RAFT_MS_LEFT)
         self._transport.send_peer(link.key, hello)
@@ -299,6 +301,7 @@ class Links:
         if link is None or link.state is not _UP:
             call.done(Unavailable(f"There is no link to node {key.node} now."))
             return
+        # This request is the heartbeat between shards.
         if api is Api.DISK_STATE:
             link = _clear_way(link)
         self._correlation += 1
@@ -368,6 +371,7 @@ class Links:
             if reply.code != 0:
                 raise error_from_reply(reply.code, reply.fields)
             hello = Hello.from_fields(reply.fields)
+            # Raises unless the releases of both sides are compatible.
             agree(hello, self.finalized)
             if hello.cluster_id != self._me.cluster_id:
                 raise WrongCluster(f"Node at {link.endpoint} belongs to another cluster.")

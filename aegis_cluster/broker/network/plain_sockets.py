@@ -11,6 +11,8 @@ The rules it protects:
 - Unidentified clients take no capacity from others: a handshake has a deadline, and if too many are
   under way, the oldest is cut.
 - The other ends hear from a busy shard, too.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -80,6 +82,7 @@ class _SocketState:
         self.queue = queue
         self.who = who
         self.fd = link.fileno()
+        # A `Part` is one binary frame of a multipart message.
         self.messages: deque[list[Part]] = deque()
         self.is_queued = False
         self.is_blocked = False

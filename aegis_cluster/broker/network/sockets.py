@@ -8,6 +8,8 @@ The rules it protects:
 - Each link to a peer has a new connection after each failure (`Dialer`), so that nothing old is
   sent on the next one.
 - No socket is reachable from other machines without keys, unless the node's file allows it.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -174,6 +176,7 @@ class Sockets(ABC):
 
     # ---- messages
 
+    # A `Part` is one binary frame of a multipart message.
     @abstractmethod
     def send_peer(self, key: PeerKey, message: Sequence[Part]) -> bool:
         """Send a message to a peer. Returns False if it never will be."""

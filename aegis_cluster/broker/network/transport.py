@@ -2,6 +2,8 @@
 
 The idea: a `Shard` decides and a `Transport` moves bytes. Every call returns at once. The transport
 never retries, so messages can be lost, and the callers have to expect that.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -44,6 +46,7 @@ class Transport(Protocol):
 
     def close_peer(self, key: PeerKey) -> None: ...
 
+    # A `Part` is one binary frame of a multipart message.
     def send_peer(self, key: PeerKey, message: Sequence[Part]) -> bool: ...
 
     def reply(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> bool: ...

@@ -1,4 +1,4 @@
-"""The libzmq sockets of a shard, for encrypted (CURVE) and in-process connections.
+"""The libzmq sockets of a shard (broker process), for encrypted (CURVE) and in-process connections.
 
 The rules it protects:
 - Only this thread uses the sockets, and no call blocks (`DONTWAIT`, `ROUTER_MANDATORY`).
@@ -180,6 +180,7 @@ class ZeroMQSockets(Sockets):
     def _has_news(self, link: LinkSocket) -> bool:
         return link.monitor in self._ready
 
+    # A `Part` is one binary frame of a multipart message.
     def send_peer(self, key: PeerKey, message: Sequence[Part]) -> bool:
         peer = self._peers.get(key)
         if peer is None or peer.socket is None:

@@ -1,4 +1,7 @@
-"""Charges ("books") a shard's bytes to a quota at the controller, which tracks all rates."""
+"""Charges ("books") a shard's bytes to a quota at the controller, which tracks all rates.
+
+A shard is one of a node's broker processes.
+"""
 
 from __future__ import annotations
 

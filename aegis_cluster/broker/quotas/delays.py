@@ -11,6 +11,8 @@ quota.
 
 A `Budget` identifies one quota. The `Pacer` is the rate limiter, which pays for bytes by booking
 them at the controller, and a `Turn` is a callback that waits in its queue.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -83,6 +85,7 @@ class Delays:
             until_ms = self._env.now_ms + exchange.wait_ms // 2
         exchange.hold = partial(self._answer, budget, until_ms)
 
+    # A `Part` is one binary frame of a multipart message.
     def _answer(
         self, budget: Budget, until_ms: float, exchange: Exchange, message: list[Part]
     ) -> None:

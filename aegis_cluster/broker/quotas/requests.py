@@ -1,7 +1,7 @@
 """Handles requests about quotas: the controller changes them and keeps the tracker of all rates.
 
-A `Budget` identifies one quota. Shards and gateways book (charge) bytes to it, and get the time to
-wait.
+A `Budget` identifies one quota. Shards (broker processes) and gateways book (charge) bytes to it,
+and get the time to wait.
 """
 
 from __future__ import annotations
@@ -58,11 +58,13 @@ class QuotaRequests:
         )
 
     def _change(self, exchange: Exchange, request: ChangeQuotas) -> None:
+        # `with_index` replies with the log index of the committed change.
         self._controller.submit(
             lambda table: change_quotas(table, request.changes), with_index(exchange)
         )
 
     def _ask(self, exchange: Exchange, request: AskQuotas) -> None:
+        # Fresh metadata has caught up with the controller since this process started.
         if not self._metadata.is_fresh:
             raise NotReady("This node has not caught up with the cluster's metadata.")
         table = self._env.table

@@ -124,10 +124,11 @@ def succeeds(env: Environment, partition: Partition, lost: Member) -> bool:
 
 
 class MemberReconciler:
-    """Changes the members of the partitions that this shard leads."""
+    """Changes the members of the partitions that this shard (broker process) leads."""
 
     def __init__(self, env: Environment) -> None:
         self._env = env
+        # Spreads a periodic check over time, a share of the replicas in each run.
         self._rotation = CheckRotation(env.partitions)
         self._look_at_ms = env.now_ms
         self._seen_index = LogIndex(0)
@@ -156,6 +157,7 @@ class MemberReconciler:
             urgent.update(self._logged, env.table.moves)  # a move may have a new leader here
             looked_at = self._rotation.due(everyone=changed is None, also=urgent)
             self._log_problems(looked_at)
+        # `serving`: the replica leads, and has applied an entry of its own term.
         self._moving = {
             partition.log_id
             for partition in looked_at
@@ -281,6 +283,7 @@ class MemberReconciler:
         }
 
     def _recovery_advice(self, name: str) -> str:
+        # This node's disk was restored from an old copy.
         if self._env.context.has_gone_back:
             return f" go on from its older copy with `aegis partition recover {name}`."
         return f" let it begin again with `aegis partition recover {name} --allow-empty`."
@@ -291,10 +294,12 @@ def _why_stuck(partition: Partition, answering: Mapping[NodeId, set[str]]) -> st
 
     answering: the incarnations of each node's shards that answer us.
     """
+    # The leader's log contradicts entries that are committed here.
     if partition.replica.conflict is not None:
         return _about_conflict(partition)
     if partition.replica.leader is not None:
         return None
+    # `predates_recovery`: its log is from before a forced recovery from a lost majority.
     if partition.replica.predates_recovery:
         return (
             f"{partition.name} waits for the replica that a recovery has chosen. If that is lost"

@@ -1,10 +1,10 @@
 """Rebuilds a damaged replica from its leader.
 
 The idea: a replica that has lost acknowledged data must not acknowledge anything, so it can't get
-the data by ordinary appends. Its shard copies the data instead. It fetches the start of the log and
-the state from the leader (`snapshot_transfer`), and then every committed frame (log entry) after
-that. The target is the length of the leader's log when the state was captured. Once the replica has
-that much on disk, it is reopened as a healthy one.
+the data by ordinary appends. Its shard (broker process) copies the data instead. It fetches the
+start of the log and the state from the leader (`snapshot_transfer`), and then every committed frame
+(log entry) after that. The target is the length of the leader's log when the state was captured.
+Once the replica has that much on disk, it is reopened as a healthy one.
 
     ASK ──start, state──▶ COPY ──has the target on disk──▶ FINISH ──snapshot stored──▶ reopened
      ▲                      │
@@ -80,6 +80,7 @@ def copy_log(
     last = partition.applied
     hello = exchange.client.hello
     asker = None if hello is None else Member(NodeId(hello.node), hello.incarnation)
+    # `pace` throttles the copying of partitions that move between nodes.
     is_paced = first <= last and asker is not None and partition.sending.is_paced(asker, first)
     if is_paced and asker is not None:
         partition.copying[asker] = first
@@ -133,6 +134,7 @@ class Repairs:
         self._repairs: dict[LogId, Repair] = {}
         self._due_ms = env.now_ms
         self._look_at_ms = env.now_ms
+        # Spreads a periodic check over time, a share of the replicas in each run.
         self._rotation = CheckRotation(env.partitions)
         self._damaged: list[LogId] = []
         self._handing_over: dict[LogId, tuple[LogIndex, float]] = {}
@@ -215,8 +217,10 @@ class Repairs:
         return now_ms < until_ms
 
     def _move_on(self, log_id: LogId, partition: Partition) -> None:
+        # `LEFT` marks a replica that was removed from its partition.
         if partition.integrity.damage == LEFT and is_elsewhere(self._env, log_id):
             return  # a late message has named a leader, but nobody wants this replica back
+        # `predates_recovery`: its log is from before a forced recovery from a lost majority.
         if partition.integrity.damage is None and partition.replica.predates_recovery:
             partition.integrity.damage = (
                 "it has frames that were given up when the partition was recovered"
@@ -355,6 +359,7 @@ class Repairs:
         # need not be read again.
         reads_all = package.marks is None or partition.is_table
         try:
+            # The ticket describes the pending write, and runs are the snapshot's SSTables.
             ticket = store.snapshots.begin(
                 log_id, package.index if reads_all else package.state_index, body, copied.runs
             )
@@ -386,6 +391,7 @@ class Repairs:
         )
 
 
+# A `Part` is one buffer of a multipart network message.
 def _checked(partition: Partition, data: Part) -> list[bytes]:
     """Return the frames in `data`, after checking that each follows the previous one."""
     chain = partition.log.last_chain  # the log's running hash

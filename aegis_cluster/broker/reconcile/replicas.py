@@ -6,6 +6,8 @@ of date. If a partition no longer needs its replica here, the log of that replic
 
 The rule it protects: a removed replica is never opened again, for it would vote with an empty log.
 The metadata on disk may be older than the removal, so nothing is opened until it has caught up.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -48,6 +50,7 @@ class ReplicaReconciler:
 
     def __init__(self, env: Environment, replicas: ReplicaManager, copies: SnapshotCopies) -> None:
         self._env = env
+        # Spreads a periodic check over time, a share of the replicas in each run.
         self._rotation = CheckRotation(env.partitions)
         self._replicas = replicas
         self._copies = copies
@@ -185,6 +188,7 @@ class ReplicaReconciler:
     def _open(self, entries: list[ManifestEntry]) -> None:
         for entry in entries:
             partition = self._replicas.start(entry)
+            # The preferred leader starts the election.
             if prefers_us(self._env, partition):
                 self._replicas.campaigns.want(partition)
             partition.due()  # schedules the replica's next step
@@ -202,6 +206,7 @@ class ReplicaReconciler:
         if env.context.me.node in env.table.removed:
             return
         # Asks for no more than the controller may store, or it would ask for ever.
+        # `finalized` is the release that this node's data has irreversibly upgraded to.
         change = register_node(env.table, env.context.node_info, env.context.finalized)
         if change is not None:
             request = RegisterNode(node_to_fields(change.info))

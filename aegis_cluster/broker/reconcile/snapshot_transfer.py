@@ -7,7 +7,7 @@ has the capture, the receiver starts over.
 
 Snapshots are requested by followers to which their leader has offered one (Raft §7), or has sent a
 gap (a placeholder for compacted entries), by damaged replicas that are being rebuilt, and by shards
-that read `__cluster/0` and whose offset was deleted.
+(broker processes) that read `__cluster/0` and whose offset was deleted.
 
 Chunk 0 is a `Package`, the snapshot's header. The others are the slices of the state, each a block
 with a checksum.
@@ -141,6 +141,7 @@ class SnapshotServer:
     def begin(self, partition: Partition, exchange: Exchange) -> None:
         """Capture the current state, and send chunk 0."""
         package, slices = partition.capture()
+        # A feature may be written only once the cluster has irreversibly upgraded to its release.
         if not versions.may_write(versions.SETTLED, self._env.table.release):
             # Older releases cannot read the settings of the log's clock.
             package = package._replace(marks=None)
@@ -323,6 +324,7 @@ class SnapshotCopies:
                 self.note_no_space(log_id, copied)
             done(ticket if has_space else None)
 
+        # `read_later` runs blocking work in a helper thread.
         self._env.transport.read_later(lambda: snapshots.write(ticket, copied.blocks), written)
 
     # ---- snapshots that do not fit on the disk
@@ -380,6 +382,7 @@ class SnapshotCopies:
 
         def written(has_space: bool) -> None:
             self._installing.discard(log_id)
+            # The Raft core still has writes or messages pending.
             is_busy = partition.has_unfinished or partition.replica.has_effects
             if (
                 has_space
@@ -390,6 +393,7 @@ class SnapshotCopies:
             ):
                 log.info("%s has moved to other nodes; its log here goes.", partition.name)
                 env.store.snapshots.install(ticket)
+                # A round is a group commit.
                 self._replicas.wait_for_round(self._replicas.reopen(log_id))
 
         env.transport.read_later(lambda: env.store.snapshots.write(ticket, ()), written)
@@ -402,6 +406,7 @@ class SnapshotCopies:
         """
         log_id = partition.log_id
         env = self._env
+        # `resetting`: a snapshot is replacing the log.
         if log_id in self._installing or partition.log.resetting:
             return
         self._installing.add(log_id)

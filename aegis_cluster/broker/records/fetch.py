@@ -162,6 +162,7 @@ class Fetches:
         wait_ms = min(request.wait_ms, FETCH_WAIT_MS_MAX, exchange.request.ms_left)
         now_ms = self._env.now_ms
         call = FetchCall(exchange, items, now_ms + wait_ms, strict, committed, len(items))
+        # `hold` is set if a quota applies, and delays the reply.
         if exchange.hold is not None:
             self._limit(call, request)
         if isinstance(request.session, InSession):
@@ -281,6 +282,7 @@ class Fetches:
         if call.quota is not None:
             call.quota = self._delays.budget(call.client, Direction.READ)  # it may have changed
         if call.quota is not None:
+            # The pacer is the rate limiter of quotas.
             budget = min(budget, max(1, self._delays.pacer.capacity(call.quota, self._env.now_ms)))
         if call.session is not None:
             return self._try_due(call, call.session, budget)
@@ -480,6 +482,7 @@ class Fetches:
         def done(results: dict[int, ReadResult | AegisError]) -> None:
             self._clients.set_aside(call.client, -size)
             fields = [answer.fields for answer in answers]
+            # A `Part` is one buffer of a multipart network message.
             parts: list[Part] = [answer.data or b"" for answer in answers]
             for slot, result in results.items():
                 if isinstance(result, AegisError) and not self._env.has(partitions[slot]):

@@ -3,6 +3,8 @@
 A client can also check whether its checkpoint (a stored offset) belongs to this log's history. It
 then gets the timeline, which has the first offset and the times of each recent term, and a
 fingerprint of the frame (log entry) before that offset.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -67,6 +69,7 @@ class Offsets:
         self, call: Results, slot: int, partition: Partition, find: Callable[[], list[Any]]
     ) -> None:
         """Read on the shard's own thread, because the index leads to one short part of a file."""
+        # `resetting`: a snapshot is replacing the log.
         if (
             not self._env.has(partition)
             or not partition.integrity.is_usable
@@ -88,6 +91,7 @@ def _at_time(partition: Partition, time_ms: int) -> list[Any]:
 
 def _history(partition: Partition, offset: int) -> list[Any]:
     spans = [list(span) for span in partition.applier.timeline.spans]
+    # `removed_end` is the offset after the last record below the log's start.
     fields: list[Any] = [None, partition.removed_end, spans]
     found = batch_before(partition.log, offset) if offset <= partition.high_watermark else None
     if found is not None:

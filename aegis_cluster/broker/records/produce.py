@@ -6,6 +6,8 @@ reply fields:    [[code, base_offset, time_ms] or [code, message, details], ...]
 
 The broker decodes no record that it appends. It checks the header fields that it relies on
 (`check_client_batch`).
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -105,6 +107,7 @@ class ProduceCall(Results):
 
         stamps: its records get the time of the append.
         """
+        # `serving`: the replica leads, and has applied an entry of its own term.
         if not partition.serving:
             raise partition.integrity.unable()
         if self.place is not None:
@@ -118,6 +121,7 @@ class ProduceCall(Results):
             settle = partial(refuse, decision.error)
             partition.on_commit(decision.wait_for, settle, refuse, is_proposer=False)
             return
+        # A retry of a batch that is in the log already.
         if decision.known is not None:
             result: list[Any] = [0, decision.known.offset, decision.known.time_ms]
             settle = partial(self.settle, slot, result)
@@ -239,10 +243,12 @@ class Produce:
 
     def _settings(self, partition: Partition) -> TopicSettings:
         """Return the topic's settings. Raises `InvalidTopic` if clients can't publish to it."""
+        # `LATER_TOPIC` holds delayed messages.
         if partition.is_internal and partition.name.topic != LATER_TOPIC:
             raise _belongs_to_cluster(partition.name.topic)
         settings = self._env.settings_of(partition.log_id)
         _check_kind(settings)
+        # `NAMED` has the reserved topic names, such as the audit topic's.
         if partition.name.topic in NAMED and not partition.is_internal:
             check_takes_messages(self._env.table.topics[partition.name.topic])
         return settings
@@ -251,6 +257,7 @@ class Produce:
 def _is_oldest(partition: Partition, header: BatchHeader) -> bool:
     """Whether an unknown producer has no earlier batch under way to another leader. Java's producer
     sends new batches to a new leader before the last one has answered."""
+    # `has_gone_back`: the producer is retrying, which it does from its oldest batch on.
     return partition.replica.term == FIRST_TERM or partition.state.producers.has_gone_back(header)
 
 
@@ -269,9 +276,10 @@ def _with_user_producer_id(
     """Return a delayed batch under a producer id that no other user can have.
 
     All topics share these partitions, so a guessed id would disturb the sequence of another topic's
-    writer. This holds whether or not rules are enforced, so that a repeat is always recognised. The
+    writer. This holds whether or not ACLs are enforced, so that a repeat is always recognised. The
     id of a transaction is checked with its coordinator instead.
     """
+    # The user that the handshake has named, or else the owner of the connection's key.
     user = client.named or client.key_owner
     if user is None or header.producer_id < 0 or header.attributes & TRANSACTIONAL_BIT:
         return batch, header
@@ -286,6 +294,7 @@ def _belongs_to_cluster(topic: str) -> InvalidTopic:
 
 
 def _check_kind(settings: TopicSettings) -> None:
+    # A change feed is a CDC topic.
     if settings.kind == FEED_KIND:
         raise InvalidTopic("This topic is a change feed; only its connector writes to it.")
     if settings.holds_events:

@@ -33,6 +33,7 @@ def restore_batches(
 ) -> None:
     """Append the batches that the partition lacks, and reply [end] once they are committed."""
     size = sum(map(len, exchange.parts))
+    # Counts the bytes against the client's memory limit.
     clients.take(exchange.client, size)
     exchange.on_answer(partial(clients.give_back, exchange.client, size))
     partition = env.leader(request.log)
@@ -40,6 +41,7 @@ def restore_batches(
     # Event stores and change feeds (CDC topics) cannot be restored this way.
     is_plain = not (partition.is_internal or settings.holds_events or settings.kind == FEED_KIND)
     role = role_by_name(partition.name.topic)
+    # `keeps_records`: nothing may be removed, as in the schema registry's topic.
     if not is_plain or role.keeps_records or not role.is_writable:
         raise InvalidTopic(f"Only a topic of messages can be restored, and not {partition.name}.")
     # The release whose formats the cluster has irreversibly upgraded to ("finalized").

@@ -1,6 +1,7 @@
 """Keeps the order of batches that the Kafka gateway pipelines for non-idempotent producers.
 
-A shard may refuse one batch and be ready for the next, which is on its way already.
+A shard (broker process) may refuse one batch and be ready for the next, which is on its way
+already.
 
 The rule it protects: such a batch is appended only in the same term as the one ahead of it.
 """
@@ -56,6 +57,7 @@ class OrderedWrite:
 
     def check(self, slot: int, partition: Partition) -> None:
         """Raise `NotReady` unless the batch ahead of this one was appended."""
+        # The number of the write that this batch must follow; 0 if there is none.
         ahead = self._sequence.ahead[slot]
         if ahead and self._order.last(self._key(partition)) != (ahead, partition.replica.term):
             raise NotReady("An earlier batch of this connection is missing.")

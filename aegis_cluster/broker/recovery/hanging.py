@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 
 
 class Hanging:
-    """Looks at the open transactions of the logs that this shard leads."""
+    """Looks at the open transactions of the logs that this shard (broker process) leads."""
 
     def __init__(self, env: Environment) -> None:
         self._env = env
@@ -66,9 +66,11 @@ class Hanging:
         env = self._env
         before = self._open
         self._open = {}
+        # `lost_ms` is the time of a recovery that may have lost entries, or 0.
         if not any(recovery.lost_ms for recovery in env.table.recoveries.values()):
             return
         for log_id, partition in env.partitions.items():
+            # `serving`: the replica leads, and has applied an entry of its own term.
             if partition.serving and (now := _open_in(partition)):
                 self._open[log_id] = now
                 if lasting := now & before.get(log_id, set()):

@@ -78,6 +78,7 @@ class InventoryRequests:
 def is_intact(partition: Partition) -> bool:
     """Whether a log can go on from this replica. New frames would not change a state that is ahead
     of its log."""
+    # `loaded` is the last index in the snapshot from which the state was loaded.
     is_ahead = partition.applier.loaded > partition.log.last_index
     return partition.integrity.is_usable and partition.integrity.damage is None and not is_ahead
 
@@ -88,7 +89,7 @@ def is_incomplete(partition: Partition) -> bool:
 
 
 def whole_table(env: Environment) -> MetadataTable:
-    """Return the newest metadata that this shard can make. Raises `Corruption`."""
+    """Return the newest metadata that this shard (broker process) can make. Raises `Corruption`."""
     partition = env.partitions.get(METADATA_LOG)
     if partition is None or not is_intact(partition):
         return env.table
@@ -101,6 +102,7 @@ def _inventory_of(env: Environment, partition: Partition) -> ReplicaInventory:
     replica = partition.replica
     log = partition.log
     is_vacated = is_incomplete(partition) and log.last_index < log.first_index
+    # `serving`: the replica leads, and has applied an entry of its own term.
     return ReplicaInventory(
         *partition.name,
         partition.log_id,
@@ -116,6 +118,7 @@ def _inventory_of(env: Environment, partition: Partition) -> ReplicaInventory:
         is_incomplete(partition),
         # Whether the disk was restored from an old copy.
         env.context.has_gone_back and replica.me not in replica.membership.members,
+        # Whether a leader's log contradicts entries that are committed here.
         replica.conflict is not None,
     )
 

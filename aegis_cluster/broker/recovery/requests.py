@@ -1,9 +1,9 @@
 """Stores an operator's decision to recover logs that have lost their majority.
 
 Afterwards, topics regrow to their earlier replication factors. If the metadata log `__cluster` has
-lost its majority too, this shard replaces its replica of that log by a snapshot in which it is the
-only voter. The snapshot's index is far beyond the old log. So other replicas, readers and clients
-take it for a newer table, however far they had followed the lost nodes.
+lost its majority too, this shard (broker process) replaces its replica of that log by a snapshot in
+which it is the only voter. The snapshot's index is far beyond the old log. So other replicas,
+readers and clients take it for a newer table, however far they had followed the lost nodes.
 
 The rule it protects: the snapshot is one file, so a crash leaves the whole decision or none of it.
 """
@@ -82,6 +82,7 @@ class RecoveryRequests:
         if command is not None:  # finalizing ends downgrades; the operator has agreed to this, too
             finalize = partial(raised_to, release=versions.RECOVERIES.since)
             self._controller.submit(finalize, lambda *_: None)
+        # `with_index` replies with the log index of the committed change.
         self._controller.submit(
             lambda table: command and recovery.recover(table, request.choices, now_ms),
             with_index(exchange),
@@ -89,7 +90,9 @@ class RecoveryRequests:
 
     def _regrow(self) -> None:
         env = self._env
+        # `factors` has the replication factors that topics had before they lost nodes.
         if env.table.factors and env.controller == env.here:
+            # Unfit nodes are unreachable, or have a full disk.
             down = env.unfit_nodes()
             for name in list(env.table.factors):
                 decide = partial(recovery.regrow, name=name, down=down)
@@ -106,6 +109,7 @@ class RecoveryRequests:
         if partition is not None and partition.log.last_term >= start.term:
             exchange.reply([env.table.index])  # a repeat
             return
+        # The metadata including entries that are not known to be committed.
         old = whole_table(env)
         self._check(partition, old, start)
         now_ms = self._replicas.clock.wall_ms()
@@ -148,6 +152,7 @@ class RecoveryRequests:
     def _tick(self) -> None:
         write = self._once_durable
         partition = self._env.partitions.get(METADATA_LOG)
+        # Wait until the Raft core has no writes or messages pending.
         if write and partition and not (partition.has_unfinished or partition.replica.has_effects):
             self._once_durable = None
             write()

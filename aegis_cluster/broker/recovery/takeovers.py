@@ -6,6 +6,8 @@ crash, and reach a node that comes back much later.
 
 The rule it protects: an offset that a reader is known to have passed is never given to another
 record. The new leader skips such offsets with batches that have no records.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -55,6 +57,7 @@ class Takeovers:
             partition = env.partitions.get(log_id)
             if partition is None:
                 continue
+            # Fresh metadata has caught up with the controller since this process started.
             if may_take_over and self._metadata.is_fresh and self._is_due(partition, recovery):
                 _take_over(partition, recovery)
             elif partition.replica.term < recovery.term:
@@ -78,11 +81,14 @@ def _begins_empty(partition: Partition, recovery: Recovery) -> bool:
     heard another leader since, and has a later term."""
     replica = partition.replica
     is_chosen = (recovery.member, recovery.term) == (replica.me, replica.term)
+    # Incomplete: its log has moved away, or has not fully arrived.
     return is_chosen and is_incomplete(partition)
 
 
 def _take_over(partition: Partition, recovery: Recovery) -> None:
     end = partition.log.end_offset
+    # `wanted_offset` is the highest offset that readers asked for while there was no leader.
+    # `lost_ms` is set if records may be lost.
     wanted = [recovery.next_offset, partition.wanted_offset if recovery.lost_ms else 0]
     skipped = max((n - end for n in wanted if 0 <= n - end <= RECOVERY_SKIP_MAX), default=0)
     counts = [min(OFFSETS_PER_BATCH, left) for left in range(skipped, 0, -OFFSETS_PER_BATCH)]

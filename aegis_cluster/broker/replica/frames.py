@@ -95,6 +95,7 @@ class Frames:
         self._next_offset = RecordOffset(stamp.base_offset + offsets)
         return stamp
 
+    # A `Part` is one binary frame of a multipart message.
     def with_entries(self, message: AppendRequest, frames: Part) -> AppendRequest:
         """Check and keep the frames of a request, and add their entries for the core. Raises
         `CorruptRecord`."""
@@ -179,6 +180,7 @@ class Frames:
         time_ms = self._time.now()
         payload = content.payload
         if kind is FrameKind.NOOP:
+            # A no-op sets the log's clock, which dates the frames.
             time_ms, payload = self._time.set(entry.index)
         if entry.membership is not None:
             payload = encode_fields(membership_to_fields(entry.membership))

@@ -53,7 +53,7 @@ class Integrity:
         self.damage: str | None = None
         """A description of the damage; None while the replica is intact."""
         self.has_new_corruption = False
-        """Whether bad bytes were found that the shard has not counted yet."""
+        """Whether bad bytes were found that the shard (broker process) has not counted yet."""
         self.is_closed = False
         self._name = name
         self._replica = replica
@@ -74,6 +74,7 @@ class Integrity:
     def is_alone(self) -> bool:
         """Whether no other replica could repair this one."""
         replica = self._replica
+        # `predates_recovery`: its log is from before a forced recovery from a lost majority.
         return set(replica.membership.voters) <= {replica.me} and not replica.predates_recovery
 
     def unable(self) -> AegisError:
@@ -146,6 +147,7 @@ class Integrity:
 
 def not_leader(name: TopicPartition, replica: Replica) -> NotLeader:
     """Return the error that sends a client to the leader, if another replica is known to lead."""
+    # `linked_leader` is None unless the leader is known and connected.
     leader = replica.linked_leader
     return NotLeader(
         f"This node does not lead {name}; ask the leader.",

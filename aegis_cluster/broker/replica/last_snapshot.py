@@ -38,7 +38,7 @@ class LastSnapshot:
         self.bytes_since = 0
         """The size of the frames that were applied after it."""
         self.is_requested = False
-        """Whether the shard needs the next one, to stay within its budget."""
+        """Whether the shard (broker process) needs the next one, to stay within its budget."""
 
     def move_to(self, index: LogIndex, offset: RecordOffset, state_index: LogIndex) -> None:
         self.state_index = max(index, state_index)

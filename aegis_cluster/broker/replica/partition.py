@@ -1,10 +1,10 @@
 """One replica of one partition, with its Raft core, its log and its state.
 
 This class surrounds the core (`raft.Replica`) and does no I/O of its own. It stages writes with the
-shard's store, queues messages for the shard to send, and is notified when a round (group commit) of
-writes is on disk. It keeps the order that the core requires. `durable` values are written before
-messages that depend on them are sent, promises (`reply`) are sent after their round is synced, and
-effects are finished in order.
+shard's store, queues messages for the shard (broker process) to send, and is notified when a round
+(group commit) of writes is on disk. It keeps the order that the core requires. `durable` values are
+written before messages that depend on them are sent, promises (`reply`) are sent after their round
+is synced, and effects are finished in order.
 
 Its parts are `frames` (the bytes of entries), `applier` (the state), `waiters`, `sending`,
 `offers` (snapshots for other members), `last_snapshot`, `admission` (full disks) and `integrity`
@@ -162,6 +162,7 @@ class Partition:
         self.replica = replica
         self.log = log
         self.state = state
+        # The log's clock, which dates its frames. Its settings are called marks.
         self.time = LogTime(clock)
         self.applier = Applier(log, state, self.time, has_checkpoints=not self.is_internal)
         self.snapshot = LastSnapshot(is_internal=self.is_table)
@@ -215,6 +216,7 @@ class Partition:
         replica = self.replica
         if replica.transferring:
             return True
+        # `linked_leader` is None unless the leader is known and connected.
         is_led = replica.serving or (not self.leads and replica.linked_leader is not None)
         return not is_led and self.integrity.is_usable and self.integrity.damage is None
 
@@ -225,6 +227,7 @@ class Partition:
     @property
     def removed_end(self) -> int:
         """The offset after the last record below the log's start."""
+        # The timeline summarizes the log's history: its terms, and where removed records end.
         return self.applier.timeline.removed_end(self.log_start_offset)
 
     @property
@@ -306,6 +309,7 @@ class Partition:
         """Process this replica in the current turn."""
         self._manager.due(self)
 
+    # A `Part` is one binary frame of a multipart message.
     def receive(self, sender: Member, message: RaftMessage, frames: Part | None) -> None:
         """Handle one Raft message.
 
@@ -314,6 +318,7 @@ class Partition:
         Raises `PeerViolation` if the frames are damaged or do not belong to the request.
         """
         replica = self.replica
+        # `conflict`: a leader's log has contradicted entries that are committed here.
         if replica.conflict is not None and not is_leap(replica.term, message.term):
             return
         if self._frames.proposed:
@@ -341,6 +346,7 @@ class Partition:
         elif not (
             self.admission.lacks_space_for(request) or self._lacks_state_for(leader, request)
         ):
+            # `predates_recovery`: its log is from before a forced recovery from a lost majority.
             if self.applier.loaded > self.replica.commit_index and self.replica.predates_recovery:
                 # Its state may come from frames that a recovery has given up.
                 self.integrity.start_over()

@@ -1,4 +1,4 @@
-"""All replicas of one shard, and the rounds in which they write together.
+"""All replicas of one shard (broker process), and the rounds in which they write together.
 
 The idea: many replicas stage writes in one turn of the shard's loop. A round writes all of them
 with a single sync (group commit). Only replicas with new events are processed. Their promises
@@ -92,6 +92,7 @@ class ReplicaManager:
         self.pace = Pace()  # throttles the copying of moving partitions
         self.changes = LeaderChanges()
         self._has_long_timeouts = False
+        # Spreads a periodic check over time, a share of the replicas in each run.
         self._rotation = CheckRotation(self.partitions)
         self._due: dict[LogId, Partition] = {}
         self._awake: dict[LogId, Partition] = {}
@@ -200,6 +201,7 @@ class ReplicaManager:
         return Replica(
             new_config(
                 may_lose_tail=self.in_memory and is_users,
+                # Lazy replication sends new entries only to a bare majority at first.
                 lazy_entries=RAFT_LAZY_ENTRIES,
                 lazy_heartbeats=is_users,
             )
@@ -252,6 +254,7 @@ class ReplicaManager:
         self._has_long_timeouts = has_long_timeouts
         self.changes.flush()
         self._ticks += 1
+        # Writes to the segments what is only in the journal (the write-ahead log).
         self.store.rounds.write_behind()
         if self._ticks % LOOK_AT_ALL_TICKS == 0:
             self._awake = {

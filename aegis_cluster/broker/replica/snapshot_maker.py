@@ -6,6 +6,8 @@ then writes the file and syncs it. So the loop is never delayed by more than one
 
 The rule it protects: a snapshot is only reported once it is durable. So a log is only cut to a
 snapshot that survives a power failure.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ class _PendingSnapshot:
     partition: Partition
     index: LogIndex
     state_index: LogIndex
+    # The store's description of the pending file.
     ticket: SnapshotTicket
     slices: Iterator[bytes]
     blocks: list[bytes] = field(default_factory=list)

@@ -35,6 +35,7 @@ class Allowance:
         self._held: dict[int, int] = {}
         self._used: dict[int, int] = {}
         """The starts within the period, with those that may still come."""
+        # Each entry counts the handlers of one key that had started by a time.
         self.recent: deque[Starts] = deque()
         self.unwritten: list[Starts] = []
         """The starts that the log does not have yet."""

@@ -47,6 +47,7 @@ def key_of(request: SubscriptionRequest[Any]) -> Key:
     return Key(request.topic, request.name)
 
 
+# The options of a subscription.
 Rules: TypeAlias = StoredRules
 
 
@@ -133,11 +134,13 @@ class Reset(Command, frozen=True, tag="reset"):
     token: str
     starts: tuple[tuple[LogId, int], ...]
     keeps_others: bool = False
+    # An empty last field is not stored, so that older releases can read the command.
     omits_empty_end = True
 
 
 class Drop(Command, frozen=True, tag="drop"):
     key: Key
+    # A command that frees space is accepted even on a full disk.
     frees_space = True
 
 

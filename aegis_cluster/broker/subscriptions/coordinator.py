@@ -10,6 +10,8 @@ A subscription is *live* while it is loaded for its consumers. Its token changes
 or reset, its periods are the times between those, and its rules are its options. Parked messages
 have failed and wait for an operator. A `manager` keeps the states of a topic's tasks, with their
 claims on unique names.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -93,6 +95,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         """The tokens of the subscriptions whose topics were deleted at the last search."""
         self._orphans_ms = now_ms
         self.state_machine.on_transaction_ended = self._transaction_ended
+        # Spills messages with long retry delays to disk.
         self.long_delays = spilling.LongDelays(self)
 
     # ---- requests
@@ -115,6 +118,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
             `ConfigError`.
         """
         live = self.find(command.key)
+        # The periods and replayed dead letters of a deleted subscription of this name.
         left = self.state_machine.table.left.get(command.key)
         if live is not None and self._is_replaced(live.state, command):
             self.discard(command.key)
@@ -330,6 +334,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         if live is None or transaction is None or transaction.epoch > epoch:
             return
         for (log, offset), count in transaction.letters.items():
+            # `REPLAYED` marks a dead letter that the transaction publishes again.
             delivery = None if count == REPLAYED else live.state.of(log).open.get(offset)
             if delivery is None or delivery.count != count:
                 continue  # settled or delivered again since it was added to the transaction

@@ -88,6 +88,7 @@ class Dispatcher:
         queue: ReadyQueue | None = None,
     ) -> None:
         self.state = state
+        # The rules are the subscription's options.
         self._ready = queue_for(state.rules) if queue is None else queue
         self.scan = LogScan(state, self._ready)
         self.locks = LockTable()
@@ -238,6 +239,7 @@ class Dispatcher:
         progress = self.state.of(log)
         opened = progress.open
         while start < end:
+            # A label packs a key's hash and a task's options into one integer.
             count, not_counted, _, label = opened[start]
             most = self.max_deliveries_of(opened[start])
             deliveries = progress.deliveries(start)
@@ -376,6 +378,7 @@ class Dispatcher:
             self._unanswered.discard((log, offset))
         if counted and (is_final or self._is_used_up(delivery)):
             parked = self._give_up(log, offset, delivery, now_ms, error)
+            # `Later` records the earliest time of the next delivery.
             return parked or Later(log, offset, log_ms, 0)
         if delay_ms:
             heappush(self._delayed, (now_ms + delay_ms, log, offset))

@@ -102,6 +102,7 @@ class LiveSubscription:
     index: LogIndex = NO_INDEX
     consumers: Consumers = field(default_factory=Consumers)
     readers: PartitionReaders = field(default_factory=PartitionReaders)
+    # The boundaries of the record batches that Kafka gateways have prefetched.
     batches: Batches = field(default_factory=Batches)
     manager: TaskManager | None = None
     """The manager of the topic's tasks, if this queue keeps their states."""
@@ -137,6 +138,7 @@ class LiveSubscription:
     def limits(self, *, is_starved: bool) -> list[str]:
         """Return the limits that hold messages back. is_starved: a consumer waits in vain."""
         limits = []
+        # The rules are the subscription's options.
         if self.state.rules.paused:
             limits.append("paused")
         elif self.dispatcher.ready and not self.dispatcher.capacity:
@@ -314,6 +316,7 @@ class LiveSubscription:
             if manager and lookup and request.first == self.dispatcher.scan.next_offset(log):
                 machine = manager.machine(self.deliveries, lookup)
                 for offset, name in request.names:
+                    # Links the task's name to the offset of its message.
                     machine.place((log, offset), name)
                 self.coordinator.carry_out(manager, machine.effects)
             if keys is not None and request.digests:
@@ -497,6 +500,7 @@ class LiveSubscription:
             has_news = not self.readers.is_known_by(consumer.poll) or (
                 consumer.poll.delivery_epoch not in ("", self.delivery_epoch_of(consumer))
             )
+            # Stops are the cancellations of tasks that consumers hold.
             if tasks is not None and consumer.stops != tasks.stops:
                 has_news |= bool(tasks.stops_for(consumer.name))
             if handed or letters or has_news:
@@ -594,6 +598,7 @@ class LiveSubscription:
     def _started(self, tasks: TaskDispatcher) -> list[Started]:
         """Return the starts that the log lacks. They are written no later than their ends."""
         commands = []
+        # The counters for the limits of the whole queue, and of each key.
         for allowance in (tasks.whole, tasks.by_key):
             if allowance.unwritten and allowance.rate is not None:
                 ahead_ms = self.log_ms - self.now_ms
@@ -726,6 +731,7 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
         changes = table.changes_for(effects, manager.log_ms)
         if effects.schedules:
             rows = [(0, table.topic.encode(), schedule, ()) for schedule in effects.schedules]
+            # Puts the delayed messages (schedules) of new tasks into the outbox.
             post = Post(encode_batch(rows), (table.topic, table.ownership.log))
             self.append_for(manager, [*changes, post])
             changes = []

@@ -36,6 +36,7 @@ def at_creation(command: Create, left: Remember | None, now_ms: int) -> Remember
 def at_reset(state: Subscription, command: Reset, now_ms: int) -> Remember | None:
     if not (state.periods or state.rules.dead_letter):
         return None
+    # `keeps_others`: the reset affects only the logs that it names.
     logs = dict(command.starts) if command.keeps_others else state.progress
     return Remember(state.key, _with_new(_ended(state, logs), command, now_ms))
 

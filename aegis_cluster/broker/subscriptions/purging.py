@@ -46,6 +46,7 @@ def prefetched_tasks(
         (log, offset)
         for log, end in sorted(ends.items())
         for offset, delivery in state.of(log).open.items()
+        # `key` packs the hash of the message's key with its task options.
         if offset < end and is_task(delivery.key)
         if (lock := dispatcher.locks.get(log, offset)) is not None and lock.unseen
     ]

@@ -7,6 +7,8 @@ The rule it protects: no message is removed or revived without that machine.
 
 A failed message is either a dead letter in another topic, or *parked* in the queue. `live` is the
 queue's loaded state, whose token changes with a reset.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -73,11 +75,14 @@ class Repairs:
         commands: list[SubscriptionCommand] = [Settle(live.state.key, done=tuple(runs))]
         # Messages with long retry delays, which wait on disk.
         if spilled := sum(progress.spill_set.messages for progress in live.state.progress.values()):
+            # A feature may be written only once the cluster has irreversibly upgraded to its
+            # release.
             if not versions.may_write(versions.PURGES, coordinator.release()):
                 what = "Purges of queues with many postponed messages"
                 raise versions.not_finalized(what, coordinator.release())
             count += spilled
             commands.append(ClearSpillSets(live.state.key, f"{live.state.token}/{live.log_ms}"))
+        # Only a queue that keeps the states of tasks has a manager.
         if live.manager is None:
             live.append(commands)
         else:

@@ -54,6 +54,7 @@ def replay_letters(live: LiveSubscription, request: ReplayLetters | DismissLette
     state = live.state
     log = request.log
     letters = request.letters
+    # The session's last request, by which a retry is recognised.
     before = state.settled.get(request.session)
     if before is not None and before.number >= request.number > 0:
         old = {run.first for run in before.refused}

@@ -4,6 +4,8 @@ Consumers prefetch the topic, and *report* the runs (ranges) of offsets that hav
 gateways *offer* them in a poll. A *mark* is an ack, nack or lock extension. *Parked* messages have
 failed and wait for an operator, and *holds* keep retention from unfinished messages. New features
 need a cluster whose upgrade is finalized.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -123,6 +125,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
     def _open(self, exchange: Exchange, request: messages.OpenSubscription) -> None:
         coordinator = self.of(request)
         key = key_of(request)
+        # The rules are the subscription's options.
         rules = None if request.rules is None else Rules(*request.rules)
         if rules is not None and rules.strategy not in STRATEGIES:
             raise PeerViolation(f"There is no strategy {rules.strategy[:40]!r}.")
@@ -173,6 +176,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         count = _messages_in(request)
         keys = None if request.keys is None else _keys_from(request.keys, request.options, count)
         live = self._live(request)
+        # The manager keeps the states of tasks, and `names` are the ids that callers gave them.
         if live.manager is None or not request.names:
             live.report(exchange, request, keys)
             return
@@ -224,6 +228,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             skipped=live.state.skipped,
             limits=tuple(limits),
             running=tuple(_running(live, request.running)) if request.running else (),
+            # The offsets of dead letters that have nothing left to replay.
             taken_back=sum(ranges.count for ranges in state.taken_back.values()),
             has_tasks=live.manager is not None,
         )
@@ -232,6 +237,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         self, coordinator: SubscriptionCoordinator, request: subscription_admin.ListParked
     ) -> Iterable[Any]:
         key = key_of(request)
+        # Asks for the failed messages whose dead letters are not written yet.
         if request.unwritten is True:
             return subscription_admin.ParkedMessages(
                 tuple(_unwritten(coordinator.known(key), request)), True

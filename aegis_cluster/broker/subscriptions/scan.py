@@ -32,6 +32,7 @@ class LogScan:
 
     def next_offset(self, log: LogId) -> int:
         """Return the next offset that consumers should report for a log."""
+        # `position` is the offset below which the subscription has settled its messages.
         return self._scanned.setdefault(log, self._state.of(log).position)
 
     def skip_reports(self, log: LogId, end: int) -> None:
@@ -56,6 +57,7 @@ class LogScan:
         if first != self.next_offset(log):
             return []
         progress = self._state.of(log)
+        # Nothing from `seen_end` on was ever delivered or settled.
         fresh_from = self._seen_end.setdefault(log, progress.seen_end)
         gaps: list[OffsetRun] = []
         position = first

@@ -54,6 +54,7 @@ def settle(
     for mark in marks:
         log = mark.log
         held = _held(dispatcher, mark, outcome)
+        # A handler that postpones its message has started, and so counts for rate limits.
         is_unseen = mark.kind == RELEASE and mark.reason != POSTPONED
         if is_unseen or (mark.kind == "ack" and mark.reason):
             dispatcher.never_started(log, held)

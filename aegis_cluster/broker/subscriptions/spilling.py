@@ -79,6 +79,7 @@ class LongDelays:
         lives = filter(None, map(self._coordinator.live.get, self._with_many))
         many = [live for live in lives if live.dispatcher.has_many_delayed]
         self._with_many = {live.state.key: None for live in many}
+        # A feature may be written only once the cluster has irreversibly upgraded to its release.
         if not versions.may_write(versions.QUEUE_CONTROLS, self._coordinator.release()):
             many = [live for live in many if not _needs_tracking(live)]
         return [live for live in many if live.dispatcher.has_delay_over(LONG_MS, live.now_ms)]
@@ -134,6 +135,7 @@ class LongDelays:
 
 
 def _needs_tracking(live: LiveSubscription) -> bool:
+    # Only a queue that keeps the states of tasks has a manager.
     return live.manager is not None or live.state.rules.keep_unfinished
 
 
@@ -146,6 +148,7 @@ def spill(
     for delay_ms, log, offset in sorted(delayed):
         progress = state.of(log)
         count, not_counted, _, key = progress.open[offset]
+        # The token is the subscription's incarnation id.
         spill_set = (progress.spill_set.name or state.token) + (TRACKED if is_tracked else "")
         message = SpilledMessage(offset, count, not_counted, key, progress.is_replayed(offset))
         groups[-(-delay_ms // STEP_MS) * STEP_MS, state.key, log, spill_set].append(message)

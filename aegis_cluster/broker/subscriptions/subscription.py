@@ -111,6 +111,7 @@ class Subscription:
         self.taken_back: dict[LogId, Ranges] = {}
         """For the logs of dead letters, the offsets that have nothing to replay any more."""
         self.periods: tuple[Period, ...] = ()
+        # Collision-free ids of message keys, for per-key limits.
         self.key_ids = KeyIds()
         self.starts: tuple[deque[Starts], deque[Starts]] = (deque(), deque())
         """The recent starts of handlers, for the queue's rate limit and for that of its keys."""
@@ -159,6 +160,8 @@ class Subscription:
         """Return the offsets that are settled, and not open again."""
         runs = []
         for log, progress in sorted(self.progress.items()):
+            # Offsets below `position` or in `ahead` are settled; none from `seen_end` on was
+            # delivered.
             unsettled = Ranges(progress.ahead.gaps(progress.position, progress.seen_end))
             for first, end in (*progress.spilled, *((at, at + 1) for at in progress.open)):
                 unsettled.add(first, end)
@@ -224,6 +227,7 @@ class Subscription:
                 progress = self.of(command.log)
                 failed = filter(progress.open.__contains__, command.offsets)
                 progress.failures.update(dict.fromkeys(failed, command.failure))
+            # Messages with long retry delays are spilled to disk, and `Return` when due.
             case Spill(is_tracked=True):
                 self.of(command.log).spill_tracked(command.offsets, self.token)
             case Spill():
@@ -323,6 +327,7 @@ class Subscription:
         if not committed or transaction.epoch < epoch:
             return
         for (log, offset), count in transaction.letters.items():
+            # A dead letter that the transaction has published again.
             if count == REPLAYED:
                 self.take_back(log, offset, offset + 1)
                 continue

@@ -116,6 +116,7 @@ class SubscriptionTable:
             case Drop():
                 self.subscriptions.pop(command.key, None)
                 self._forget_claims(command.key)
+            # A task table moves, changes, is flushed to disk, or passes to a renamed queue.
             case Ownership() | TaskChanges() | Flushed() | Succession():
                 self._change_task_table(command)
             case Post():  # the state machine adds the frame's term and index
@@ -337,6 +338,7 @@ def _to_fields(subscription: Subscription) -> list[Any]:
 
 
 def _from_fields(key: Key, fields: list[Any]) -> Subscription:
+    # The incarnation id, the options, the offsets, and each session's last settle request.
     token, rules, positions, settled = fields[:4]
     subscription = Subscription(key, token, Rules(*rules))
     subscription.skipped = fields[4] if len(fields) > 4 else 0

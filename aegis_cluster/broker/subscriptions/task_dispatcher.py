@@ -102,6 +102,7 @@ class TaskDispatcher(Dispatcher):
         """The tasks whose locks were lost, with the time until which they may still begin."""
         self._ends: dict[LogId, int] = {}
         self._catch_up_ms = 0 if task_table is None else now_ms + CATCH_UP_MS
+        # The ready messages. Priorities below its `lowest` have to wait.
         self._turns = TurnQueue(rules, self._has_capacity_for, self._admits)
         self._turns.lowest = LOW if task_table is None else HIGH
         super().__init__(

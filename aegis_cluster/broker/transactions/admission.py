@@ -4,6 +4,8 @@ The rule it protects (KIP-890, part 1): a partition accepts a transaction's batc
 coordinator knows that the transaction is open and includes this partition. So every transaction
 that is open here gets its marker. None can hold readers back for longer than its timeout, whatever
 a client sends and however late.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -56,9 +58,11 @@ class Admission:
         """
         producer = ProducerId(batch.producer_id)
         epoch = batch.producer_epoch
+        # A claim: the batch says that its producer has this transactional id.
         key = (partition.log_id, producer, epoch, name)
         if key in self._waiting:
             self._waiting[key].append(go)
+        # `serving`: the replica leads, and has applied an entry of its own term.
         elif partition.serving and (
             partition.state.producers.opens(batch) or self._is_unconfirmed(key)
         ):

@@ -1,4 +1,7 @@
-"""Our best guess at who leads a log. A wrong guess is corrected by the reply."""
+"""Our best guess at who leads a log. A wrong guess is corrected by the reply.
+
+A shard is one of a node's broker processes.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +35,7 @@ class Leaders:
         if not replicas:
             return None
         here = env.partitions.get(log)
+        # `linked_leader` is None unless the leader is known and connected.
         leader = None if here is None else here.replica.linked_leader
         if leader is not None:
             node = leader.node

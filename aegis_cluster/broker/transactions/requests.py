@@ -2,6 +2,8 @@
 
 Every answer about a transaction's state depends on a committed log entry or a confirmed leadership
 (read index).
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -99,6 +101,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
     def _fresh_id(self) -> ProducerId:
         """Return an unused producer id. Raises `NotReady` until one is available."""
         recoveries = self._env.table.recoveries.values()
+        # A recovery that may have lost entries fences the producer ids below `first_producer`.
         least = max((recovery.first_producer for recovery in recoveries), default=0)
         self._spare_ids = [spare for spare in self._spare_ids if spare >= least]
         self._producer_ids.drop_below(least)  # see `recovered.is_outdated`

@@ -169,6 +169,7 @@ class TaskMachine:
         times = (departure.time_ms, departure.keep_ms)
         if departure.arrival is None:
             return TaskMoment(State.CANCELLED, implied=Outcome(key, *times, State.CANCELLED))
+        # Otherwise the offset of the arrival is only an upper bound.
         if departure.is_exact:
             return TaskMoment(
                 State.PLACED, implied=Placement(key, *times, key_at(*departure.arrival))
@@ -201,6 +202,7 @@ class TaskMachine:
         return TaskMoment(State.CANCELLED, implied=implied)
 
     def _in_queue(self, position: Position) -> TaskMoment:
+        # Offsets that the queue had finished before it was renamed.
         if self._table.finished and position[1] in self._table.inherited.get(position[0], ()):
             return SETTLED
         return NOT_DELIVERED if self._queue is None else self._queue.status_of(position)
@@ -239,6 +241,7 @@ class TaskMachine:
                 answers.append((task.name, False))
             elif (other := self._duplicate_of(task, added)) is not None:
                 answers.append((name_in(other), False))
+                # The duplicate's name then leads to the task that has absorbed it.
                 if task.keeps_alias:
                     added.add(key)
                     keep_ms = self._name_kept_ms(task.keep_ms)

@@ -69,6 +69,7 @@ class TaskManager:
 
     @property
     def is_here(self) -> bool:
+        # A table moves to the coordinator of the queue that runs its tasks.
         return self.table.ownership.state == Residence.HERE
 
     @property
@@ -177,4 +178,6 @@ def confirmation_of(view: TaskView, dispatcher: TaskDispatcher | None, now_ms: i
     position = position_in(view.key)
     if dispatcher is None or position is None:
         return Ended(view)
+    # `stopping` has the cancelled tasks whose workers do not know yet. `doubt_ms` is how long a
+    # worker that has lost its lock may still begin.
     return Ended(view, position not in dispatcher.stopping, dispatcher.doubt_ms(position, now_ms))

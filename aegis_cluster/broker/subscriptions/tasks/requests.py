@@ -4,6 +4,8 @@ A topic's task table has the records (rows) of its tasks, and their claims on un
 moves the table to the queue that runs the tasks; a renamed queue *succeeds* the old one. New tasks
 travel to their topic as delayed messages (schedules), and are *placed* once their offset is known.
 Tasks need a cluster whose upgrade is finalized.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -107,6 +109,7 @@ class TaskRequests:
             raise NotReady("This node has not heard yet that the cluster is finalized.")
         if request.log >= table.next_log_id:
             raise NotReady("This node does not know the newest topics yet; ask again.")
+        # A topic's identity is the id of its first log, which no later topic reuses.
         if topic is None or topic.identity != request.log:
             raise _no_topic(request.topic)
         return coordinator, coordinator.manager_for(key_of(request), request.log)
@@ -275,6 +278,7 @@ class TaskRequests:
     def _check_keys(self, request: messages.TaskRequest[Any], keys: Sequence[str]) -> None:
         logs = self._subscriptions.of(request).logs_of(request.topic)
         for key in keys:
+            # Programs can store values under their own keys beside the results of tasks.
             if is_value(key):
                 raise PeerViolation("A request names a value in the place of a task.")
             if (position := position_in(key)) is not None and position[0] not in logs:

@@ -4,6 +4,8 @@ On disk, rows are delayed messages in the internal topic `__later+`, which expir
 
 The rule it protects: a row is in its table, on disk or in both until it is forgotten. Flushing one
 twice does no harm, because the highest version counts.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -112,6 +114,7 @@ class RowStore:
                     coordinator.append_for(manager, [Flushed(manager.key, rows[-1].version)])
                     self.flush(coordinator, manager)
 
+        # The id of the topic's first log, which identifies the topic.
         target = manager.table.ownership.log
         manager.is_sending = True
         if messages := messages_with(rows, target):
@@ -177,6 +180,7 @@ def messages_with(rows: Sequence[TaskRow], target: LogId) -> list[Row]:
     alike: defaultdict[tuple[int, int], list[TaskRow]] = defaultdict(list)
     for row in rows:
         # The index of outcomes knows only when their message is due.
+        # A position key names a task by its log and offset.
         is_indexed = row.state in FINAL_STATES and is_position_key(row.key)
         if row.keep_ms:
             alike[row.keep_ms.bit_length(), row.keep_ms if is_indexed else 0].append(row)
