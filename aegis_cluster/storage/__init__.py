@@ -6,4 +6,6 @@ indexes and reads, and after a restart everything that was durable.
 The rules it protects: nothing counts as durable before its fdatasync has returned. Nothing at or
 below the durable watermark is cut or deleted. After the disk has refused a write or a sync, the
 files are not used again until the next start.
+
+A shard is one of a node's broker processes.
 """

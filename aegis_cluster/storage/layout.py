@@ -155,6 +155,7 @@ def write_layout(disk: Disk, node_dir: str, shards: int, logs: Sequence[LogState
 
 def _write_shard(disk: Disk, directory: str, state: CheckpointState) -> None:
     disk.make_dir(directory)
+    # Checkpoints alternate between two files, the slots.
     file = disk.open(f"{directory}/{SLOT_NAMES[slot_of(state.sequence)]}", create=True)
     file.pwrite(encode_checkpoint(state), 0)
     file.fdatasync()

@@ -34,6 +34,7 @@ def prepare_node_dir(
     of shards cannot be determined.
     """
     try:
+        # On a full disk, this frees some of the space that the shards have reserved.
         with_space(disk, node_dir, partial(_prepare, disk, node_dir, shards, limits))
     except OSError as error:
         raise StorageFailed(
@@ -43,6 +44,7 @@ def prepare_node_dir(
 
 def _prepare(disk: Disk, node_dir: str, shards: int, limits: StoreLimits | None) -> None:
     make_node_dirs(disk, node_dir)
+    # Completes or undoes an interrupted change of the number of shards.
     finish_change(disk, node_dir)
     old = settle_layout(disk, node_dir)
     if old == shards:

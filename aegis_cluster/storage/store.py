@@ -9,6 +9,8 @@ Threads: one loop owns the store and its parts. Only methods that are documented
 other threads, and they use only their arguments.
 
 The rule it protects: after a failed write or sync, a marker records what was durable.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -129,6 +131,7 @@ class ShardStore:
                 shorten_journals(files, limits, disk.reserve)
         recovered = recover_shard(files, self.cache)
         self.rounds.synced_round = files.rounds.round_max
+        # The two files between which checkpoints alternate.
         files.slots.prepare()
         self.rounds.opened_journal = open_journal(files, limits)
         for replica in recovered:

@@ -2,6 +2,8 @@
 
 The idea: all inputs and results of the package are plain immutable values, so tests, the simulator
 and the broker can compare them.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations

@@ -109,6 +109,7 @@ def _compact(disk: Disk, job: CompactionJob) -> CompactionResult:
 
 def _rule(disk: Disk, job: CompactionJob, replaced: Replaced) -> Rule:
     decided = Outcomes(job.aborted)
+    # In an event store, only deleted ("hidden") events go. Runs are SSTables that list them.
     if job.hidden is not None:
         end = job.segments[-1].after.offset if job.segments else job.clean_to
         runs = [open_run(disk, job.directory, ref) for ref in job.hidden.runs]
@@ -142,6 +143,7 @@ def _keys(disk: Disk, job: CompactionJob, rule: _Compacting) -> Batches:
                 continue
             payload = frame_payload(frame, header)
             batch = batch_header(payload)
+            # Earlier compactions have covered the offsets below `clean_to`.
             if batch.base_offset >= job.clean_to:
                 if new_records >= job.records_max:
                     return

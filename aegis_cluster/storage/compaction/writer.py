@@ -31,6 +31,7 @@ def may_share_gap(job: CompactionJob, header: FrameHeader, following: FrameHeade
 
     A gap has a single term, and Raft compares the terms of all frames that some member may lack.
     """
+    # `shrinking` has the settings for removing whole frames, if that is allowed.
     replicated_by_all = job.shrinking.held if job.shrinking else 0
     return header.term == following.term or following.index <= replicated_by_all
 

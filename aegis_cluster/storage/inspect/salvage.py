@@ -7,6 +7,8 @@ gap between them. Nothing is written.
 
 The rule it protects: every batch was once appended here, byte for byte, and every gap between two
 batches is reported with its offsets.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -89,6 +91,7 @@ def _lost_tail(
     replica: LogFiles, hole: Loss | None, expected: int, offset: int | None
 ) -> Loss | None:
     """Return the loss of frames that were once synced here and follow the last readable batch."""
+    # The state in the last checkpoint, unless a snapshot has replaced the log since.
     state = replica.state if replica.journal.reset is None else None
     durable = replica.journal.durable
     if durable >= expected:  # nothing readable follows

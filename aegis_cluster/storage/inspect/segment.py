@@ -207,6 +207,7 @@ def frames_of(segment: Segment) -> Iterator[SeenFrame | Problem | int]:
 def _batch_of(frame: FrameHeader, data: bytes, position: int) -> BatchHeader | None:
     if frame.kind is not FrameKind.DATA:
         return None
+    # The annotation is metadata between a frame's header and its batch.
     return batch_header(data, position + FRAME_HEADER_BYTES + frame.annotation_size)
 
 

@@ -3,6 +3,8 @@
 The idea: followers, consumers and the leader nearly always read frames (log entries) that were just
 written. Frames of all logs are in one queue by age; above the limit, the oldest is removed. A frame
 that is not yet in its segment stays, because it can only be read from memory.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -66,6 +68,7 @@ def read_meta(
     time = None
     first = header.index
     if header.kind is DATA:
+        # The annotation is metadata between a frame's header and its batch.
         batch = batch_header(frame, position + FRAME_HEADER_BYTES + header.annotation_size)
         if batch.base_offset != offset or batch.last_offset_delta < 0:
             raise CorruptRecord(

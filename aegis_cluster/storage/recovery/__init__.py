@@ -1,1 +1,4 @@
-"""Checks and repairs a shard's files after a restart."""
+"""Checks and repairs a shard's files after a restart.
+
+A shard is one of a node's broker processes.
+"""

@@ -127,6 +127,7 @@ class LogRecovery:
         self.asides = [name for name in names if name.endswith(ASIDE_SUFFIX)]
         named = (parse_segment_name(name) for name in names)
         bases = sorted(base for base in named if base is not None)
+        # A reset: a snapshot has replaced the log since the checkpoint.
         if self._journal.reset is not None:
             self._find_reset(bases, self._journal.reset)
         else:

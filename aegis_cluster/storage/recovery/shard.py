@@ -5,6 +5,8 @@ and a new checkpoint completes the recovery. After a crash before that, recovery
 
 The rule it protects: a change to a segment must not survive without the journal round (group
 commit) that requires it, so nothing is changed before the journal is synced.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -168,6 +170,7 @@ def open_journal(shard: ShardFiles, limits: StoreLimits) -> Journal:
     disk.sync_dir(shard.directory)
     journal = Journal(files, sizes, limits.journal_bytes)
     journal.last_round = shard.rounds.round_max
+    # A generation is the rounds between two checkpoints.
     journal.start_generation(shard.rounds.generation_max + 1)
     return journal
 

@@ -39,7 +39,7 @@ may have a page that the disk has lost, or has never stored."""
 
 @dataclass(slots=True, eq=False)
 class Checkpoints:
-    """The checkpoints of one shard, one at a time: `begin`, `sync`, `end`."""
+    """The checkpoints of one shard (broker process), one at a time: `begin`, `sync`, `end`."""
 
     _disk: ShardDisk
     _node_dir: str
@@ -104,6 +104,7 @@ class Checkpoints:
         self._health.check()
         if self._current is not None or self._rounds.held:
             raise Misuse("a checkpoint begins when it is due")
+        # Writes to the segments what is only in the journal.
         self._rounds.write_behind()
         with self._health.guard("begin a checkpoint"):
             journal = self._rounds.journal

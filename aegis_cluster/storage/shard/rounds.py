@@ -46,7 +46,7 @@ _ITEM_SPACE: Final = item_bytes(_ITEM_BYTES_MAX)
 
 
 class Rounds:
-    """The journal of one shard, and the rounds that are under way."""
+    """The journal of one shard (broker process), and the rounds that are under way."""
 
     def __init__(
         self,

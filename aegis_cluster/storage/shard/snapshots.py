@@ -6,6 +6,8 @@ replaces the whole log, and takes `begin_install`, `write` and `install`.
 
 A snapshot has a small body, slices (chunks of the bulk state), and references to runs (SSTables).
 `Rounds` does the shard's group commits.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -71,6 +73,7 @@ class Snapshots:
         with self._health.guard(f"snapshot of log {log_id}"):
             point = log.point_at(index)._replace(term=log.term_at(index))
             if not self._space.is_full:
+                # An index entry at the log's end shortens the scan of the next recovery.
                 log.save_end()
         # It may replace an installed snapshot whose log is not yet replaced, and then requires the
         # same.
@@ -159,6 +162,7 @@ class Snapshots:
         if begin.index < committed and not rebuild:
             raise Misuse("a snapshot never takes a log back", have=begin.index, group=log_id)
         invariant(stored.installs == ticket.installs, "one replacement after the other", at=log_id)
+        # Writes to the segments what is only in the journal (the write-ahead log).
         self._rounds.write_behind()
         with self._health.guard(f"install log {log_id}"):
             put_in_place(self._disk, ticket.directory, ticket.aside)
