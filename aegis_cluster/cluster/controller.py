@@ -3,6 +3,8 @@
 These are pure functions. The leader of the metadata log, `__cluster/0`, calls them on its *ahead*
 table, which also contains commands that are not yet committed, so requests need not wait for
 earlier ones.
+
+A shard is one of a node's broker processes.
 """
 
 from __future__ import annotations
@@ -87,6 +89,7 @@ def register_node(
     known = table.nodes.get(info.node)
     if known == info:
         return None
+    # A node gets a new incarnation with each new data directory.
     if known is not None and known.incarnation != info.incarnation:
         return ReplaceMember(info, known.member)
     return RegisterNode(info)
@@ -129,6 +132,7 @@ def create_topic(
     _check_configs(settings, release)
     check_underscores(name, release)
     count = 1 if partitions is None else partitions
+    # Holders are the nodes that may have replicas.
     default = min(
         DEFAULT_REPLICATION, max(1, initial_size - len(table.removed), len(table.holders()))
     )
@@ -146,6 +150,7 @@ def create_topic(
     random_id = b""
     if token and versions.may_write(versions.RANDOM_TOPIC_IDS, release):
         random_id = _random_id(token, infos[0].log_id)
+    # `epoch_base` is added to Raft terms to make Kafka's leader epochs.
     return CreateTopic(TopicInfo(name, settings, infos, token, random_id, table.epoch_base))
 
 
@@ -206,6 +211,7 @@ def alter_topic(
             have=have,
             want=want,
         )
+    # The other kinds are event stores and CDC topics.
     if want > have and settings.kind != PLAIN:
         raise InvalidTopic(
             f"Topic {name!r} is of kind {settings.kind!r}: each stream, or row, has its place in"

@@ -30,6 +30,7 @@ USUAL_MAX: Final = 5
 
 def follows_size(table: MetadataTable) -> bool:
     """Whether the own logs may have more than three members, which release 0.2 does not expect."""
+    # A feature may be written only once the cluster has irreversibly upgraded to its release.
     return versions.may_write(versions.OWN_LOGS, table.release)
 
 
@@ -53,6 +54,7 @@ def replica_nodes(table: MetadataTable, first: Iterable[NodeId] = ()) -> list[No
 
     first: nodes that count even if they have not registered yet.
     """
+    # Holders are the nodes that may have replicas.
     racks = {info.node: info.rack for info in table.holders()}
     racks |= {node: "" for node in first if node not in table.nodes and node not in table.removed}
     taken: Counter[str] = Counter()
@@ -102,6 +104,7 @@ def to_resize(table: MetadataTable) -> Iterator[tuple[TopicInfo, int]]:
                 continue
             elif max(counts) > nodes:
                 wanted = size
+            # The topic's replication factor follows the size of the cluster.
             elif topic.role.replicas == "cluster":
                 wanted = max(size, *counts)
             else:  # a processor's are written to all the time, so they get no more than they need

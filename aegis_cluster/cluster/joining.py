@@ -59,6 +59,7 @@ def admitted(
 
 def _check_successor(known: NodeInfo, wanted: NodeInfo, *, replaces: bool, runs: bool) -> None:
     where = f"{known.host}:{known.base_port}"
+    # The incarnation identifies a node's data directory.
     if runs and known.incarnation != wanted.incarnation:
         raise ConfigError(
             f"The cluster has a node {known.name}, which runs at {where}. Give the new node another"
@@ -78,6 +79,7 @@ def _check_address(wanted: NodeInfo, others: list[NodeInfo]) -> None:
     except ValueError as error:
         raise ConfigError(f"A node cannot have the name or host {error!s:.100}.") from error
     for other in others:
+        # A shard is one of a node's broker processes.
         if (
             other.host == wanted.host
             and other.base_port < wanted.base_port + port_span(wanted.shards)

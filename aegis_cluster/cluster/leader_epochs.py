@@ -25,6 +25,7 @@ def base_after(table: MetadataTable, deleted: TopicInfo, seen_term: int) -> int:
 
     seen_term: the highest known term of the deleted one.
     """
+    # A forced recovery from a lost majority raises a log's term far beyond the allowance.
     recoveries = filter(None, (table.recoveries.get(each.log_id) for each in deleted.partitions))
     term = max([seen_term, *(recovery.term for recovery in recoveries)])
     base = max(table.epoch_base, deleted.epoch_base + term + UNSEEN_TERMS)

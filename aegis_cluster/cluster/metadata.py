@@ -62,6 +62,7 @@ class AlterTopic(Command, frozen=True, tag="alter_topic"):
     first: int = 0
     added: tuple[Placement, ...] = ()
     moved: tuple[Placement, ...] = ()
+    # An empty last field is not stored, so that older releases can read the command.
     omits_empty_end = True
 
 
@@ -78,6 +79,7 @@ class DeleteTopic(Command, frozen=True, tag="delete_topic"):
 
     @property
     def version(self) -> int:
+        # `since` is the first release that can read a feature.
         return versions.EPOCH_BASES.since if self.epoch_base else versions.FIRST
 
 
@@ -205,6 +207,7 @@ class Recover(Command, frozen=True, tag="recover"):
     version = versions.RECOVERIES.since
 
 
+# The rules are ACLs, and the mode says whether they are enforced.
 class ChangeRules(Command, frozen=True, tag="change_rules"):
     added: tuple[Rule, ...]
     removed: tuple[Rule, ...]

@@ -101,6 +101,7 @@ class MetadataTable:
     """Nodes, topics and users. Copies, snapshots and restores follow the declarations of the
     fields, so a new field is one line here. A new slice is a new format; see `versions`."""
 
+    # `stored` takes the default, the slice's name, and whether a restore from a backup keeps it.
     index: LogIndex = stored(NO_INDEX, "table", is_restored=False)
     """The log index of the last applied command."""
     next_log_id: LogId = stored(LogId(METADATA_LOG + 1), "table", is_restored=True)
@@ -365,6 +366,7 @@ class MetadataTable:
         self._note(info.name, changed)
 
     def _count_topic(self, info: TopicInfo, step: int) -> None:
+        # The user has chosen the replication factor.
         if info.role.replicas == "user":
             _add(self.widths, info.replication_factor, step)
         elif step > 0:

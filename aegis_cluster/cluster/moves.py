@@ -118,6 +118,7 @@ def change_node(
 
 
 def _check_nodes_left(table: MetadataTable, leaving: NodeInfo) -> None:
+    # Holders are the nodes that may have replicas.
     left = [info for info in table.holders() if info != leaving and info.boot_id]
     if not left:
         raise NotEnoughReplicas(
@@ -126,6 +127,7 @@ def _check_nodes_left(table: MetadataTable, leaving: NodeInfo) -> None:
     wide = {
         name: count
         for name, topic in sorted(table.topics.items())
+        # The cluster resizes its other topics by itself.
         if topic.role.replicas == "user"
         and (count := max(len(partition.replicas) for partition in topic.partitions)) > len(left)
     }
@@ -347,6 +349,7 @@ def _present(table: MetadataTable, member: Member) -> Member:
 
 def is_empty(table: MetadataTable, node: NodeId) -> bool:
     """Whether no partition is placed on the node, or on its way from there."""
+    # `holds` counts the replicas of each member.
     held = [table.holds, *table.moves.values()]
     return all(member.node != node for members in held for member in members)
 

@@ -96,6 +96,7 @@ class _Tally:
         self._table = table
         self._racks: Counter[str | NodeId] = Counter()
         self._shards: Counter[tuple[NodeId, int]] = Counter()
+        # Holders are the nodes that may have replicas.
         self._sizes = Counter(rack_of(table, info.node) for info in table.holders())
 
     def add(self, partition: PartitionInfo, member: Member, change: int = 1) -> None:
@@ -147,6 +148,7 @@ class _PlacedTopic:
         self._table = table
         self._replicas = replicas
         self._ranks = {member: rank for rank, member in enumerate(self.members)}
+        # The table counts each member's preferred leaderships (`leads`) and replicas (`holds`).
         self._leads = _Tally(table, table.leads)
         self._holds = _Tally(table, table.holds)
         self._successors: Counter[tuple[Member, Member]] = Counter()
@@ -191,6 +193,7 @@ class _PlacedTopic:
         for partition in self.by_shard(partitions):
             self._fill(self._drafts[partition.log_id])
         nodes = {member.node: member for member in self.members if member in self.fit}
+        # A chain of moves that takes one replica from a fuller node to an emptier one.
         while path := leveling_path(self._holds.nodes, nodes, self._shifts_from):
             for log_id, source, target in path:
                 partition, replicas, *_ = self._drafts[log_id]

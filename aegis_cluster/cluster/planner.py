@@ -124,6 +124,7 @@ class _Layout:
         self._sizes = sizes
         self._free_bytes = free_bytes
         self._racks = {node: rack_of(table, node) for node in table.nodes}
+        # Holders are the nodes that may have replicas.
         self._members = {info.node: info.member for info in table.holders()}
         self._even = [node for node in self._members if node in free_bytes and table.may_lead(node)]
         """The nodes that take part in a rebalance."""
@@ -422,6 +423,7 @@ class _Layout:
     def _spread_leaders(self, topic: _TopicLoad, logs: list[LogId]) -> None:
         """Even out the leaders of a topic, by changing those of these logs."""
         self._level(topic.leads, partial(self._led_by, logs), self._shift_leader, 1)
+        # A chain of changes that takes one leadership from a fuller node to an emptier one.
         while path := leveling_path(topic.leads, self._even, partial(self._other_leaders, logs)):
             self._pass_on(path)
 

@@ -66,6 +66,7 @@ def recover(table: MetadataTable, choices: Iterable[Choice], now_ms: int) -> Rec
             )
         if not is_leap(last.term if last else 0, choice.term):
             raise Refused(f"{name} was recovered in the meantime. Run the command again.")
+        # The time and the next producer id when the log may last have lost entries.
         lost = (last.lost_ms, last.first_producer) if last else (0, ProducerId(0))
         if choice.may_lose:
             lost = now_ms, table.next_producer_id
@@ -136,6 +137,7 @@ def new_start(
 def regrow(table: MetadataTable, name: str, down: Container[NodeId]) -> AlterTopic | None:
     """Give a topic the replicas back that it had before a recovery, once there are nodes for it."""
     factor = table.factors.get(name)
+    # Holders are the nodes that may have replicas.
     if factor is None or sum(info.node not in down for info in table.holders()) < factor:
         return None
     return alter_topic(table, name=name, partitions=None, changes={}, replicas=factor, down=down)

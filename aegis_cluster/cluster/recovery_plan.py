@@ -62,7 +62,7 @@ class NodeReplica(NamedTuple):
 class Survivors:
     """The replicas on the nodes that answer.
 
-    inventories: those of each node's shards, in their order.
+    inventories: those of each node's shards (broker processes), in their order.
     """
 
     def __init__(self, inventories: Iterable[tuple[NodeInfo, Sequence[ShardInventory]]]) -> None:
@@ -70,6 +70,7 @@ class Survivors:
         self.indexes: dict[Member, int] = {}
         """The index of the metadata in each node's first shard."""
         self.logs: defaultdict[LogId, list[NodeReplica]] = defaultdict(list)
+        # The highest offset that any reader is known to have reached in each log.
         self.positions: defaultdict[LogId, int] = defaultdict(int)
         self.is_ready = True
         for info, shards in inventories:
@@ -89,6 +90,7 @@ class Survivors:
 
     def damaged(self, log_id: LogId) -> set[Member]:
         """Return the members whose replica has records that may be worth salvaging."""
+        # An incomplete replica's log has moved away, or has not fully arrived.
         return {m for m, each in self.logs[log_id] if not (each.is_intact or each.is_incomplete)}
 
     def serves(self, log_id: LogId, term: int = 0) -> bool:
@@ -280,6 +282,7 @@ def _empty_member(plan: RecoveryPlan, partition: PartitionInfo) -> Member | None
     damaged = plan.survivors.damaged(partition.log_id)
     registered = {info.member for info in plan.table.nodes.values()}
     able = sorted((plan.survivors.nodes.keys() - damaged) & registered)
+    # Holders are the nodes that may have replicas.
     staying = {info.member for info in plan.table.holders()}
     able = [member for member in able if member in staying] or able
     named = {member.node for member in partition.replicas}
