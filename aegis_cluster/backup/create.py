@@ -177,6 +177,7 @@ class _Copying:
             await self._progress(0)
             saved: list[SavedLog] = []
             left = iter(cut.logs)
+            # `meanwhile` runs coroutines as background tasks for the duration of a block.
             async with meanwhile(
                 *(self._copy_logs(cut, left, saved) for _ in range(LOGS_AT_ONCE))
             ) as workers:
@@ -235,6 +236,7 @@ class _Copying:
             )
             reply = await self._ask_leader(log, request)
             data = bytes(take_part(reply.parts, 0, "frames"))
+            # Up to this index, compaction has used nothing that came after the cut.
             trusted_to = read(CutFrames, reply.fields).trusted_to
             await asyncio.to_thread(self._store_frames, copy, runs, data, trusted_to)
             await self._progress(len(data))

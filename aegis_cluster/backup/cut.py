@@ -94,6 +94,7 @@ class Cutter:
                 await self._ask_all(self._pins(keep=True), PIN_S)
 
         try:
+            # `meanwhile` runs coroutines as background tasks for the duration of a block.
             async with meanwhile(renew()):
                 yield
         finally:

@@ -66,6 +66,7 @@ class Presence:
             if not is_optional:
                 raise
             self.is_announced = False
+        # `meanwhile` runs coroutines as background tasks for the duration of a block.
         async with meanwhile(self._keep_renewing()) as (renewing,):
             try:
                 yield self

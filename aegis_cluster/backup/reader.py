@@ -119,6 +119,7 @@ def newest(archive: Archive, cluster: str | None) -> str:
     if cluster is not None and not meant:
         raise ConfigError(f"{archive} has no backup of cluster {cluster!r}, only of {listed}.")
     several = f"{archive} has backups of {len(last)} clusters: {listed}."
+    # A restored cluster's id begins with that of the original, its origin.
     if len(set(map(origin_of, meant))) > 1:
         raise ConfigError(f"{several} Choose one with --cluster ID or --backup NUMBER.")
     if len(meant) > 1:  # a restored cluster usually continues the backups of its original

@@ -100,6 +100,7 @@ def restore_directory(
             require_empty(disk, path)
             saved = SavedCluster(backup)
             if wanted is not None and wanted.nodes is None:
+                # Holders are the nodes that may have replicas.
                 count = min(len(saved.table.holders()), limits.NODES_LOCAL_MAX)
                 wanted = wanted._replace(nodes=max(count, 1))
             with staged(disk, path, partial(reclaim, backup, disk)) as folder:
@@ -112,6 +113,7 @@ def restore_directory(
                         restored._replace(has_keys=secure),
                     )
                     _write_node_files(disk, Path(folder), wanted, restored.security)
+                    # Under root, `owners` gives new files to the owner of their directory.
                     owners.give_all(folder)
     return restored
 
@@ -129,6 +131,7 @@ def writing(path: str) -> Iterator[None]:
 
 
 def _configs(folder: Path, wanted: Wanted | None) -> list[NodeConfig]:
+    # An embedded engine is a single node inside an application's process.
     if wanted is None:
         return [NodeConfig(NODE_NAME, FIRST_ADDRESS.base_port, folder, (FIRST_ADDRESS,))]
     nodes = new_nodes(folder, wanted)
@@ -177,6 +180,7 @@ def fill(
     nodes = []
     for config, initial_member in zip(configs, initial_members, strict=True):
         make_directory(disk, str(config.data))
+        # A shard is one of a node's broker processes.
         info = NodeInfo(
             *initial_member.member, config.name, *config.address, config.shards, "restored"
         )
@@ -204,6 +208,7 @@ def fill(
 def _write_node_files(disk: Disk, folder: Path, wanted: Wanted, security: SavedSecurity) -> None:
     write_nodes(folder, wanted)
     if wanted.secure and security.local_administrator is not None:
+        # Makes local commands use a key of this user.
         act_as(folder / NODES_DIRECTORY, security.local_administrator)
     tops = [path for path in folder.iterdir() if path.name not in (DATA_DIRECTORY, DOWNLOADS)]
     for path in (inner for top in tops for inner in (top, *top.rglob("*"))):

@@ -77,6 +77,7 @@ def _open_transactions(log: Replay) -> Iterator[tuple[ProducerId, int]]:
 def _add_marker(log: Replay, marker: Marker) -> None:
     annotation = b""
     if marker.committed and not is_internal_topic(log.name.topic):
+        # In an event store, a commit marker names the entry with its transaction's events.
         prepared = log.state.of(EventStateMachine).prepared_by(ProducerId(marker.producer_id))
         annotation = b"" if prepared is None else encode_committed(prepared.index)
     log.add_batch(encode_marker(marker, log.time_ms), annotation)

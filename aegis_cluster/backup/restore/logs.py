@@ -173,6 +173,7 @@ def _summary(old: MetadataTable, new: MetadataTable, aborted: int) -> Summary:
     counts = {
         topic.name: (
             old.topics[topic.name].replication_factor,
+            # `factors` has the replication factors that topics get once more nodes have joined.
             new.factors.get(topic.name, topic.replication_factor),
         )
         for topic in topics

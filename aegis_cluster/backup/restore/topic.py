@@ -159,6 +159,7 @@ class TopicRestore:
         """Create the topic, unless an earlier run of the same restore has."""
         source = self._source
         settings = settings_to_fields(replace(source.settings, kind=TopicSettings().kind))
+        # An idempotency key, by which a repeated restore recognises its topic.
         token = f"backup {self._saved.backup.name} {source.identity}"
         try:
             index = await cluster.have_created(
