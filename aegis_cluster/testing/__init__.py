@@ -1,6 +1,6 @@
 """Simulated clusters and checks, for our own tests and for those of users.
 
-A seed (or a `plan.Plan`) gives a `report.Report`. Real shards and stores run on simulated
+A seed (or a `plan.Plan`) gives a `report.Report`. Real brokers and stores run on simulated
 disks, networks and clocks, with clients whose history is checked.
 
     from aegis_cluster.testing.simulation import run_seed

@@ -37,6 +37,7 @@ def describe_replicas(nodes: Sequence[SimulatedNode]) -> list[str]:
 
 def nothing_is_kept(operations: Operations, log_ids: Iterable[LogId]) -> bool:
     """Whether retention has deleted all records of these logs."""
+    # A replica is `serving` if it leads and has applied an entry of its own term.
     return all(
         any(copy.serving and copy.log_start_offset == copy.high_watermark for copy in members)
         for members in map(operations.members, log_ids)
@@ -67,6 +68,7 @@ def flow_control_us(operations: Operations, nodes: Sequence[SimulatedNode], plan
         ]
         backlog = max(backlog, max(sizes, default=0) - min(sizes, default=0))
     appends = 2 * backlog // plan.raft.append_bytes_max
+    # A node's `traits` are the simulated properties of its machine, such as the time of an fsync.
     return appends * 3 * max(node.traits.sync_us for node in nodes)
 
 

@@ -82,6 +82,7 @@ SMALL_STORE: Final = StoreLimits(
     tail_cache_bytes=4 * 1024,
     checkpoint_interval_ms=200,
     reserve_bytes=1024,
+    # In a group commit, up to two logs with this many bytes may bypass the journal.
     direct_log_bytes=1024,
     direct_logs=2,
     open_segments=2,
@@ -361,6 +362,7 @@ def _draw_network(rng: random.Random) -> NetworkFaults:
 
 
 def _draw_raft(rng: random.Random) -> RaftConfig:
+    # An idle log stops its heartbeats after so many ticks; 0: never.
     return RaftConfig(
         quiet_ticks=rng.choice((5, 30, 0)),
         append_bytes_max=rng.choice((4_000, 20_000, 4_000_000)),

@@ -90,12 +90,14 @@ class Simulation:
         self.history = History(expires=plan.expires)
         self.topic = LoadTopic("numbers")
         self.report = Report(seed)
+        # Suspends the jobs of the nodes' helper threads at random lines.
         self.interruptions = Interruptions(
             self.scheduler, random.Random(f"threads {seed}"), plan.interrupted
         )
         self.nodes = self._make_nodes()
         for node in self.nodes:
             node.run_job = self.interruptions.run
+        # The operator's view of the cluster: its logs, leaders and members.
         self.operations = Operations(self.nodes, self.topic)
         self.adversary = Adversary(
             plan=self.plan,
@@ -105,6 +107,7 @@ class Simulation:
             nodes=self.nodes,
             operations=self.operations,
         )
+        # Creates the simulated processes of clients.
         self.programs = Programs(
             self.scheduler, self.network, random.Random(f"programs {self.seed}")
         )
@@ -142,10 +145,12 @@ class Simulation:
             self.plan.nodes,
             self._generator,
             self.node_kind,
+            # The broker processes of each node.
             shards=self.plan.shards,
             scheduler=self.scheduler,
             network=self.network,
             limits=self.plan.limits,
+            # The release whose formats the cluster writes.
             finalized=self.plan.finalized,
             on_turn=self.look,
         )
@@ -166,6 +171,7 @@ class Simulation:
 
     def run(self) -> Report:
         """Run both stages. Errors of the cluster are reported, not raised."""
+        # Knobs override constants of the product; `surroundings` patches clocks and randomness.
         of_workloads = [knob for workload in self.workloads.values() for knob in workload.knobs]
         try:
             with replaced([*knobs(self.plan), *of_workloads]), self.programs.surroundings:
@@ -380,6 +386,7 @@ class Simulation:
         if self.transactions is not None:
             self.transactions.stop_faults()
         for workload in self.workloads.values():
+            # `calm` ends the faults of the workload's own processes.
             if workload.longer_us:
                 self.scheduler.after(workload.longer_us, workload.calm)
             else:
@@ -432,6 +439,7 @@ class Simulation:
                 self._stuck(what)
                 return
             run.stop()
+        # Ends the processes of the transactional clients.
         run.go()
         repeats = self.network.repeats
         self.network.repeats = None

@@ -80,7 +80,7 @@ class _InputBatch:
     keys: list[Any]
     values: list[Any]
     columns: None = None
-    """None, so that tasks take values as they were piped, even from feeds and event stores."""
+    """None, so that tasks take values as they were piped, even from CDC topics or event stores."""
     encoded: list[Any] = field(default_factory=list)
     """The bytes and headers of piped values, for sources with a type."""
 
@@ -103,9 +103,12 @@ class TopologyTestDriver:
                 " a CDCEngine on a SQLite file."
             )
         counts = dict.fromkeys(processor.topology.source_topics, partitions)
+        # Adds repartition topics where keys must meet. The steps that handle the snapshots of CDC
+        # topics are left out.
         self._topology = with_snapshot_steps(
             distributed(processor.topology, counts), (), may_add=False
         )
+        # Functions in a process pool need a main module that is safe to import again.
         if self._topology.has_pool:
             check_program()
         self._settings = processor.settings
@@ -123,6 +126,8 @@ class TopologyTestDriver:
         self._idle_ms = 0
         # Under another name, so that a test cannot empty the table of the real application.
         owner = f"test of {processor.application_id}"
+        # A database sink's history is the deployment in which it began to write. A random one makes
+        # each driver a new writer.
         histories = dict.fromkeys((node.name for node in self._topology.nodes), uuid4().int >> 66)
         self._databases = Databases(owner, histories, self._skip)
         topics = self._topology.task_topics
@@ -135,6 +140,7 @@ class TopologyTestDriver:
             dead,
             self._topology.ordered,
         )
+        # Keeps partial results for one key from overwriting each other in a sink.
         self._key_checks = KeyChecks(self._layout)
         for topic in self._topology.task_topics:
             for partition in range(partitions):
@@ -148,6 +154,7 @@ class TopologyTestDriver:
             partition,
             self._stores[topic, partition],
             on_error=self._settings.on_error,
+            # The upstream tasks that write to this topic, if it is a repartition topic.
             writers=self._layout.writers(topic),
             max_ahead_ms=self._settings.max_ahead_ms,
             ordered=self._layout.ordered,
@@ -215,6 +222,7 @@ class TopologyTestDriver:
         self._idle_ms = 0
         by_partition: dict[int, _InputBatch] = {}
         for key, value, time, given in rows:
+            # `marks` are the headers that record the key's type.
             name, marks = encode_key(key)
             chosen = 0 if name is None else partition_for(name, self._partitions)
             number = chosen if partition is None else partition
@@ -357,6 +365,7 @@ class TopologyTestDriver:
 
     def _join_held(self) -> bool:
         """Move all sources past the records that wait for a join. Returns whether any has moved."""
+        # `wanted` is the stamp that all sources must reach before a task's held records are joined.
         self._reach(max(task.wanted for task in self._tasks.values()))
         return bool(self._waiting)
 
@@ -373,6 +382,7 @@ class TopologyTestDriver:
             _awaited(work)
             return
         context = copy_context()
+        # Makes the coroutine yield before its first real await, so that it can move to a loop.
         context.run(PAUSES_BEFORE_AWAITING.set, True)
         try:
             context.run(work.send, None)

@@ -70,6 +70,7 @@ class Capture(Workload):
 
     fault_kinds = ("pause", "close", "close", "kill", "replace")
     fault_every_us = SECOND // 2
+    # The workload's own faults go on for this long after those of the cluster have ended.
     longer_us = 6 * SECOND
     has_files = True
     leave_requests = ("connector",)
@@ -152,6 +153,7 @@ class Capture(Workload):
     # ---- the end
 
     async def finish(self, engine: StreamingEngine) -> None:
+        # `under_way` names the processes that have not returned yet.
         await self.until(
             lambda: not any(name.startswith(("writer", "asker")) for name in self.under_way)
         )

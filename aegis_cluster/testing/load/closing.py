@@ -53,6 +53,7 @@ class Closing(Workload):
         """Send some messages and close the engine; return those that are not stored."""
         sent: dict[int, Pending] = {}
         try:
+            # An engine is a client of the cluster; closing it closes its producers.
             async with self.engine() as engine:
                 producer = engine.producer()
                 for _ in range(self.rng.randint(1, SENT_MAX)):
@@ -97,6 +98,7 @@ class Closing(Workload):
         return True
 
     async def finish(self, engine: StreamingEngine) -> None:
+        # `under_way` names the processes that have not returned yet.
         await self.until(lambda: not self.under_way)
         missing = await self._send_and_close()
         if missing:

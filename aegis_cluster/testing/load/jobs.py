@@ -56,6 +56,7 @@ class Jobs(Workload):
                 self._handled.add(job.payload)
 
     async def finish(self, engine: StreamingEngine) -> None:
+        # `under_way` names the processes that have not returned yet.
         await self.until(lambda: "sender" not in self.under_way)
         await self.until(lambda: self._stored <= self._handled)
         self.counts["jobs"] = len(self._stored)

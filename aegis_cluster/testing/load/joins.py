@@ -50,6 +50,7 @@ class Joins(Workload):
 
     fault_kinds: tuple[str, ...] = ("pause", "close", "kill", "kill", "replace")
     has_files = True
+    # Records that have waited for the join are processed three at a time.
     knobs = ((task, "STREAM_RELEASE_RECORDS", 3),)
 
     async def prepare(self, engine: StreamingEngine) -> None:
@@ -77,6 +78,7 @@ class Joins(Workload):
         for number in range(self.rng.choice((1, 2, 2))):
             self.keep(f"worker-{number}", partial(self._work, f"worker-{number}"))
 
+    # Injects one of `fault_kinds`. "replace" pauses a process and starts its successor meanwhile.
     def disturb(self, name: str) -> None:
         if name != "sender":
             super().disturb(name)
@@ -109,6 +111,7 @@ class Joins(Workload):
         return joined.sink(JOINED)
 
     async def finish(self, engine: StreamingEngine) -> None:
+        # `under_way` names the processes that have not returned yet.
         await self.until(lambda: "sender" not in self.under_way)
         for pause_s in (0.0, 1.0):  # results that are written twice would appear by then
             await asyncio.sleep(pause_s)

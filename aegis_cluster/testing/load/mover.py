@@ -87,6 +87,7 @@ class Mover(Client):
         producer = engine.producer(config)
         asked_us = self.now_us
         async with producer, engine.subscribe(ACCOUNTS, _FROM_THE_START) as accounts:
+            # Opening the producer has fenced all earlier processes with this transactional id.
             takeover = Takeover(self.name, self.number, asked_us, self.now_us)
             self._record.takeovers.append(takeover)
             self._lists.clear()

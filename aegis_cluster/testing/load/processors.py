@@ -57,6 +57,7 @@ END_S: Final = 1_800
 class Processors(Workload):
     """A sender, processors, and an operator that aborts transactions."""
 
+    # "close" cancels a process, and "replace" pauses it and starts its successor meanwhile.
     fault_kinds: tuple[str, ...] = ("pause", "close", "kill", "kill", "replace")
     needs_right_clocks = True
     has_files = True

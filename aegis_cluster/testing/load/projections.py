@@ -140,6 +140,8 @@ class Projections(Workload):
     # ---- the end
 
     async def finish(self, engine: StreamingEngine) -> None:
+        # `under_way` and `replaced` name the processes that still run, the latter beside a
+        # successor.
         await self.until(
             lambda: not any(name.startswith("writer") for name in (*self.under_way, *self.replaced))
         )

@@ -76,6 +76,7 @@ class Subscription(Workload):
             max_deliveries=rng.choice((2, 3, TRIES_MAX)),
             dead_letter=rng.choice((None, DEAD)),
             ordered=rng.random() < 0.5,
+            # "pinned" sends all messages with one key to the same consumer.
             strategy=rng.choice(("round_robin", "round_robin", "pinned")),
             max_in_flight=rng.choice((1, 5, 1_000, 1_000)),
         )
@@ -191,6 +192,7 @@ class Subscription(Workload):
     # ---- the end
 
     async def finish(self, engine: StreamingEngine) -> None:
+        # `under_way` names the processes that have not returned yet.
         await self.until(lambda: "sender" not in self.under_way)
         subscription = engine.persistent_subscription(TOPIC, "workers")
         await self._all_settled(engine, subscription)

@@ -39,6 +39,7 @@ class Tables(Workload):
     """A writer, a writer of transactions (the teller), and a slow reader."""
 
     fault_kinds = ("pause", "close")
+    # The workload's own faults go on for this long after those of the cluster have ended.
     longer_us = 2 * SECOND
     knobs = (
         (compaction, "EVERY_MS", 150),
@@ -124,4 +125,5 @@ class Tables(Workload):
             self.broken(f"a reader of the table has {key}, which was deleted before it began")
 
     async def finish(self, engine: StreamingEngine) -> None:
+        # `under_way` names the processes that have not returned yet.
         await self.until(lambda: not self.under_way)

@@ -115,7 +115,7 @@ class Workload:
         return StreamingEngine.connect(self.bootstrap, config=StreamingConfig(), **options)
 
     def keep(self, name: str, work: Work) -> None:
-        """Run `work` as `keep_running` does, with an engine of its own."""
+        """Run `work` as `keep_running` does, with a cluster client (engine) of its own."""
         self.keep_running(name, partial(self._with_engine, work))
 
     async def _with_engine(self, work: Work) -> None:
@@ -127,6 +127,7 @@ class Workload:
         the errors in `passing`, until it returns."""
         program = self._programs.new(name)
         if name.startswith(self.leave_requests):
+            # The network delivers this machine's requests even after the process has ended.
             program.network.late.add(program.port.machine)
         program.loop.set_exception_handler(self._failed)
         task = program.start(self._live(name, program, work))

@@ -41,6 +41,7 @@ class NodeState:
 
 def state_of(shard: Shard) -> NodeState:
     state = NodeState()
+    # `shard.table` is the cluster's metadata.
     for topic in shard.table.topics.values():
         is_public = topic.role is topic_roles.USER
         if is_public or topic.name.endswith(".repartition"):
@@ -56,15 +57,17 @@ def state_of(shard: Shard) -> NodeState:
         if waits[-1] == 0:
             scheduler.tick(shard.env.now_ms)
     for coordinator in shard.subscriptions:
+        # The outbox has delayed messages that the coordinator has yet to publish.
         if coordinator.state_machine.table.outbox:
             waits += [0]
-        # Results expire where they are flushed.
+        # Each manager has a table of task states and results, which expire when it is flushed.
         for manager in coordinator.managers.values():
             manager.flush_ms = 0
             if manager.table.rows:
                 waits += [0]
         for key, live in coordinator.live.items():
             waits.append(live.dispatcher.idle_in_ms(live.now_ms))
+            # A queue is an orphan if its topic has been deleted.
             if live.consumers:
                 state.queues[key.topic, key.name] = _is_idle(
                     live, state
@@ -85,11 +88,14 @@ def skip(shard: Shard, ms: int) -> None:
 
 
 def _is_idle(live: LiveSubscription, state: NodeState) -> bool:
+    # The dispatcher delivers a queue's messages. `held` counts those that consumers have locked,
+    # `dead_letters` those still to be written as such, and `scan` tracks how far each log is read.
     dispatcher = live.dispatcher
     queue = live.dispatcher.queue
     topic = live.state.key.topic
     # Messages may wait behind a retry with their key.
     is_ready = queue.has_ready if isinstance(queue, KeyQueues) else len(queue)
+    # A queue with task states or limits has a dispatcher that applies these.
     if live.tasks is not None:
         is_ready = live.tasks.can_deliver
     if live.state.rules.paused:

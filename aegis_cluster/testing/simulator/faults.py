@@ -79,6 +79,7 @@ class Adversary:
             node.disk.forget_faults()
             node.disk.capacity = None
             node.end_hang()
+            # The share of this machine's syncs that are slow.
             node.traits.sync_slow = 0.0
             if index in dead:
                 node.restart_after_us = _never

@@ -1,8 +1,8 @@
 """A client's socket on the simulated network; it replaces the one that uses TCP.
 
-The idea: without keys, `client.link` uses only one class of socket. This one has the same methods
-and makes the same callbacks in the same order, but its messages go through `network`, with all
-faults of that.
+The idea: without encryption keys, `client.link` uses only one class of socket. This one has the
+same methods and makes the same callbacks in the same order, but its messages go through `network`,
+with all faults of that.
 
 The rule it protects: a connection counts as lost if its other end (stopped, or cut off) does not
 answer for a second, as the real socket detects by the kernel's figures.
@@ -55,6 +55,7 @@ class SimulatedSocket:
         self,
         endpoint: str,
         *,
+        # A `Part` is one frame of a multipart message.
         on_message: Callable[[list[Part]], None],
         on_event: Callable[[int], None],
     ) -> None:
@@ -74,6 +75,7 @@ class SimulatedSocket:
         self._inbox: deque[list[Part]] = deque()
         self._heard_us = 0
         """The time of the last sign of life from the other end."""
+        # The program, a simulated process, calls this when it is killed.
         self._program.at_end[self] = self.close
         host = host_of(endpoint) or FIRST_HOST
         port, listener = ADDRESSES.get(endpoint.replace(host, FIRST_HOST), NOWHERE)

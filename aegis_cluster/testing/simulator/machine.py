@@ -55,9 +55,9 @@ class Machine:
             self.member = initial_members[number - 1]
         self.address = self.address_of(number)
         self.join: tuple[NodeAddress, ...] = ()
-        """The addresses in its file, if it was added or has moved."""
+        """Other nodes' addresses in its configuration file, if it was added or has moved."""
         self.book: AddressBook | None = None
-        """The addresses in its directory."""
+        """The nodes' addresses, as stored in its data directory."""
         self.directory = NODE_DIR
         self.disk = new_disk()
         self.finalized = finalized
@@ -113,6 +113,7 @@ class Machine:
             ),
             steady_ms=lambda: self.scheduler.now_us // MS,
             boot=f"machine {self.number}, power {self._powers}",
+            # Whether NTP has set the time of day.
             is_kept_right=lambda: self.traits.wall_offset_ms == 0,
         )
 

@@ -58,6 +58,7 @@ class Sink(Protocol):
 
     def lost(self) -> None: ...
 
+    # A `Part` is one frame of a multipart message.
     def received(self, message: Sequence[Part]) -> None: ...
 
 
@@ -72,6 +73,7 @@ class Host(Protocol):
     def boot(self) -> int:
         """The number of the process's start; connections end with it."""
 
+    # A shard has separate listening sockets for its peers, for records and for control requests.
     def requested(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> None: ...
 
 

@@ -50,6 +50,7 @@ class DiskCopy(NamedTuple):
 
     disk: SimulatedDisk
     member: Member
+    # The nodes' addresses, as stored in the data directory.
     book: AddressBook | None
     has_gone_back: bool
 

@@ -46,6 +46,7 @@ class Operations:
         """All topics, internal ones included, as the controller knows them or knew them last."""
         controller = self.controller()
         if controller is not None:
+            # `table` is the cluster's metadata.
             self._known = dict(controller.table.topics)
         return self._known
 

@@ -65,6 +65,7 @@ class _PeerSink:
     def lost(self) -> None:
         self._process.input(self._boot, self._process.link_changed, self._key, False)
 
+    # A `Part` is one frame of a multipart message.
     def received(self, message: Sequence[Part]) -> None:
         self._process.input(self._boot, self._process.link_message, self._key, message)
 
@@ -140,6 +141,7 @@ class SimulatedProcess:
             clock=node.clock(),
             now_ms=node.now_ms,
             supervisor=node.supervisor,
+            # Callbacks that store the cluster's format release and the nodes' addresses.
             note_release=node.note_release,
             store_book=node.store_book,
         )

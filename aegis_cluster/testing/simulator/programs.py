@@ -79,12 +79,15 @@ class Programs:
             (link, "PlainSocket", SimulatedSocket),
             (cluster, "new_context", NoContext),
             (background, "LoopThread", SimulatedLoopThread),
+            # The process-wide set that tracks open producers whose sends nobody awaits.
             (losses, "_SENDING", set()),
             (handlers.Threads, "submit", lambda _, work: started_in_thread(work)),
+            # Workers look here for threads and child processes that a handler has left running.
             (leftovers, "activities", dict),
             (leftovers, "descendants", list),
             (process_end, "watch", lambda _: None),
             (interruptions, "watch_signals", lambda _: None),
+            # Real leases are kept by the nodes' supervisors, which a simulation does not run.
             (Leases, "ask", ViewLeases(scheduler).ask),
             (sqlite3, "connect", self._open_file),
             (running, "StateFolder", self._lock_folder),

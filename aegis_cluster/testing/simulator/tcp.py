@@ -131,6 +131,7 @@ class Stream(asyncio.Transport):
         self._closing = False
         self._is_held_up = False
         program.at_end[self] = self.abort
+        # Lower machine numbers are those of nodes, whose connections a fault may reset.
         if program.port.machine < CLIENTS_FROM:
             program.network.streams[self] = self.abort
 
@@ -163,6 +164,7 @@ class Stream(asyncio.Transport):
     def _send(self, call: Callable[..., None], *arguments: Any) -> None:
         """Call something at the other end, after everything that was sent before."""
         scheduler = self.program.scheduler
+        # `ahead_us` is the time for which the sender has blocked within the current event.
         delay_us = self.program.network.faults.latency_us + self.program.surroundings.ahead_us
         self._under_way.append((scheduler.now_us + delay_us, call, arguments))
         if len(self._under_way) == 1:

@@ -79,6 +79,7 @@ class Interruptions:
         if job.process.paused and job.lives:
             self._scheduler.after(10 * MS, self._wake, job)
         else:
+            # `guarded` turns a simulated crash or a storage failure into the end of the process.
             node.guarded(job.process.number, self._continue, job)
 
     def end(self) -> None:
@@ -93,6 +94,7 @@ class _ThreadJob:
 
     def __init__(self, process: SimulatedProcess, work: Callable[[], None], line: int) -> None:
         self.process = process
+        # Counts the starts of the process, so that a restart is noticed.
         self._boot = process.boot
         self._disk = process.node.disk
         self._work = work

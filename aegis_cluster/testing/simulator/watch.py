@@ -158,6 +158,7 @@ class ReplicaWatch:
 
     def look(self, node: SimulatedNode, process: SimulatedProcess) -> None:
         """Check everything that the last turn of a process may have changed."""
+        # Meanwhile, disk operations are not counted and do not fail.
         node.disk.inspected = True
         try:
             self._look(node, process)
@@ -165,6 +166,7 @@ class ReplicaWatch:
             node.disk.inspected = False
 
     def _look(self, node: SimulatedNode, process: SimulatedProcess) -> None:
+        # The shard is the broker in the process; there is none while the process is down.
         if process.shard is None:
             return
         states = self._states.setdefault((node.number, process.boot), {})
@@ -227,6 +229,8 @@ class ReplicaWatch:
 
     def _check_damage(self, node: SimulatedNode, log_id: LogId, partition: Partition) -> None:
         """Check that a replica is rebuilt only if its disk has damaged something."""
+        # These reasons need no disk fault: the replica was moved away, its rebuild was interrupted,
+        # or it joins a compacted partition.
         is_damaged = partition.integrity.damage not in (None, LEFT, INTERRUPTED, JOINING)
         if is_damaged and not node.has_cause_for(str(partition.integrity.damage)):
             self._violated(
@@ -463,6 +467,7 @@ def applied_state(partition: Partition) -> tuple[object, ...]:
         (producer, state.epoch, [(b.first, b.last, b.offset) for b in state.batches])
         for producer, state in producers.known()
     ]
+    # `noted` has the state machines that apply the metadata attached to frames.
     noted = [_content(name, table) for name, table in partition.state.noted.items()]
     state_machine = partition.state.state_machine
     slices = [] if state_machine is None else list(state_machine.slices())

@@ -48,6 +48,7 @@ def _observed(history: TransactionHistory) -> Iterator[tuple[TopicPartition, byt
         for poll in transaction.polls:
             for value in poll.values:
                 yield poll.partition, value, _name(transaction)
+    # `final` has each partition's committed records, as read after all faults have ended.
     for partition, rows in history.final.items():
         for _, _, value in rows:
             yield partition, value, FINAL
@@ -174,6 +175,8 @@ def position_goes_back(history: TransactionHistory) -> Iterator[str]:
 def _binds(known: Position, later: Position) -> bool:
     """Whether `known` is a lower limit for `later`, since it was known before that was
     requested."""
+    # A position without a request time is from an acknowledged commit. Only a `stable` read, which
+    # waits for open transactions (KIP-447), has to include it.
     is_commit = known.asked_us < 0
     return known.at_us < later.asked_us and (later.stable or not is_commit)
 
@@ -262,6 +265,7 @@ def latest_of_key(history: TransactionHistory) -> Iterator[str]:
 def isolation(history: TransactionHistory) -> Iterator[str]:
     """The reads of transactions have none of Adya's anomalies G1a, G1b and G1c, nor G0 if one
     transaction writes at a time."""
+    # `lists` are the partitions that transactions read whole, as append-only lists.
     orders: dict[Hashable, list[Hashable]] = {
         partition: [value for _, _, value in rows]
         for partition, rows in history.final.items()
