@@ -106,6 +106,8 @@ class KafkaConnection:
         one decides whether there may be more."""
         if self._next is not None:
             return True
+        # `user` is None before the login. A `refusal` is a reason to close after the pending
+        # responses.
         return (self.peer.user is None or bool(self.peer.refusal)) and not self.is_idle
 
     def next_call(self) -> KafkaCall | None:
@@ -178,6 +180,7 @@ class KafkaConnection:
         return data[_SIZE.size : end]
 
     def _read(self, frame: memoryview) -> KafkaCall:
+        # After SaslHandshake version 0, SASL tokens come without request headers.
         if self.peer.sends_bare_tokens:
             token = SaslAuthenticateRequest(bytes(frame))
             return KafkaCall(token, Caller(0, "", self.peer), None, len(frame))
@@ -202,6 +205,7 @@ class KafkaConnection:
         elif kind is ProduceRequest:
             request = single_batch.decode(version, frame, at)
         elif kind is FetchRequest and self.peer.is_librdkafka:
+            # The handler compares the raw bytes with the last fetch, and decodes only the changes.
             request = FetchRequest()
             caller = Caller(version, client_id, self.peer, bytes(frame[at:]))
         if request is None:

@@ -209,6 +209,7 @@ def _code(codes: Codes, error: AegisError | Refusal) -> ErrorCode:
     """Return the code of the error's class, or of its nearest parent that has one."""
     if isinstance(error, Refusal):
         return error.code
+    # "stranger": the producer id does not belong to the transactional id.
     if isinstance(error, errors.ProducerFenced) and error.details.get("stranger"):
         return ErrorCode.INVALID_PRODUCER_ID_MAPPING
     return next(codes[kind] for kind in type(error).__mro__ if kind in codes)

@@ -88,6 +88,7 @@ class InSync:
         if topics is None:
             self._all_fresh_until = self._fresh_until
         for row in rows:  # the replicas of a new partition catch up before anybody asks again
+            # `report` is the leader's status of the partition.
             is_kept = row.report and row.report.high_watermark
             self._nodes[row.log] = row.in_sync, self._fresh_until + KEPT_S if is_kept else now
         self._nodes = {log: known for log, known in self._nodes.items() if now < known[1]}

@@ -273,7 +273,8 @@ class Leaders:
     def _nodes_to_ask(self, info: TopicInfo, partition: int, lead: Lead | None) -> Sequence[NodeId]:
         """Return the nodes that may know more of a partition's leader than the own one has said.
 
-        A quiet replica is not notified when its leader hands over to a node that cannot reach it.
+        An idle log sends no heartbeats, so a replica is not notified when its leader hands over to
+        a node that cannot reach the replica.
         """
         unreached = self._gateway.brokers.unreached
         if lead is not None and (not unreached or lead.node in {self._gateway.node, *unreached}):

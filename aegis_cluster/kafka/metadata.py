@@ -78,6 +78,7 @@ async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -
     if len(brokers) < len(gateway.brokers.all()):
         _hide_leaders(topics, {node for node, _, _ in brokers}, caller.version)
     if caller.connection.is_librdkafka:
+        # Adds brokers that went down lately: librdkafka hangs if its coordinator leaves the list.
         brokers = sorted(brokers + gateway.brokers.lately_reached_by(listener))
     should_switch = caller.connection.is_librdkafka and gateway.brokers.is_cut_off
     if (should_switch or gateway.brokers.is_isolated) and any(map(_lacks_leader, topics)):
@@ -143,6 +144,7 @@ async def _named(
         await ids.renew()
     names = [ids.name_of(row.topic_id) if _is_by_id(row) else row.name or "" for row in asked]
     refused = access.refused(Kind.TOPIC, (name for name in names if name is not None))
+    # The cluster has its own name for `__consumer_offsets`; `kafkas_name` translates back.
     valid = own_names(name for name in names if name and name not in refused)
     topics, leaders_by_log = await leaders.look(valid)
     missing = sorted(set(valid) - {info.name for info in topics})
@@ -180,6 +182,7 @@ def _is_by_id(asked: MetadataRequestTopic) -> bool:
 
 
 def _why_missing(gateway: Gateway, name: str, *, creates: bool) -> ErrorCode:
+    # Users' topics may begin with `__` once the upgrade from release 0.1 is complete (finalized).
     is_finalized = versions.may_write(versions.UNDERSCORED_TOPICS, gateway.cluster.metadata.release)
     if name == OFFSETS_TOPIC or (is_topic_name(name) and (is_finalized or name[:2] != "__")):
         if creates or gateway.brokers.is_isolated:  # the others may have created it since
@@ -204,6 +207,7 @@ def _partition(
     gateway: Gateway, topic: TopicInfo, info: PartitionInfo, lead: Lead | None
 ) -> MetadataResponsePartition:
     replicas = gateway.cluster.metadata.nodes_of(topic, info.partition)
+    # A `Lead` is the partition's Raft leader with its term.
     leader = None if lead is None else lead.node
     down = [node for node in replicas if gateway.brokers.is_down(node) and node != leader]
     up = [node for node in replicas if node not in down]

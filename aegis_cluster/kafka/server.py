@@ -233,6 +233,8 @@ class Client(asyncio.Protocol):
         if self not in self._server.clients:
             return
         self.count_held()
+        # A connection is ahead if it needs no bytes now; `lacking` counts those of a partial
+        # request.
         may_read = self._may_write and not connection.is_ahead
         lacking = connection.lacking if may_read else 0
         may_read = self._pool.may_read(self, lacking) and may_read
@@ -286,6 +288,7 @@ class Client(asyncio.Protocol):
         self.count_held()
         before = self._unsent_before
         self._unsent_before = self._unsent
+        # `for_records` is the memory that is left for fetch responses.
         if 0 < before == self._unsent and not self._pool.for_records():
             self.drop(f"The client has read nothing for {GREETING_S:.0f} s, and others wait.")
         elif self._peer.user is None:

@@ -90,6 +90,7 @@ async def describe_configs(
     topics = NamedTopics(
         gateway, (row.resource_name for row in request.resources if row.resource_type == TOPIC)
     )
+    # Loads the metadata of all named topics at once.
     await topics.look()
 
     async def describe(asked: DescribeConfigsResource) -> DescribeConfigsResult:
@@ -242,6 +243,7 @@ async def _alter(
             values = {s.name: None if s.config_operation == DELETE else s.value for s in steps}
             await throttle(gateway, values, dry=dry)
             if not dry:
+                # Writes the change to the audit topic.
                 access.record(Kind.CLUSTER, detail=f"{values}")
             return AlterConfigsResourceResponse(ErrorCode.NONE, None, kind, name)
         if kind not in (TOPIC, GROUP):
@@ -262,6 +264,7 @@ async def _alter(
         topics.require_once(name)
         info = topics.changeable(name)
         configs = {step.name: _after(info, step) for step in steps}
+        # During an upgrade, the cluster may be unable to store the texts of Kafka's configs.
         changes = changes_for(name, info.settings, configs, stores=stores_configs(gateway))
         await _change_topic(access, topics, info, changes, dry=dry)
     except (AegisError, Refusal) as error:
@@ -277,6 +280,7 @@ async def _change_topic(
     if settings_with(info.settings, changes).keeps_less_than(info.settings):
         access.require_also(Need(Operation.DELETE, Kind.TOPIC, name), Kind.TOPIC)
     if changes and not dry:
+        # With `must_keep`, the controller refuses a change that shortens retention.
         must_keep = not access.has(Operation.DELETE, Kind.TOPIC, name)
         try:
             await topics.alter(name, None, changes, must_keep=must_keep)

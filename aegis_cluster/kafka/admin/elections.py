@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 PREFERRED = 0
 UNCLEAN = 1
 ELECTION_S: Final = 5.0
+# The pauses between two lookups of the leaders.
 LOOKS: Final = Backoff(0.02, 0.5)
 
 _ELECTED: Final = ErrorCode.NONE, None
@@ -71,6 +72,7 @@ async def elect_leaders(
         return ElectLeadersResponse(0, code, refusals)
     if request.election_type not in (PREFERRED, UNCLEAN):
         return ElectLeadersResponse(error_code=ErrorCode.INVALID_REQUEST)
+    # `own_names` translates Kafka's topic names to the cluster's, and `visible` translates back.
     names = None if asked is None else own_names(row.topic for row in asked)
     try:
         topics, leads = await gateway.state(Leaders).look(names)

@@ -33,6 +33,7 @@ async def describe_log_dirs(
         return DescribeLogDirsResponse(error_code=ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
     wanted = {(row.topic, number) for row in request.topics or () for number in row.partitions}
     try:
+        # A lookup of no topics refreshes the list of nodes.
         await gateway.state(Leaders).topics([])
     except AegisError:
         return DescribeLogDirsResponse(error_code=ErrorCode.KAFKA_STORAGE_ERROR)

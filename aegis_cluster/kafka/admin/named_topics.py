@@ -53,10 +53,13 @@ class NamedTopics:
         self._failure: AegisError | None = None
         self._changed: list[str] = []
         self._grown: list[str] = []
+        # The index in the metadata log of the latest change made here.
         self._index = 0
 
     async def look(self) -> None:
         """Find the topics as they are now. If no node answers, `find` says so for each."""
+        # `own_names` translates Kafka's topic names to the cluster's, and `visible` translates
+        # back.
         if names := own_names(self._times):
             try:
                 topics = await self._gateway.state(Leaders).topics(names)
@@ -113,6 +116,7 @@ class NamedTopics:
     async def alter(
         self, name: str, partitions: int | None, changes: dict[str, Any], *, must_keep: bool = False
     ) -> None:
+        # With `must_keep`, the controller refuses a change that shortens retention.
         request = AlterTopic(name, partitions, changes, None, must_keep)
         done = await self._cluster.ask_controller(request, self.deadline)
         self._note(name, done.index, has_grown=partitions is not None)

@@ -167,6 +167,7 @@ def changes_for(
     if not stores:
         for name in _NEVER_IGNORED:
             if texts.get(name) not in (None, CONFIGS[name].default):
+                # The error asks the operator to complete (finalize) the upgrade.
                 raise ConfigError(str(versions.not_finalized(name, versions.FIRST)))
     after = {name: CONFIGS[name].default for name in _LAGS} | _stored(settings)
     after |= {name: text or CONFIGS[name].default for name, text in texts.items()}

@@ -72,6 +72,7 @@ async def create_unasked(gateway: Gateway, access: Access, names: Sequence[str])
 
     async def create(name: str) -> None:
         asked = CreatableTopic(name, _DEFAULT, _DEFAULT)
+        # The schema registry needs one compacted partition.
         if name == SCHEMAS_TOPIC:
             compact = CreatableTopicConfig("cleanup.policy", "compact")
             asked = CreatableTopic(name, 1, _DEFAULT, configs=[compact])
@@ -80,6 +81,7 @@ async def create_unasked(gateway: Gateway, access: Access, names: Sequence[str])
                 await internal_topic(gateway.cluster, topics.deadline, name)
             else:
                 await _create(gateway, topics, asked)
+                # Writes the change to the audit topic.
                 access.record(Kind.TOPIC, name)
         except TopicExists:
             pass
@@ -94,6 +96,7 @@ async def create_topics(
 ) -> CreateTopicsResponse:
     access = access_of(gateway, caller, request)
     topics = NamedTopics(gateway, (topic.name for topic in request.topics), request.timeout_ms)
+    # Loads the metadata of all named topics at once.
     await topics.look()
 
     async def create(asked: CreatableTopic) -> CreatableTopicResult:
@@ -136,6 +139,7 @@ async def _create(
     check_topic_name(name)
     if topics.find(name) is not None:
         raise TopicExists(f"Topic {name!r} exists already.", topic=name)
+    # Refuses a leading `__` while a node of release 0.1 may take the topic for an internal one.
     check_underscores(name, cluster.metadata.release)
     partitions, replicas = _counts(asked, gateway.settings.partitions)
     configs = {config.name: config.value for config in asked.configs}

@@ -125,6 +125,7 @@ def check_heartbeat(request: ConsumerGroupHeartbeatRequest) -> None:
     why = ""
     if "" in (request.group_id, request.member_id, request.instance_id):
         why = "The id of a group, member or instance cannot be empty."
+    # A name `fits` if every version of a response can hold it.
     elif not all(map(fits, names)):
         why = f"The id of a member, instance or rack has at most {KAFKA_NAME_BYTES_MAX} bytes."
     elif len(topics or ()) > KAFKA_GROUP_TOPICS_MAX:
@@ -193,6 +194,7 @@ class ConsumerGroup(GroupBase[ConsumerMember]):
         else:
             before = self._member(name, request.instance_id)
             _check_epoch(before, epoch, owned)
+        # Restarts the member's session timeout.
         self._heard(before, now_ms)
         self._update(before, request)
         has_other_view = self.members[name].regex and self._views.get(name) != view

@@ -115,6 +115,7 @@ class Hosts:
         """Raise `Refusal` while a node may run a release that cannot read what a group stores."""
         cluster = self._gateway.cluster
         is_long = len(name) > GROUP_NAME_CHARS_MAX
+        # Stored formats, each usable once the upgrade to its release is complete (finalized).
         needed = versions.LONG_NAMES if is_long else versions.KAFKA_GROUPS
         try:
             if await can_store(cluster, needed, cluster.now() + COORDINATOR_S):
@@ -277,7 +278,7 @@ class Host:
         return MembersChange(heading, put, dropped)
 
     async def _pack(self, change: MembersChange) -> list[bytes]:
-        """Return the raw parts for a change: none unless it is large. Raises `Refusal`."""
+        """Return a large change as a compressed message frame, or nothing. Raises `Refusal`."""
         cluster = self._gateway.cluster
         stored = self._stored
         dropped = sum(len(name.encode()) for name in change.dropped)

@@ -170,6 +170,7 @@ def _check_join(request: JoinGroupRequest) -> None:
         raise Refusal(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
     names = [request.group_instance_id or "", request.protocol_type]
     names += (protocol.name for protocol in request.protocols)
+    # A name `fits` if every version of a response can hold it.
     if not all(map(fits, names)):
         raise Refusal(ErrorCode.INVALID_REQUEST)
     _check_size(protocol.metadata for protocol in request.protocols)
@@ -214,6 +215,7 @@ async def consumer_group_heartbeat(
     def beat(host: Host, _: object) -> ConsumerGroupHeartbeatResponse:
         otherwise = ErrorCode.GROUP_ID_NOT_FOUND if joins else ErrorCode.UNKNOWN_MEMBER_ID
         group = host.speaking(ConsumerGroup, otherwise)
+        # `access.view` decides which topics the user may see.
         return group.heartbeat(request, client_of(caller), topics.known, host.now_ms, access.view)
 
     try:

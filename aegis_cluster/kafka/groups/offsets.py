@@ -244,6 +244,7 @@ async def _admit(
 
     check_name(group, may_be_empty=True)
     if sender.name or sender.epoch >= 0:
+        # The coordinator checks the commit itself, so the host need not confirm its role first.
         return await hosts.ask(group, check, is_fenced_later=True)
     await hosts.check_release(group)
     return commit, set()
@@ -300,6 +301,7 @@ def _parts(rows: list[NotedPosition]) -> Iterator[tuple[NotedPosition, ...]]:
 
 
 def _commit_code(error: AegisError) -> ErrorCode:
+    # "replaced": another gateway has changed the group. "stale": the member has a newer epoch.
     if isinstance(error, OutcomeUnknown) or error.details.get("replaced"):
         return ErrorCode.NOT_COORDINATOR
     if isinstance(error, MemberFenced) and error.details.get("stale"):
@@ -341,6 +343,7 @@ async def _delete(gateway: Gateway, group: str, partitions: list[TopicPartition]
     stored = await ask_coordinator(cluster, AskMembers(group), cluster.now() + COORDINATOR_S)
     if not stored.exists:
         raise Refusal(ErrorCode.GROUP_ID_NOT_FOUND)
+    # The heading has the stored fields of the whole group.
     are_consumers = Summary.read(stored.heading.state).protocol_type == CONSUMER
     if stored.natives or (stored.members and not are_consumers):
         raise Refusal(ErrorCode.NON_EMPTY_GROUP)
@@ -444,6 +447,7 @@ async def _positions(
     ]
     positions: dict[TopicPartition, GroupPosition] = {}
     for start in range(0, len(asked), OFFSETS_AT_ONCE):
+        # `noted` asks for each offset's note and leader epoch too.
         request = AskOffsets(group, tuple(asked[start : start + OFFSETS_AT_ONCE]), noted=True)
         reply = await ask_coordinator(gateway.cluster, request, deadline)
         positions |= {position.topic_partition: position for position in reply.positions}
@@ -453,6 +457,7 @@ async def _positions(
 def _fetched(
     partition: int, position: GroupPosition | None, *, stable: bool
 ) -> OffsetFetchResponsePartition:
+    # An offset is pending while an open transaction may change it.
     if position is not None and position.is_pending and stable:
         return _no_offset(partition, ErrorCode.UNSTABLE_OFFSET_COMMIT)
     if position is None or position.offset < 0:

@@ -96,6 +96,7 @@ async def list_groups(
 
 
 def _listed(group: native.ListedGroup) -> ListedGroup:
+    # A group is `settled` while no rebalance is under way.
     if group.members and not group.hosted:
         return ListedGroup(group.name, CONSUMER, STABLE if group.settled else PREPARING, CLASSIC)
     summary = Summary.read(group.hosted)
@@ -118,6 +119,7 @@ async def describe_groups(
             group = await _describe(gateway, name, deadline)
         except (Refusal, AegisError) as error:
             return DescribedGroup(coordinator_code_of(error), name)
+        # The view decides which topics the user may see; None: all.
         if group.protocol_type == CONSUMER and (view := access.view) is not None:
             for member in group.members:
                 _hide_topics(member, view)
@@ -285,6 +287,7 @@ async def delete_groups(
 async def _delete(gateway: Gateway, access: Access, name: str) -> ErrorCode:
     try:
         check_name(name, may_be_empty=True)
+        # A share group keeps its delivery state in one queue for each topic.
         await delete_queues_of(gateway, access, name)
         await coordinators.delete_group(
             gateway.cluster, name, gateway.cluster.now() + COORDINATOR_S

@@ -82,12 +82,14 @@ class ShareGroup(ConsumerGroup):
     def _advance(
         self, member: ConsumerMember, epoch: int, owned: Owned | None, now_ms: int
     ) -> ConsumerMember:
+        # A member has arrived when it has the group's epoch and its target assignment.
         if not self._has_arrived(member):
             member = replace(member, epoch=self.epoch, last_epoch=epoch, assigned=member.target)
             self.members[member.name] = member
         return member
 
     def _retarget(self, topics: Topics, *, is_guarded: bool) -> None:
+        # Computes the target assignments. `is_guarded` says that ACLs are enforced.
         super()._retarget(topics, is_guarded=is_guarded)
         followed = {name_in(key) for member in self.members.values() for key in member.target}
         self.topics = {name for name in self.topics if name in topics} | followed

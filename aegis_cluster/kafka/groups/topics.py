@@ -33,6 +33,7 @@ class Topics:
         self.known: Mapping[str, tuple[bytes, int]] = {}
         self._infos: dict[str, TopicInfo] = {}
         self._cluster = gateway.cluster
+        # The index in the metadata log at which the topics were loaded.
         self._index = -1
         self._follower = Follower()  # a cursor in the list of changed topics
         self._fresh_until = 0.0

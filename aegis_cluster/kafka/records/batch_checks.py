@@ -55,6 +55,7 @@ class Checked(NamedTuple):
     unpacked: its bytes without compression.
     """
 
+    # A `Part` is bytes or a memoryview.
     batch: Part
     header: BatchHeader
     unpacked: int
@@ -89,12 +90,14 @@ def check(batch: Part, rules: WriteRules, version: int, release: int) -> Checked
     body = _unpacked(header, batch)
     records = _validated(header, body)
     _check_rules(header, body, records, rules)
+    # Usual records have the offset deltas 0, 1, 2, … and the length -1 for null.
     is_usual = records.is_usual and (
         header.codec == CODEC_NONE
         or has_usual_framing(header.codec, memoryview(batch)[BATCH_HEADER_BYTES:], len(body))
     )
     if not is_usual or records.has_reserved_headers:
         columns = codec.read_columns(header, body)
+        # Drops the native client's reserved headers where they no longer describe the payload.
         headers = list(map(true_headers, columns.values, columns.headers))
         if not is_usual or headers != columns.headers:
             batch = packed_again(header, columns, headers)
@@ -174,6 +177,7 @@ def _check_rules(
     now_ms = time.time_ns() // 1_000_000
     first_ms = now_ms - rules.before_ms_max
     last_ms = now_ms + rules.after_ms_max
+    # With `stamps`, the append time replaces the records' timestamps.
     is_in_time = rules.stamps or (first_ms <= records.earliest_ms and records.latest_ms <= last_ms)
     if is_in_time and not (rules.needs_keys and records.lacks_keys):
         return

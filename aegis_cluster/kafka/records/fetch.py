@@ -61,7 +61,9 @@ async def fetch(gateway: Gateway, caller: Caller, request: FetchRequest) -> Fetc
         session, request = _session_for(sessions, caller, request)
     except Refusal as refusal:
         return FetchResponse(error_code=refusal.code)
+    # A read quota may lower the size.
     request.max_bytes = gateway.state(Pacing).fetch_bytes(caller, request.max_bytes)
+    # `reading` has a cursor for each partition: its offset, and the batches read for this fetch.
     reading = session.reading
     now = gateway.cluster.now
     try:

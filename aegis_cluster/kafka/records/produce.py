@@ -100,10 +100,12 @@ class Item(msgspec.Struct):
     ahead: its producer's batch before it that may be missing.
     """
 
+    # A `Part` is bytes or a memoryview.
     given: Part
     batch: Part
     response: PartitionProduceResponse
     header: BatchHeader | None = None
+    # Whether the topic uses LogAppendTime.
     is_stamped: bool = False
     ahead: BatchHeader | None = None
 
@@ -135,9 +137,11 @@ class ProduceWriter:
         self._gateway = gateway
         self._peer = peer
         self._leaders = gateway.state(Leaders)
+        # Each topic's limits for sizes, keys and timestamps.
         self._rules = gateway.state(TopicRules)
         self._acl_rules = gateway.state(Rules)
         self._access: Access | None = None
+        # These keep the order of batches with and without a producer id after a failure.
         self._firsts = FirstBatches()
         self._plain = PlainBatches(gateway.cluster.now)
         self._writes = 0
@@ -202,6 +206,7 @@ class ProduceWriter:
             except AegisError as error:
                 for index, route in sub.routes.items():
                     routes[index] = error
+                    # Marks the route for a new lookup, if the error suggests another leader.
                     self._leaders.doubt(route, error)
         return routes
 
@@ -279,6 +284,7 @@ class ProduceWriter:
     def _forward(self, write: Write, sub: SubRequest) -> None:
         named = []
         batches = []
+        # Whether a producer that the partition does not know may begin at any sequence number.
         any_sequence = True
         sequence: WriteSequence | None = None
         for slot, (index, route) in enumerate(sub.routes.items()):

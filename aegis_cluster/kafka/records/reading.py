@@ -88,6 +88,7 @@ class PartitionCursor:
     offset: int
     bytes_max: int
     rank: int
+    # The address of the partition's shard, and the id of its Raft log.
     route: Route | None = None
     routed_in: int = 0
     """The number of the fetch that has found the route."""
@@ -131,6 +132,7 @@ class ConsumerReads:
         self._peer = peer
         self._leaders = gateway.state(Leaders)
         self._pool = gateway.state(MemoryPool)
+        # The gateway's copy of the ACLs.
         self._rules = gateway.state(Rules)
         self._sessions = self._new_sessions()
         self._due: dict[PartitionCursor, None] = {}
@@ -227,6 +229,7 @@ class ConsumerReads:
         self._bytes_max = max(1, min(request.max_bytes, limits.FETCH_BYTES_MAX))
         self._read_on_until = max(deadline, now()) + READ_ON_S
         asked = await self._ask_for_due()
+        # `named` has the changed partitions that a session's next request will list.
         if sum(bool(session.named) for session in self._sessions) > 1:
             self._unheard.update(asked)
         waits = request.min_bytes > 0 and not self._must_end and deadline > now()
@@ -426,6 +429,7 @@ class ConsumerReads:
 
     def _refused(self, cursor: PartitionCursor, error: AegisError) -> None:
         assert cursor.route is not None
+        # Marks the route for a new lookup, if the error suggests another leader.
         self._leaders.doubt(cursor.route, error)
         if self._is_fetching and cursor.routed_in == self._fetches:
             self._settle(cursor, fetch_code_of(error))

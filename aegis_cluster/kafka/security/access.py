@@ -132,6 +132,7 @@ class Access:
         self._authorizer = rules.copy.authorizer
         self._caller = caller
         self._request = request.__name__.removesuffix("Request")
+        # A `Need` is an operation on a resource. For some requests, one on the cluster suffices.
         self._operations, on_cluster = NEEDS[request]
         self._instead = [] if on_cluster is None else [Need(on_cluster, Kind.CLUSTER)]
         self._allowed: set[tuple[Kind, str]] = set()

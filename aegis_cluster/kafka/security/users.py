@@ -134,6 +134,7 @@ async def _store(gateway: Gateway, user: User) -> None:
         await cluster.remove_user(user.name, deadline)
         return
     is_short = any(len(kept.salt) < passwords.SALT_BYTES for kept in user.credentials)
+    # Older releases refuse short salts, so the upgrade has to be complete (finalized).
     if is_short and not await can_store(cluster, versions.SHORT_SALTS, deadline):
         raise versions.not_finalized("Salts of less than 16 bytes", cluster.metadata.release)
     await cluster.set_user(user, deadline, replace=True)

@@ -61,6 +61,7 @@ async def acknowledge(
     if renews or rejects:
         with contextlib.suppress(AegisError):  # the coordinator then takes no outcome either
             await session.current_configs()
+    # The group's configs say whether rejected records are kept, and whether locks may be renewed.
     kinds = KINDS | {REJECT: FAIL} if session.configs.get(REJECTED) == "keep" else KINDS
     for partition, route in (await session.routes(list(batches))).items():
         outcomes = _outcomes(batches[partition], kinds, renews=renews)
@@ -98,6 +99,7 @@ async def _settle(
     if None in marks.values():
         state = await queues.state_of(session.gateway, holder.queue.topic, session.group)
         if state is not None:
+            # All offsets below a partition's `position` are done.
             for progress in state.progress:
                 if marks.get(progress.partition, ()) is None:
                     route, outcomes = rows[progress.partition]

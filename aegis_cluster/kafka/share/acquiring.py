@@ -67,6 +67,7 @@ class Acquiring:
         self._session = session
         self._gateway = session.gateway
         self._number = session.requests
+        # Reads batches and end offsets from the partitions' leaders.
         self._search = Search(session.gateway, session.caller.connection)
         self._want = request.max_records
         self._bytes = request.max_bytes
@@ -110,6 +111,7 @@ class Acquiring:
         session = self._session
         now = self._gateway.cluster.now
         key = session.group, frozenset(session.partitions)
+        # Sessions that wait for the same partitions take turns, so that a new record wakes one.
         lock = self._gateway.state(ShareSessionCache).lines.setdefault(key, asyncio.Lock())
         try:
             async with asyncio.timeout(min(deadline - now(), 4 * ROUND_S)):
@@ -141,6 +143,7 @@ class Acquiring:
             want = max(0, self._want) if has_capacity and self._is_wanted else 0
             if not named or not (want or any(offer.end for offer in named)):
                 continue
+            # `scans` has, by log, where the next offer begins and whether it is needed now.
             before = dict(holder.queue.scans)
             if not all(offer.log in before for offer in named):
                 want = 0  # it has not read there yet, and may not even be the leader
@@ -265,6 +268,8 @@ class Acquiring:
             )
             capacity = min(self._bytes, self._gateway.state(MemoryPool).for_records())
             await load.add(by_log[route.log], capacity, is_first=not self.loads)
+            # Compaction has removed the `replaced` records, and retention the `lost` ones. Those
+            # `left` did not fit or could not be read.
             marks += marks_of("ack", load.replaced) + marks_of("ack", load.lost, LOST)
             marks += marks_of("release", load.left if self._is_wanted else load.left + load.read)
             if load.read and self._is_wanted:
@@ -273,6 +278,7 @@ class Acquiring:
                 self._bytes -= load.size
                 self._want -= sum(run.end - run.first for run in load.read)
             elif load.error is not None:
+                # Marks the route for a new lookup, if the error suggests another leader.
                 self._gateway.state(Leaders).doubt(route, load.error)
                 self._fail(topic, [number], fetch_code_of(load.error))
         await holder.settle(marks)

@@ -32,6 +32,7 @@ async def described(gateway: Gateway, group: str) -> list[DescribeConfigsResourc
     """Return a group's configs. Raises `AegisError`, `Refusal`."""
     await queues.check_group(gateway, group)
     group_configs = await queues.configs_of(gateway, group)
+    # Kafka has no config for keeping rejected records, so it is listed only if it is set.
     return [
         DescribeConfigsResourceResult(
             name,

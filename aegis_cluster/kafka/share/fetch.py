@@ -52,6 +52,7 @@ async def share_fetch(
         session = await _session_of_fetch(
             gateway, caller, request, acknowledges=bool(acknowledgements)
         )
+        # `OPENS` and `CLOSES` are the session epochs 0 and -1.
         if request.share_session_epoch != CLOSES:
             _change_partitions(session, request)
     except Refusal as refusal:
@@ -156,6 +157,7 @@ def _fetched(
         )
         if load is not None:
             row.records = load.batches
+            # A run is a range of offsets with the same delivery count.
             row.acquired_records = [
                 AcquiredRecords(run.first, run.end - 1, min(run.deliveries, DELIVERIES_MAX))
                 for run in load.read

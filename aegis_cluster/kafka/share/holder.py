@@ -49,6 +49,7 @@ class SharedQueue:
 
     topic: str
     group: str
+    # The coordinator's description of the queue: its token and its settings (rules).
     opened: Opened
     scans: dict[LogId, tuple[int, bool]] = field(default_factory=dict)
 
@@ -74,6 +75,7 @@ class Holder:
         want = min(want, SUBSCRIPTION_IN_FLIGHT_MAX)
         poll = PollSubscription(*self._key, self._client, next(self._numbers), want, (), "")
         poll.offers = tuple(offers)
+        # With `whole`, the reply may exceed `want` up to the end of a batch.
         poll.whole = whole
         reply = await queues.ask(self._gateway, poll)
         self.queue.opened.rules = reply.rules

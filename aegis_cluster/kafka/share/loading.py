@@ -127,4 +127,5 @@ def _extend(runs: list[DeliveredRun], run: DeliveredRun, first: int, end: int) -
 
 
 def _delivery(run: DeliveredRun) -> tuple[int, int]:
+    # `count` numbers the delivery; `deliveries` is how often consumers have received the messages.
     return run.count, run.deliveries

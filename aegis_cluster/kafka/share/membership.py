@@ -40,6 +40,7 @@ async def heartbeat(
     gateway: Gateway, caller: Caller, request: ShareGroupHeartbeatRequest
 ) -> ShareGroupHeartbeatResponse:
     topics = gateway.state(Topics)
+    # `JOINS` and `LEAVES` are the member epochs 0 and -1.
     joins = request.member_epoch == JOINS
 
     def beat(host: Host, _: object) -> ShareGroupHeartbeatResponse:

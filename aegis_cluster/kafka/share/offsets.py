@@ -186,6 +186,7 @@ async def _move(
         token = queues.new_token()
         if not opened.token.startswith(OF_GATEWAY):
             token = token.removeprefix(OF_GATEWAY)
+        # Partitions without a new start keep their positions.
         reset = ResetSubscription(info.name, group, token, (*starts.values(),), keeps_others=True)
         await queues.ask(gateway, reset)
     return AlteredShareTopic(info.name, topic_id(info), rows)

@@ -57,6 +57,7 @@ def new_token() -> str:
 
 async def are_possible(gateway: Gateway) -> bool:
     cluster = gateway.cluster
+    # Share groups can be stored once the upgrade to their release is complete (finalized).
     return await can_store(cluster, versions.SHARE_GROUPS, cluster.now() + COORDINATOR_S)
 
 
@@ -79,6 +80,7 @@ async def stored_group(gateway: Gateway, group: str) -> tuple[MembersState, Sequ
     if len(group) <= GROUP_NAME_CHARS_MAX:
         stored = await ask(gateway, AskMembers(group))
         summary = ShareSummary.read(stored.heading.state)  # the fields of the whole group
+        # `natives` are members that are not Kafka clients.
         if summary.kind == SHARE and not stored.natives:
             return stored, summary.topics
     raise Refusal(ErrorCode.GROUP_ID_NOT_FOUND, f"There is no share group {group:.300}.")
@@ -111,6 +113,7 @@ async def configured(
     gateway: Gateway, topic: str, group: str, configs: Mapping[str, str]
 ) -> Opened:
     """Return a queue that exists, after it has got the rules that these configs set."""
+    # `given=True` would refuse an existing queue that has other rules.
     opened = await ask(gateway, OpenSubscription(topic, group, "look", "", None, (), given=False))
     rules = rules_with(configs, opened.rules)
     if rules == opened.rules:

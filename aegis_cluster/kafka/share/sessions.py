@@ -68,6 +68,7 @@ class ShareSession:
         self.busy = asyncio.Lock()
         self.partitions: dict[Partition, ErrorCode | None] = {}
         self.holders: dict[bytes, Holder] = {}
+        # The cursors with which the gateway reads ahead in the partitions.
         self.reading = ConsumerReads(gateway, caller.connection, 0)
         self.configs: dict[str, str] = {}
         self._configs_until = 0.0
@@ -75,6 +76,7 @@ class ShareSession:
     @property
     def lock_ms(self) -> int:
         """The shortest lock of its queues."""
+        # A queue's rules are its settings.
         rules = [holder.queue.opened.rules for holder in self.holders.values()]
         return min(each.ack_timeout_ms for each in rules or [rules_with(self.configs)])
 

@@ -63,6 +63,7 @@ async def describe_producers(
     async def describe(partition: TopicPartition) -> PartitionResponse:
         if partition.topic in refused:
             return PartitionResponse(partition.partition, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+        # `__consumer_offsets` is emulated as an empty, read-only topic.
         if is_offsets_partition(*partition):
             return PartitionResponse(partition_index=partition.partition)
         try:

@@ -75,12 +75,14 @@ async def init_producer_id(
 
 def _begin(name: str, caller: Caller, request: InitProducerIdRequest) -> BeginProducer:
     known = None
+    # The coordinator recognizes a repeated request by its token.
     token = uuid.uuid4().hex
     if request.producer_id >= 0:
         known = Identity(ProducerId(request.producer_id), request.producer_epoch)
         token = f"after {known.producer}/{known.epoch}"  # a repeat may come to any gateway
     timeout_ms = max(request.transaction_timeout_ms, TRANSACTION_TIMEOUT_MS_MIN)
     client = f"{caller.client_id} at {caller.host}"[-GROUP_NAME_CHARS_MAX:]
+    # Unlike native producers, Kafka's may keep one epoch over many transactions.
     return BeginProducer(name, timeout_ms, client, token, known, keeps_epoch=True)
 
 

@@ -79,6 +79,7 @@ async def _describe(
     for part in state.parts:
         if not part.ended and access.sees(Kind.TOPIC, kafkas_name(part.topic)):
             topics[part.topic].append(part.partition)
+    # `past` has the latest finished transactions, the newest last.
     committed = state.past[-1].committed if state.past and state.serial != 0 else None
     began_ms = -1 if state.phase is Phase.IDLE else int(time.time() * 1000) - state.age_ms
     return TransactionState(

@@ -145,6 +145,7 @@ async def end_transaction(
     try:
         access_of(gateway, caller, request).require(Kind.TRANSACTIONAL_ID, request.transactional_id)
         is_second = caller.version >= SECOND_PROTOCOL_SINCE
+        # Until the cluster has completed its upgrade, the first protocol is used.
         if is_second and await can_store(cluster, versions.RAISED_EPOCHS, deadline):
             return EndTxnResponse(0, ErrorCode.NONE, *await _end_epoch(cluster, request, deadline))
         await _end_latest(cluster, caller, request, deadline)
@@ -176,6 +177,7 @@ async def _end_latest(
     identity = _identity_of(request)
     state = await _state(cluster, name, identity, deadline)
     caller.require_waiting()
+    # `past` has the latest finished transactions, the newest last.
     last = state.past[-1] if state.serial and state.phase is Phase.IDLE else None
     if last is not None and last.identity == identity and last.committed and request.committed:
         return  # also if that has raised the epoch: Flink repeats commits in the first protocol
