@@ -50,6 +50,7 @@ class Ages:
 
     def __init__(self, session: Session) -> None:
         self._session = session
+        # For each Raft log, its end offsets at earlier collections.
         self._ends: defaultdict[LogId, AppendTimes] = defaultdict(AppendTimes)
         self._found: dict[tuple[LogId, int], tuple[int, int]] = {}
         """By position, the next record's offset and time. Times are those of the event loop."""
@@ -112,6 +113,7 @@ class Ages:
             found = read_result(FoundHistory, reply.results[0])
             if not found.fingerprint:
                 break
+            # `unread_end` is the end of a batch that no reader gets: a marker, or an aborted one.
             if hop and found.unread_end in offsets[1:]:
                 offset = found.unread_end
                 continue

@@ -89,6 +89,7 @@ def explaining(consumer: ConsumerSummary) -> str:
 def retiring(consumer: ConsumerSummary) -> str:
     """The command that removes a consumer from the monitoring."""
     topic, _, name = consumer.name.partition("/")
+    # Outbox relays and writers of Debezium's format each have a consumer group.
     words = {
         "queue": ["queue", "delete", topic, name],
         "schedule": ["schedule", "delete", topic, name],

@@ -79,6 +79,7 @@ class ConsumerCollector:
         self._tasks = Tasks()
         self.letter_counts = LetterCounts(session, self._tasks)
         self._stalls = StallTracker()
+        # Follows the control topics, in which CDC connectors publish their statuses.
         self._controls = ControlTopics()
         self._last: dict[Subject, ObservedConsumer] = {}
         self._began = 0.0
@@ -186,6 +187,7 @@ class ConsumerCollector:
         """Show a group as the processor or other consumer that uses it. The queues of a share group
         stand for it.
         """
+        # `IN_GROUP` has the kinds of consumers that are named after their consumer group.
         subjects = [
             subject for subject in rows if subject.kind in IN_GROUP and subject.kind != "group"
         ]
@@ -272,7 +274,7 @@ class ConsumerCollector:
     async def _stored(
         self, snapshot: StatusSnapshot, topic: str
     ) -> dict[str, StoredSchedule] | None:
-        """A gateway loads the engine only if there are schedules."""
+        """A gateway imports the full client (engine) only if there are schedules."""
         from aegis_cluster.background.scheduling.store import ScheduleStore
         from aegis_cluster.engine import StreamingEngine
 
@@ -309,6 +311,7 @@ class ConsumerCollector:
         return [writers.of_connector(row) for row in found.values() if row]
 
 
+# Adds to the times since the last report, the last progress and the last error.
 def _aged(row: Reported, ms: int) -> Reported:
     return structs.replace(
         row, silent_ms=row.silent_ms + ms, still_ms=row.still_ms + ms, fault_ms=row.fault_ms + ms
@@ -329,6 +332,7 @@ def _with_outputs(
     row = rows.get(Subject("group", "", name) if kind in IN_GROUP else subject)
     if row is None or kind == "processor":
         return observed
+    # Listed topics are those of applications, not internal ones.
     known = (t for t in row.outputs if t in snapshot.infos and snapshot.infos[t].role.is_listed)
     return replace(
         observed, writes=(*observed.writes, *(t for t in known if t not in observed.reads))

@@ -71,6 +71,7 @@ class _GroupAnswer(NamedTuple):
     """A group's last answer, and its time."""
 
     described: GroupDescription
+    # A share group keeps its progress in one queue for each topic.
     queues: QueueProgress
     asked_at: float
 

@@ -78,6 +78,7 @@ async def explain(
 
     watch_s: the time between two observations, if it has a lag.
     """
+    # The engine is the cluster's client, and its session has the connections.
     async with collector_of(engine.session) as collector:
         found = await _look_for(collector, name, kind)
         first = summary_of(named(found, name, kind))
@@ -135,6 +136,7 @@ async def completed(
     if explained.kind == "topic":
         return _with_readers(explained, found).as_json()
     if explained.kind == "group":
+        # `IN_GROUP` has the kinds of consumers that are named after their consumer group.
         matching = (
             summary for of, summary in found.items() if of.kind in IN_GROUP and of.name == name
         )

@@ -45,6 +45,7 @@ class LagMeter:
 
     async def _behind(self, at: TopicPartition, position: int, still_s: float) -> Behind:
         row = self._snapshot.topics[at.topic][at.partition]
+        # `report` is the leader's status of the partition.
         if row.report is None or (bounds := row.bounds) is None:
             return Behind(*at, None, None, still_s, "no_leader")
         if not (lag := bounds.lag(position)):
@@ -130,12 +131,14 @@ class LagMeter:
         offsets: Mapping[int, int] = dict(report.offsets or ()) if report else {}
         info = self._snapshot.infos.get(topic)
         obstacle = ""
+        # A topic's `identity` changes when it is created again.
         if info is None:
             obstacle = "no_topic"
         elif report is None or report.offsets is None:
             obstacle = "not_begun"
         elif report.identity not in (0, info.identity) or self._is_beyond(row, offsets):
             obstacle = "other_history"
+        # A partial reader reads only the partitions that it reports.
         behind = [
             await self._behind(at, offsets.get(at.partition, 0), row.still_ms / 1000)
             for at in self._partitions(topic)
@@ -160,6 +163,7 @@ class LagMeter:
         dead: int | None,
         oldest_letter_ms: int | None = None,
     ) -> ObservedConsumer:
+        # The queue's token is an id that changes at each reset.
         progress_state = (
             state.token,
             [

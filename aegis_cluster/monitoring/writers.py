@@ -33,6 +33,7 @@ def of_schedule(
     """
     state = stored and stored.state
     report = row and row.report
+    # Prefers the clock of the node that stores the schedule.
     now_ms = (stored and stored.leader_ms) or now_ms
     due_ms = state.next_ms if state else report.due_ms if report else None
     late_s = 0.0 if due_ms is None or now_ms < due_ms + LATE_MS else (now_ms - due_ms) / 1000
@@ -53,6 +54,7 @@ def of_connector(row: Reported) -> ObservedConsumer:
     feed = row.subject.topic
     lag_ms = report.lag_ms if report else None
     if not row.processes:
+        # `silent_ms` is the time since the last report.
         lag_ms = max(1, row.silent_ms + (lag_ms or 0))
     seconds = None if lag_ms is None else lag_ms / 1000
     return ObservedConsumer(
@@ -74,6 +76,7 @@ def as_reported(feed: str, message: Any, now_ms: int) -> Reported:
     fault = Fault("Error", fault_of(str(error)).text, not is_alive) if error else None
     report = Report("failed" if fault else "stopped", client=str(status.get("holder", ""))[:255])
     if is_alive and role == "running":
+        # The database's time of the newest captured change.
         last_ms = status.get("last_ms")
         report.state = "running"
         if status.get("is_current"):

@@ -169,6 +169,7 @@ async def partition(look: Look, name: str) -> Explanation:
 
 async def topic(engine: StreamingEngine, look: Look, name: str) -> Explanation:
     """Explain a topic, with its settings and readers. Raises `TopicNotFound` and `Unavailable`."""
+    # The engine is the cluster's client.
     settings = (await engine.describe_topic(name, timeout=ANSWER_S)).settings
     usual = settings_in_words(TopicConfig(kind=settings.kind).settings()).items()
     partitions = partitions_of(await look())
@@ -347,6 +348,7 @@ async def subscription(engine: StreamingEngine, look: Look, name: str, watch: fl
         return explanation("subscription", name, [finding])
     partitions = tuple(known[partition] for partition in sorted(known) if partition.topic == topic)
     moved = sum(max(0, end - first.positions.get(at, end)) for at, end in second.positions.items())
+    # The messages that were acknowledged or given up between the two looks.
     settled = max(moved, sum(first.lag.values()) - sum(second.lag.values()))
     observed = ObservedSubscription(second, partitions, settled)
     return explanation("subscription", name, explain_subscription(observed))

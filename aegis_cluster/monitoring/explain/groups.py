@@ -98,6 +98,7 @@ def _described(member: MemberDescription) -> str:
 
 
 def _is_silent(member: MemberDescription) -> bool:
+    # `silent_until_ms` is the time left until the member's session expires.
     return member.silent_until_ms < member.session_timeout_ms * SILENT_SHARE
 
 
@@ -197,6 +198,7 @@ def _lost_positions(observed: ObservedGroup) -> Iterator[Finding]:
 def _without_members(observed: ObservedGroup) -> Iterator[Finding]:
     if observed.members or observed.lag == 0:
         return
+    # The member that has left last, if it never acknowledged a message.
     last = observed.group.last
     if last is not None:
         yield blocking(

@@ -96,6 +96,7 @@ def _limits(observed: ObservedSubscription) -> Iterator[Finding]:
     for name in observed.state.limits:
         what, do = limit_in_words(name)
         text = f"The {observed.label} is held back: {what}"
+        # Concurrency and rate limits that the user has configured do not count as blocking.
         yield Finding(f"limit_{name}", text, do, blocks=name not in LIMIT_OPTIONS)
 
 
