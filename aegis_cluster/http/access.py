@@ -101,6 +101,7 @@ class Visit(NamedTuple):
     caller: Caller
     request: str
     need: Need
+    # Whether the request has come to the separate address for metrics and probes.
     is_monitor: bool
 
     def permits(self, operation: Operation, kind: Kind, name: str) -> bool:

@@ -189,6 +189,7 @@ class Logins:
         kept = [each for user in await cluster.users([name], deadline) for each in user.credentials]
         if earlier in kept:
             return _Proved(name, earlier, until)
+        # For an unknown user, this is a credential that no password matches.
         credential = passwords.for_plain(kept, name, self._secret)
         async with self._hashing:  # one thread, so that logins leave the other cores alone
             is_right = await asyncio.to_thread(passwords.is_password, credential, secret)

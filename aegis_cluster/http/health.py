@@ -103,6 +103,8 @@ class HealthRoutes:
 
     async def _why_out_of_sync(self, shards: Sequence[Status]) -> list[str]:
         cluster = self._session.cluster
+        # A shard's boot id changes at each start, and `linked` has the nodes that it is connected
+        # to.
         boot_ids = tuple(shard.identity["boot_id"] for shard in shards)
         if boot_ids != self._keeping_up.boot_ids:
             self._keeping_up = KeepingUp(boot_ids)

@@ -89,6 +89,8 @@ class HttpCall(NamedTuple):
     def own_cluster(self) -> ClusterClient:
         """The client with the gateway's own permissions. What it reads is not for the user's
         eyes."""
+        # `entrance` is the listener, and `gate` is its access control, which has the gateway's
+        # session.
         cluster: ClusterClient = self.request.app.state.entrance.gate.session.cluster
         return cluster
 
@@ -216,6 +218,7 @@ def answer(value: Any, status: int = 200, headers: Mapping[str, str] | None = No
     return Response(exact_json.write(value), status, headers, JSON_TYPE)
 
 
+# A `Problem` is the JSON body of an error response.
 def problem_of(error: errors.AegisError | Refusal, *, is_write: bool = False) -> Problem:
     if isinstance(error, Refusal):
         return Problem(error.status, str(error))

@@ -23,9 +23,11 @@ class UsersPayloads(Payloads):
 
     def __init__(self, call: HttpCall) -> None:
         gate = call.request.app.state.entrance.gate
+        # The engine is the user's client of the cluster, and supplies the default timeout.
         super().__init__(gate.session, partial(call.engine.deadline, None))
         self._visibility = Visibility(visit_of(call.request))
 
     def source_of(self, schema_id: int, subject: str = "") -> SchemaSource | None:
+        # The user has to be allowed to read all referenced schemas too.
         may_read = self._visibility.reads_whole(self._registry, schema_id, subject)
         return super().source_of(schema_id, subject) if may_read else None

@@ -83,6 +83,7 @@ async def checked(
     call: HttpCall, info: TopicInfo, checkpoint: Checkpoint, also: Iterable[int] = ()
 ) -> Checkpoint:
     """The checkpoint with all its fingerprints; see `check`. Raises `OffsetOutOfRange`."""
+    # The user's client of the cluster.
     engine = call.engine
     status = await check(engine.cluster, info, checkpoint, engine.deadline(None), also=also)
     return status.require(_ADVICE)
@@ -195,6 +196,7 @@ class Following(Response):
                 yield bytes(chunk)
                 chunk = bytearray()
                 heartbeat_at = now() + BEAT_S
+            # Lets other requests run.
             await self._call.turns.wait()
 
 

@@ -62,6 +62,7 @@ class Described(NamedTuple):
 
     name: str
     line: str
+    # The route's access rule; a `Right` is an operation on a kind of resource.
     needs: Needs
     handler: Callable[[HttpCall], Awaitable[Any]]
     summary: str

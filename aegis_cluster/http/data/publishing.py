@@ -89,6 +89,7 @@ class Publishing:
         """The gateway's own producers, for requests that name none. Each has one at a time."""
 
     async def publish(self, call: HttpCall) -> Response:
+        # `written` parses the request's body.
         items = await call.written(NewMessages, or_any=True)
         outcome = await self.store(call, await messages_of(call, items))
         if isinstance(outcome, Problem):
@@ -105,6 +106,7 @@ class Publishing:
             time_ms = now_ms()
             rows = [_row(info, message, time_ms) for message in messages]
             slots, batches = _batches(info, messages, rows, stamp)
+            # The engine is the user's client of the cluster.
             cluster = call.engine.cluster
             deadline = cluster.deadline_in(WRITE_S)
 
@@ -180,6 +182,7 @@ async def _given_stamp(call: HttpCall) -> Stamp | None:
     key, name, number = call.producer()
     user = visit_of(call.request).caller.user
     if key:  # with the body, so that other messages under the same key are not taken for a repeat
+        # `repeated_body` is a canonical form, which ignores the order of fields.
         return Stamp(repr((user, key, hashlib.sha256(await call.repeated_body()).digest())), 0)
     return Stamp(repr((user, name)), number) if name else None
 
@@ -222,6 +225,7 @@ async def _produce(
 ) -> Produced:
     find = same_topic(cluster, info, deadline)
 
+    # A shard is the broker process of a node that has the partition.
     async def ask(leader: ShardAddress, log: LogId, until: float) -> Produced:
         request = Produce([Batch(log, info.name, partition)])
         reply = await cluster.ask(leader.endpoint, request, until, parts=[batch])

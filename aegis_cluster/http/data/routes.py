@@ -102,6 +102,7 @@ class DataRoutes:
     def __init__(
         self, engines: Engines, more: Sequence[Described] = (), memory_share: float = 1.0
     ) -> None:
+        # The cluster clients, one for each recent user.
         self._engines = engines
         self._turns = Turns()
         self._readers = following.ReaderLimit()
@@ -123,6 +124,7 @@ class DataRoutes:
         lists = [name for name in row.parameters if row.glossary[name][0]["type"] == "array"]
         parameters.check(request, row.parameters, lists, stores=row.stores)
         entrance: GatewayListener = request.app.state.entrance
+        # Hosts that no ACL names count as one, so that they share their connections.
         caller = entrance.gate.acls.caller_on_links(visit_of(request).caller)
         reserve = _reserve(row, request)
         with ExitStack() as opened:

@@ -23,8 +23,11 @@ class StoredMessage(Struct):
     key: str | Binary | None
     headers: dict[str, str | Binary]
     payload: Any
+    # "json" marks a payload that only looks like the wrapper for bytes.
     payload_as: Literal["json"] | UnsetType = UNSET
+    # Present if the headers have repeated names or null values.
     all_headers: list[tuple[str, str | Binary | None]] | UnsetType = UNSET
+    # Names the values that JSON has no type for, such as dates.
     types: dict[str, Any] | UnsetType = UNSET
 
 

@@ -54,6 +54,7 @@ async def _store(call: HttpCall) -> tuple[EventStore, TopicInfo]:
     info = await call.topic()
     if not info.settings.holds_events:
         raise InvalidTopic(f"Topic {info.name!r} holds messages, not streams of events.")
+    # The engine is the user's client of the cluster.
     return EventStore(call.engine, info.name), info
 
 
@@ -61,6 +62,7 @@ async def _store(call: HttpCall) -> tuple[EventStore, TopicInfo]:
 
 
 async def append(call: HttpCall) -> Response:
+    # `written` parses the request's body.
     items = await call.written(Any, or_any=True)
     visit = visit_of(call.request)
     stream = in_path(call.request, "stream")
@@ -77,6 +79,7 @@ async def append(call: HttpCall) -> Response:
         creating = Need(Operation.CREATE, Kind.TOPIC, store.topic)
         visit.require(creating, Need(Operation.CREATE, Kind.CLUSTER))
         await store.info()
+        # Writes the creation to the audit log.
         visit._replace(need=creating).done("an event store")
     try:
         done = await store.append(stream, events, expected_version=expected, timeout=WRITE_S)
@@ -166,6 +169,7 @@ def _stored(event: Event) -> shapes.StoredEvent:
     fields: dict[str, Any] = event_to_json(event) | {"timestamp": event.timestamp}
     stream = event.aggregate_id or ""
     as_json = shapes.StoredEvent(stream=stream, id=event.event_id, type=event.event_type, **fields)
+    # `data_as` is set for data that is not JSON: bytes, or data that cannot be decrypted.
     if as_json.data_as is not None:
         as_json.data = msgspec.UNSET
     if isinstance(event.data, bytes):

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 
 async def names(call: HttpCall) -> Response:
+    # The engine is the user's client of the cluster.
     cluster = call.engine.cluster
     visit = visit_of(call.request)
     await cluster.catch_up(None, call.engine.deadline(None))
@@ -80,6 +81,7 @@ async def _messages(
         fetcher.add_at(info, start)
         while True:
             known = await cluster.topic(name, call.engine.deadline(None))
+            # A topic's identity changes when it is deleted and created again.
             if known.identity != info.identity:
                 raise cluster.topic_gone(name)
             if len(points) < len(wanted := chosen or range(len(known.partitions))):

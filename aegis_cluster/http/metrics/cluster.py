@@ -68,6 +68,7 @@ def cluster_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
         age.add(backup["age_seconds"])
         yield age
     failed = Metric("aegis_failed_backups", "Backups that have failed since the last good one.")
+    # `identity` is the general report of the shard with the newest metadata.
     failed.add(cluster.snapshot.identity.get("failed_backups", 0))
     yield failed
     yield from _topic_metrics(cluster.snapshot)

@@ -72,6 +72,7 @@ def consumer_metrics(found: ConsumerList) -> Iterator[Metric]:
 def _resources(subject: Subject) -> dict[str, str]:
     kind, topic, name = subject
     labels = {"topic": topic} if topic else {}
+    # `IN_GROUP` has the kinds of consumers that are named after their consumer group.
     if kind in IN_GROUP or kind == "queue":
         labels["queue" if kind == "queue" else "consumergroup"] = name
     return labels

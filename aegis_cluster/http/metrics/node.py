@@ -43,6 +43,7 @@ def node_metrics(
         up.add(int(shard is not None), shard=number)
         if shard is None:
             continue
+        # Besides its ids, a shard's `identity` has its counters.
         identity = shard.identity
         reports = shard.replicas
         syncs.add(identity.get("syncs", 0), shard=number)

@@ -65,6 +65,7 @@ class MetricRoutes:
         self._connectors = Connectors()
 
     def routes(self) -> list[DeclaredRoute]:
+        # `TO_MONITORS` needs `describe` on the cluster, except at the address for metrics.
         return [
             self.of_cluster(),
             DeclaredRoute("/metrics/node", {"GET": (Open.TO_MONITORS, self._of_node)}),
@@ -87,6 +88,7 @@ class MetricRoutes:
 
     async def _ask_cluster(self) -> Figures:
         figures = await self._collector.collect()
+        # A feed is the topic of a CDC connector.
         feeds, quotas, found = await asyncio.gather(
             self._connectors.metrics(self._session.cluster),
             quota_metrics(self._session.cluster),

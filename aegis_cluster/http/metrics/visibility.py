@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.http.access import Visit
     from aegis_cluster.http.metrics.text import Metric
 
+# A feed is the topic of a CDC connector.
 NAMES: Final = {
     "topic": Kind.TOPIC,
     "feed": Kind.TOPIC,
@@ -56,6 +57,7 @@ class Figures:
 
         @cache
         def is_shown(need: Need) -> bool:
+            # `is_monitor`: the request has come to the separate address for metrics.
             if acls.mode is Mode.OFF or (need == SEE_NODES and visit.is_monitor):
                 return True
             if acls.mode is Mode.ENFORCE:

@@ -203,6 +203,7 @@ class SchemaRoutes:
     async def _schema(self, request: Request) -> dict[str, Any]:
         schema_id = _schema_id(request)
         registry = self._store.known
+        # An id's users are the versions of subjects that have this schema.
         if registry.users_of(schema_id, _hint(request)):
             with suppress(AegisError):  # readers of messages need no other node
                 registry = await self._store.current(self._session.cluster.deadline_in(KNOWN_S))
@@ -287,6 +288,7 @@ class SchemaRoutes:
         posted = await _posted(request)
         registry = await self._current()
         deleted = flag(request, "deleted")
+        # `guarding` adds a check that the user may read the schemas that are referred to.
         find = _visibility(request).guarding(partial(decisions.find, deleted=deleted))
         version = await self._examined(lambda ask: find(registry, ask, subject, posted))
         return await self._described_version(version, registry, request)

@@ -54,6 +54,7 @@ class Visibility:
 
     def reads_whole(self, registry: Registry, schema_id: int, subject: str) -> bool:
         """Whether messages may be decoded by this schema, which shows all that it refers to."""
+        # An id's users are the versions of subjects that have this schema.
         return any(
             all(map(self.reads, (version.subject, *_used_by(registry, [version.schema]))))
             for version in registry.users_of(schema_id, subject)
@@ -79,6 +80,7 @@ class Visibility:
         def guarded(registry: Registry, ask: Ask, subject: str, posted: Posted) -> T:
             for name in dict.fromkeys(ref.subject for ref in posted.schema.references):
                 self._visit.require(_reading(name))
+            # `pinned` replaces references to the latest version by its number.
             self._require_unnamed(_used_by(registry, [registry.pinned(posted.schema)]))
             try:
                 return examine(registry, ask, subject, posted)

@@ -55,7 +55,7 @@ class AskCatalog(Struct, tag=True):
 
 
 class AskFeedNotes(Struct, tag=True):
-    """The answer has the `FeedNotes` of a feed."""
+    """The answer has the state that a feed's records do not show, such as lost first records."""
 
     topic: str
 

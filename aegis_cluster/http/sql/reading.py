@@ -63,6 +63,8 @@ class QueryReader:
                 found = await reader.read(self._deadline())
                 return found and found.catalog
             case protocol.AskFeedNotes(name):
+                # The feed's state that its records do not show, such as whether its first ones are
+                # lost.
                 return await feed_notes(self._cluster, self._topics[name].name, self._deadline())
             case protocol.AskChunk():
                 return await self._chunk(asked)

@@ -69,6 +69,7 @@ class Queries:
         body = await call.request.body()
         if len(body) > BODY_BYTES_MAX:
             raise Refusal(413, f"A query and its parameters may have {BODY_BYTES_MAX} bytes.")
+        # Validates the body, which the worker process parses again.
         await call.written(Query)
         memory_bytes = int(protocol.MEMORY_BYTES_MAX * self._share)
         running = self._run(call, QueryJob(body.removeprefix(BOM_UTF8), kind, memory_bytes))
@@ -84,6 +85,7 @@ class Queries:
         return Response(result.body, headers=saved, media_type=FILE_TYPES[kind])
 
     async def _run(self, call: HttpCall, job: QueryJob) -> Done:
+        # A visit is a request with its authenticated user.
         user = visit_of(call.request).caller.user
         async with self._turn_of(user), aclosing(QueryReader(call)) as reading:
             return await result_of(job, reading)

@@ -82,6 +82,7 @@ class Gateway:
         catalog: Catalog | None = self._ask(protocol.AskCatalog(feed), Catalog | None)
         return catalog
 
+    # The feed's state that its records do not show, such as whether its first ones are lost.
     def feed_notes(self, feed: str) -> FeedNotes:
         notes: FeedNotes = self._ask(protocol.AskFeedNotes(feed), FeedNotes)
         return notes

@@ -1,6 +1,6 @@
 """The dashboard's routes that create, alter and delete topics, and reset groups.
 
-They act with their user's engine, so the nodes apply the ACLs and write the audit log.
+They act with their user's client (engine), so the nodes apply the ACLs and write the audit log.
 
 The rule it protects: a reset stores exactly the offsets that its preview has shown, or nothing.
 
@@ -102,6 +102,7 @@ async def preview_reset(watch: Watch, call: HttpCall) -> shapes.ResetPreview:
     if group.has_hidden_topics:
         remarks.append("Its offsets in topics that you may not see stay as they are.")
     known = (await watch.snapshot_soon()).infos.values()
+    # A stream processor's internal topics begin with the name of its group.
     if any(info.role is PROCESSOR and info.name.startswith(f"{group.name}.") for info in known):
         remarks.append("A stream processor with state ignores this; use `aegis stream reset`.")
     return shapes.ResetPreview(moves, len(group.members), remarks)

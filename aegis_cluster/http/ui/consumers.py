@@ -33,6 +33,7 @@ async def visible_with(watch: Watch, call: HttpCall, name: str) -> ConsumerList:
         observed.unknown == NOT_ASKED and observed.subject.name == name
         for observed in found.observed
     ):
+        # The watch's engine is the gateway's own client of the cluster.
         return (await lookup.take(watch.engine, name)).seen_by(visit_of(call.request).permits)
     return found
 

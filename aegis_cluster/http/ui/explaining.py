@@ -38,6 +38,7 @@ SHARD_S: Final = 1.0
 
 async def explain(watch: Watch, call: HttpCall) -> dict[str, Any]:
     kind, name = (in_path(call.request, part) for part in ("what", "name"))
+    # The user's client of the cluster.
     engine = call.engine
     get_status = partial(_status, call.engine.cluster)
     match kind:

@@ -48,6 +48,7 @@ async def listed(watch: Watch, call: HttpCall) -> shapes.Groups:
 
 
 async def describe(watch: Watch, call: HttpCall) -> shapes.Group:
+    # The engine is the user's client of the cluster.
     group = await call.engine.group(in_path(call.request, "group")).describe()
     bounds = (await watch.snapshot_of(group.topics)).bounds
     lag = await ask_lag(call.engine.cluster, group, bounds, call.engine.deadline(None))

@@ -40,6 +40,7 @@ PROBLEM_TOPICS_MAX: Final = 20
 
 async def me(watch: Watch, call: HttpCall) -> shapes.Me:
     visit = visit_of(call.request)
+    # The watch's engine is the gateway's own client of the cluster.
     metadata = watch.engine.cluster.metadata
     acls = visit.authorizer.acls()
     return shapes.Me(
@@ -61,6 +62,7 @@ async def cluster(watch: Watch, call: HttpCall) -> shapes.Cluster:
     pulse = await watch.pulse.get()
     names = list(filterfalse(is_internal_topic, snapshot.topics))
     seen = {name: snapshot.topics[name] for name in filter(visibility(call), names)}
+    # `hidden` has the partitions whose names the watch's client may not see.
     rows = [*(row for name in names for row in snapshot.topics[name]), *snapshot.hidden]
     internal = [row for name in snapshot.topics.keys() - names for row in snapshot.topics[name]]
     leaders = Counter(row.leader for row in rows)
@@ -124,7 +126,7 @@ async def work(watch: Watch, call: HttpCall) -> shapes.Work:
 async def _moves(watch: Watch) -> Moves:
     try:
         return await moves.ask(watch.engine.cluster, AskMoves(), watch.engine.deadline(SNAPSHOT_S))
-    except UnsupportedVersion:  # nothing can move before the cluster is finalized
+    except UnsupportedVersion:  # nothing can move before the upgrade is complete
         return Moves([], [], 0, 0, is_rebalancing=False, rate=0)
 
 

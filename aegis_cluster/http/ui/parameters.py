@@ -20,6 +20,7 @@ PAGE: Final = 50
 
 def visibility(call: HttpCall, kind: Kind = Kind.TOPIC) -> Callable[[str], bool]:
     """A function that returns whether the user may see the resource with a name."""
+    # A visit is a request with its authenticated user.
     visit = visit_of(call.request)
     known = dict[str, bool]()
 

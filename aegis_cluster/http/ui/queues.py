@@ -85,6 +85,7 @@ async def _with_letters(
 
 async def _queues(watch: Watch) -> list[queue_shapes.QueueRow]:
     """Describe all queues. Those that do not answer in time have only the figures of the list."""
+    # The gateway's own client of the cluster; `call.engine` is that of the user.
     engine = watch.engine
     listings = await engine.list_subscriptions()
     deadline = engine.deadline(SNAPSHOT_S)
@@ -181,6 +182,7 @@ async def resume(watch: Watch, call: HttpCall) -> Response:
 
 async def purge(watch: Watch, call: HttpCall) -> Response:
     handle = _handle(call, Operation.READ)
+    # `written` parses the request's body.
     (asked,) = await call.written(queue_shapes.Purge)
     return await affected(handle.purge(delayed=asked.delayed))
 
@@ -256,6 +258,7 @@ async def _content_of(letter: DeadLetter) -> ReceivedMessage:
 
 async def _reads_letters(call: HttpCall, handle: PersistentSubscription) -> bool:
     """Whether the user may read all dead letters that the queue has."""
+    # "look" opens an existing queue without changing its settings (rules).
     topic = (await handle.calls.open("look", call.engine.deadline(None))).rules.dead_letter
     permits = visit_of(call.request).permits
     return not topic or (topic != HIDDEN_TOPIC and permits(Operation.READ, Kind.TOPIC, topic))

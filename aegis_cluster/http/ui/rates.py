@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 
 async def rates(watch: Watch, call: HttpCall) -> shapes.Rates:
+    # The methods with `soon` return earlier figures if fresh ones take long.
     plot = _Plot(call, await watch.groups_soon())
     points = []
     await watch.snapshot_soon()
@@ -32,6 +33,7 @@ async def rates(watch: Watch, call: HttpCall) -> shapes.Rates:
     for sample in (sample for sample in watch.history.samples if sample.time_ms >= since_ms):
         points.append(plot.point(sample))
         if len(sample.rates) + len(sample.lags or ()) > 100:
+            # Lets other requests run.
             await call.turns.wait()
     return shapes.Rates(points)
 

@@ -213,6 +213,7 @@ def dashboard_routes(watch: Watch) -> list[Described]:
             " delayed ones.", queue_shapes.Affected, (), queue_shapes.Purge,
         ),
         row(
+            # A parked message has failed, and stays in its queue for a replay.
             "dead", f"GET {_QUEUE}/dead", _READ_QUEUE, queues.dead,
             "Parked messages and dead letters. It also needs `read` on their topics.",
             queue_shapes.Letters, (*_PAGE, "sort"),
@@ -289,6 +290,7 @@ def dashboard_routes(watch: Watch) -> list[Described]:
             shapes.Consumers, (*_PAGE, "topic"),
         ),
         row(
+            # A feed is the topic of a CDC connector.
             "feeds", "GET /feeds", _ANY, topics.feeds,
             "The change feeds, and what their connectors do.", shapes.Feeds,
         ),

@@ -98,6 +98,7 @@ class _UserSearcher(Searcher):
         self, call: HttpCall, codec: Codec, search: Search, ranges: Ranges | None = None
     ) -> None:
         def deadline() -> float:
+            # The engine is the user's client of the cluster.
             return call.engine.deadline(None)
 
         super().__init__(call.engine.cluster, search, codec, deadline)
@@ -105,6 +106,7 @@ class _UserSearcher(Searcher):
         self._codec = codec
 
     async def _after_batch(self) -> None:
+        # Lets other requests run.
         await self._codec.take_turns()
 
     async def _ranges(self) -> Ranges:
@@ -332,6 +334,7 @@ async def tail(watch: Watch, call: HttpCall) -> following.Items:
     cluster = call.engine.cluster
     asked = _search_in(call, info)
     text = following.last_id(call)
+    # Limits the partitions, because each event's id has all their offsets.
     following.check_width(len(info.partitions))
     search = Search(info.name, asked.conditions)
     most = TAIL_MAX if search.conditions == Conditions() else TAIL_SEARCHED_MAX

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 
 
 async def send(publishing: Publishing, watch: Watch, call: HttpCall) -> Receipt | Response:
+    # `written` parses the request's body.
     items = await call.written(Any)
     is_exported = len(items) == 1 and is_message(items[0])
     (message,) = await messages_of(call, items) if is_exported else [await _drafted(call)]
@@ -98,6 +99,7 @@ class _Edit:
         self._original = original
         self._schema = schema
         self._is_moved = before.topic not in (None, topic)
+        # A dead letter's headers name the topic that it has come from.
         self._is_original_topic = topic in (before.topic, before.headers.get(letter_headers.TOPIC))
 
     def headers(self) -> dict[str, str | Binary]:

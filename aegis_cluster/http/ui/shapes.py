@@ -219,11 +219,14 @@ class Content(Struct, kw_only=True):
     headers: dict[str, str | Binary]
     payload: Any
     json: str | None
+    # "json" marks a payload that only looks like the wrapper for bytes.
     payload_as: Literal["json"] | UnsetType = UNSET
+    # Present if the headers have repeated names or null values.
     all_headers: list[tuple[str, str | Binary | None]] | UnsetType = UNSET
     text: str | UnsetType = UNSET
     decoded: Any | UnsetType = UNSET
     decoded_key: Any | UnsetType = UNSET
+    # Names the values that JSON has no type for, such as dates.
     types: dict[str, Any] | UnsetType = UNSET
     checksums: dict[str, str] | UnsetType = UNSET
 

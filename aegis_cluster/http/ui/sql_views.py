@@ -17,7 +17,9 @@ if TYPE_CHECKING:
     from aegis_cluster.http.ui.watch import Watch
 
 
+# The shared status cache (`Watch`) is not used.
 async def listed(_watch: Watch, call: HttpCall) -> shapes.SqlViews:
+    # The engine is the user's client of the cluster, and `wanted` returns the search text.
     names = [name for name in await view_names(call.engine) if wanted(call) in name.casefold()]
     return shapes.SqlViews(len(names), await together(partial(_listed, call), page(call, names)))
 
@@ -38,6 +40,7 @@ async def describe(_watch: Watch, call: HttpCall) -> shapes.SqlView:
 
 async def _row(call: HttpCall, name: str) -> shapes.SqlViewRow:
     freshness = await MaterializedView(call.engine, name).freshness()
+    # The last source transaction that the view shows, for each CDC topic (feed).
     commits = [
         shapes.ShownCommit(feed, str(commit.position.lsn), commit.timestamp)
         for feed, commit in freshness.commits.items()

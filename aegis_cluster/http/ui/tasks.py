@@ -1,6 +1,6 @@
 """The dashboard's routes that list, cancel, retry and dismiss the tasks of a queue.
 
-They act with the client of the request's user, and not through the shared status cache (`Watch`).
+They act with the user's client (engine), and not through the shared status cache (`Watch`).
 `call.written` parses a request's body.
 """
 
@@ -64,6 +64,7 @@ async def retry(watch: Watch, call: HttpCall) -> Response:
 async def dismiss(watch: Watch, call: HttpCall) -> Response:
     (asked,) = await call.written(queue_shapes.Cancel)
     _check_id(call, asked.id)
+    # To dismiss a failed task is to give it up without a retry.
     return await affected(call.engine.task(asked.id).dismiss())
 
 

@@ -60,8 +60,10 @@ async def listed(watch: Watch, call: HttpCall) -> shapes.Topics:
 def _row(watch: Watch, snapshot: StatusSnapshot, name: str) -> shapes.TopicRow:
     settings = snapshot.infos[name].settings
     partitions = snapshot.topics[name]
+    # `report` is the leader's status of the partition.
     led = [row.report for row in partitions if row.report]
     leaderless = len(partitions) - len(led)
+    # A materialized view keeps its rows in an internal topic of its stream processor.
     view = view_in(name) if snapshot.infos[name].role is PROCESSOR else None
     return shapes.TopicRow(
         name,
@@ -97,6 +99,7 @@ async def describe(watch: Watch, call: HttpCall) -> shapes.TopicDetails:
     row = _row(watch, snapshot, name)
     lags = {n: g.lag.by_topic().get(name) for n, g in groups.by_name.items() if sees(n)}
     is_silent = any(groups.by_name[reader].type is None for reader in lags)
+    # Listed topics are those of applications, not internal ones.
     takes_messages = info.role.is_listed and not (row.holds_events or row.kind == "cdc")
 
     def may(operation: Operation) -> bool:
@@ -121,6 +124,7 @@ async def describe(watch: Watch, call: HttpCall) -> shapes.TopicDetails:
 
 async def _queues_of(watch: Watch, call: HttpCall, topic: str) -> list[str] | None:
     with suppress(AegisError):
+        # The watch's engine is the gateway's own client of the cluster.
         found = await watch.engine.list_subscriptions(topic, timeout=ANSWER_S)
         return list(filter(visibility(call, Kind.QUEUE), (queue.name for queue in found)))
     return None
@@ -134,6 +138,7 @@ async def feeds(watch: Watch, call: HttpCall) -> shapes.Feeds:
     visit = visit_of(call.request)
 
     def may_read(feed: str) -> bool:
+        # A connector's status is in the feed's control topic.
         return visit.permits(Operation.READ, Kind.TOPIC, known_topic_of(watch.engine, feed))
 
     def is_hidden(feed: str) -> bool:

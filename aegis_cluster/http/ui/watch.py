@@ -53,6 +53,7 @@ class Watch:
     """The figures of a cluster."""
 
     def __init__(self, session: Session) -> None:
+        # A client of the cluster, on the gateway's session.
         self.engine = StreamingEngine(config=session.settings)
         self.engine.session = session
         self.history = History()
@@ -101,6 +102,7 @@ class Watch:
             (node, *shard) for node, shards in pulse.nodes.items() for shard in enumerate(shards)
         )
         self._silent = {control(node, number) for node, number, status in shards if status is None}
+        # Compares the newest index of the metadata log at any shard with that of our copy.
         newest = pulse.identity.get("metadata_index", 0)
         if not 0 < newest <= cluster.metadata.current_at:
             await asyncio.wait([self._tasks.once("metadata", self._catch_up)], timeout=GLANCE_S)
