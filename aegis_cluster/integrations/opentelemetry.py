@@ -33,6 +33,7 @@ __all__ = ["instrument", "process_span", "uninstrument"]
 FLUSH_MS: Final = 2_000
 
 
+# An engine is an Aegis client.
 def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
     """Trace all engines and jobs of this process.
 

@@ -45,6 +45,7 @@ class SharedEngine:
             self._portal.close()
             raise
         if (engine := self._engine).is_embedded:
+            # The processes of a directory share one node. If that fails, the engine joins again.
             self._portal.repairs(lambda: engine.session.has_failed, engine._rejoin)
 
     @property

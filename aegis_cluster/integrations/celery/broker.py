@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 
 
 class Broker:
-    """Belongs to the engine's event loop."""
+    """Belongs to the event loop of the Aegis client (engine)."""
 
     def __init__(self, engine: StreamingEngine, prefix: str) -> None:
         self._engine = engine

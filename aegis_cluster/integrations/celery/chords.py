@@ -50,6 +50,7 @@ class Chord:
         await self._values.store(self._name("size"), b"%d" % size, ttl=self._ttl_s)
 
     async def grow(self, member: str) -> None:
+        # `plain` is the store itself, without the splitting of large values into chunks.
         await self._values.plain.count(self._name("added"), member, ttl=self._ttl_s)
 
     async def keep_header(self, header: bytes) -> None:

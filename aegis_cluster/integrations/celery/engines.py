@@ -27,6 +27,7 @@ _making: Final = greenlets.ProcessLock()
 
 def open_engine(address: Address, kind: Callable[[StreamingEngine, str], T]) -> tuple[Portal, T]:
     """Return this process's engine, and its only `kind(engine, prefix)`."""
+    # `parts` returns the async engine behind the blocking one, with its portal.
     portal, engine = parts(_engine_for(address.bootstrap, request_timeout=address.request_timeout))
     with _making:
         part: T = _part_of(kind, engine, address.prefix)

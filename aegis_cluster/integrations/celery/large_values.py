@@ -107,6 +107,7 @@ class LargeValues:
     async def can_split(self) -> bool:
         """Whether all programs are known to read references."""
         cluster = self._session.cluster
+        # True once the cluster has completed its upgrade to the release that has introduced chunks.
         if not versions.may_write(versions.CELERY_CHUNKS, cluster.metadata.release):
             await cluster.refresh([], self._session.deadline(None))
         return versions.may_write(versions.CELERY_CHUNKS, cluster.metadata.release)

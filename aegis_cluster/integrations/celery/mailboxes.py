@@ -61,6 +61,7 @@ class Mailbox:
         except IndexError:
             return None
 
+    # An envelope is a kombu message: its body, headers and properties.
     def envelope_of(self, message: ReceivedMessage) -> Envelope:
         return Envelope.of(message)
 
@@ -102,6 +103,7 @@ class Mailboxes:
     """The mailboxes of this process, by their names."""
 
     def __init__(self, engine: StreamingEngine, prefix: str) -> None:
+        # The Aegis client.
         self._engine = engine
         self._prefix = prefix
         self._boxes: dict[str, Mailbox] = {}

@@ -73,6 +73,7 @@ class TopicQueue:
     def __init__(
         self, engine: StreamingEngine, prefix: str, name: str, ack_timeout: Seconds | None = None
     ) -> None:
+        # The Aegis client.
         self._engine = engine
         self._ack_timeout = ack_timeout
         self._prefix = prefix
@@ -92,6 +93,7 @@ class TopicQueue:
 
     # ---- sending
 
+    # An envelope is a kombu message: its body, headers and properties.
     async def put(self, envelope: Envelope, priority: Priority, timeout: float | None) -> None:
         await self.create(timeout)
         body, headers = envelope.stored()
@@ -127,6 +129,7 @@ class TopicQueue:
     async def _has_priorities(self) -> bool:
         from aegis_cluster.client.tasks.calls import has_tasks
 
+        # Priorities need a cluster that has completed its upgrade to a release with task states.
         return await has_tasks(self._engine.cluster, self._engine.deadline(None))
 
     async def _has_backlog(self) -> bool:
@@ -194,6 +197,8 @@ class TopicQueue:
             SUBSCRIPTION,
             max_deliveries=None,
             max_in_flight=SUBSCRIPTION_IN_FLIGHT_MAX,
+            # Skips messages that retention has deleted. A new queue keeps unfinished ones beyond
+            # the retention, and an existing one gets these settings.
             lost="skip",
             keep_unfinished="if_new",
             on_mismatch="update",
@@ -258,6 +263,7 @@ class TopicQueue:
         engine = self._engine
         deadline = engine.deadline(None)
         if calls := await calls_for_reading(engine.session, self.topic, deadline):
+            # Waits until the tasks that were enqueued before can be listed and cancelled.
             await calls.until_sent(deadline)
         cancelled = 0
         while waiting := await engine.list_waiting(self.topic, AT_ONCE):

@@ -17,7 +17,7 @@ STRATEGIES: Final = ("round_robin", "priority", "sorted")
 
 
 class MessageSource(Protocol):
-    """A reader or a mailbox. Lower ranks go first."""
+    """The consumer of a durable or temporary queue. A rank is a priority, the lowest first."""
 
     @property
     def next_rank(self) -> int | None:

@@ -1,7 +1,7 @@
 """One consumer of a queue: it fetches messages for a channel, holds their locks, and settles them.
 
 The rule it protects: a message stays locked until Celery settles it, however long its task waits
-or runs, and also while the worker shuts down. So the work is done on the engine's event loop, which
+or runs, and also while the worker shuts down. So the work is done on the client's event loop, which
 no task blocks.
 
 To settle is to acknowledge or requeue. A *rank* is a priority, lowest first, by which a channel
@@ -125,7 +125,7 @@ class QueueConsumer:
         self.notify_capacity()
         if not self._is_finding_out:
             self._is_finding_out = True
-            with suppress(RuntimeError):  # the engine is closed
+            with suppress(RuntimeError):  # the client is closed
                 self._loop.call_soon_threadsafe(self._begin_to_find_out)
 
     def settle(self, message: LeasedMessage, *, requeue: bool) -> None:
@@ -137,7 +137,7 @@ class QueueConsumer:
         """Say that the channel may have capacity."""
         if not self._is_notified:
             self._is_notified = True
-            with suppress(RuntimeError):  # the engine is closed, and has given everything back
+            with suppress(RuntimeError):  # the client is closed, and has given everything back
                 self._loop.call_soon_threadsafe(self._catch_up_soon)
 
     # ---- for the event loop
@@ -236,6 +236,8 @@ class QueueConsumer:
 
     async def _keep_locks(self) -> None:
         while (consumer := session_of(self.subscription)) is not None:
+            # `rules` are the queue's settings. Locks are renewed several times within their
+            # timeout.
             lock_s = consumer.opened.rules.ack_timeout_ms / 1000
             await asyncio.sleep(min(lock_s / TIMES_IN_A_LOCK, EVERY_S_MAX))
             await self._reporting(self.subscription.extend(list(self._held.values())))

@@ -30,7 +30,7 @@ def name_of(key: str) -> str:
 
 
 class Results:
-    """Belongs to the engine's event loop. A `ttl_s` of None stands for ever."""
+    """Belongs to the event loop of the Aegis client (engine). A `ttl_s` of None stands for ever."""
 
     def __init__(self, engine: StreamingEngine, prefix: str, name: str = "_results") -> None:
         from aegis_cluster.integrations.celery.large_values import LargeValues

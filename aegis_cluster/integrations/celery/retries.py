@@ -29,7 +29,7 @@ def is_in_task() -> bool:
 
 
 def run(portal: Portal, attempt: Callable[[], Awaitable[T]], *, retry: bool) -> T:
-    """Make an attempt on the engine's event loop.
+    """Make an attempt on the Aegis client's event loop, which the portal runs in another thread.
 
     retry: repeat it through an outage. Raises `OutcomeUnknown` if that lasts too long.
     """

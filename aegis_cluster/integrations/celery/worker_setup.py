@@ -1,4 +1,4 @@
-"""Adapts Celery's workers to this broker, and the engine to those workers."""
+"""Adapts Celery's workers to this broker, and the Aegis client to those workers."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ def _worker_starts(sender: Any, **_: object) -> None:
     # Without mingle, a new worker would run the delayed tasks that were revoked before its start.
     for step in (Mingle, Gossip):
         step.compatible_transports.add("aegis")
+    # The client has to know which processes run tasks, since a task may freeze or kill its process.
     if issubclass(concurrency.get_implementation(sender.pool_cls), TaskPool):
         task_process.leave_tasks_to_children()
 

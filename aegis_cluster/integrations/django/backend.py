@@ -108,6 +108,7 @@ class TaskBackend(BaseTaskBackend):
             given = os.path.abspath(given)
         return None if given is None else str(given)
 
+    # An engine is the Aegis client.
     @property
     def engine(self) -> LazyEngine:
         """The blocking engine of this process, which the application may use, too."""
@@ -137,6 +138,8 @@ class TaskBackend(BaseTaskBackend):
             self._of_queues.get(queue, {}), dict, queue, "give a dict"
         )
         check_names(queue_options, [*WORKER_OPTIONS])
+        # An existing queue gets these settings, and a new one keeps unfinished tasks beyond
+        # retention.
         return {"on_mismatch": "update", "keep_unfinished": "if_new", **given, **queue_options}
 
     @property
@@ -362,6 +365,7 @@ class TaskBackend(BaseTaskBackend):
         queue = topic.removeprefix(f"{self.prefix}.")
         if portal.run(provide_topic(engine, topic, timeout)) and queue != DEAD:
             options = self.queue_options(queue)
+            # `RULE_OF` names the options that the cluster stores with a queue.
             stored = {name: options[name] for name in options.keys() & {*RULE_OF, "on_mismatch"}}
             subscription = engine.persistent_subscription(topic, QUEUE, **stored)
             portal.run(provide_queue(subscription, timeout))

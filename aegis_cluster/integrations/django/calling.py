@@ -51,6 +51,7 @@ def _call(result: TaskResult) -> object:
     args = [TaskContext(task_result=result), *result.args] if task.takes_context else result.args
     value = task.func(*args, **result.kwargs)
     if not isawaitable(value):
+        # `as_outcome` refuses a lazy result, such as a generator, whose work has not been done.
         return as_outcome(value, task.func)
     job = JOB.get()
 

@@ -21,7 +21,7 @@ KEY_ALLOWED: Final = "the name of one of the task's parameters, or a function of
 class OwnOptions(NamedTuple):
     """The options of a task that Django's interface does not have.
 
-    terms: keywords of `engine.enqueue`.
+    terms: keywords of the Aegis client's `enqueue`.
     """
 
     terms: dict[str, Any]

@@ -106,6 +106,7 @@ class Outbox:
         backend: str,
         provide_topic: Callable[[str, float | None], None],
     ) -> None:
+        # The blocking Aegis client.
         self._engine = engine
         self._database = database
         self._type = f"django.{backend}"

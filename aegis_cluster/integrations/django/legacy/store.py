@@ -55,6 +55,7 @@ class TaskStore:
     """
 
     def __init__(self, engine: StreamingEngine, prefix: str, ttl: timedelta | None) -> None:
+        # The Aegis client.
         self._engine = engine
         self._prefix = prefix
         self._ttl = ttl

@@ -45,6 +45,7 @@ class Command(BaseCommand):
             add(*option.opts, dest=name, action=action, help=(option.help or "").replace("%", "%%"))
 
     def check(self, *args: Any, **options: Any) -> None:
+        # Each worker process repeats `manage.py` for its setup, and stops at `handle`.
         if not setup.is_repeating:  # or each process would print the warnings again
             super().check(*args, **options)
 
@@ -70,6 +71,7 @@ class Command(BaseCommand):
 def _create_directory(bootstrap: str | None) -> None:
     """The worker may start before the first request, and `aegis` creates no directory."""
     with suppress(AegisError, OSError):  # the command then reports it
+        # A path, instead of addresses, is the data directory of an embedded node.
         if isinstance(place := locate(bootstrap, None), Path) and not place.exists():
             StreamingEngine.connect(place).start().close()
 
