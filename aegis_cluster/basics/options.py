@@ -100,7 +100,7 @@ def check_names(options: Mapping[str, Any], known: list[str]) -> None:
             )
 
 
-def given(kind: type[T], config: T | None, options: Mapping[str, Any]) -> T:
+def parse_options(kind: type[T], config: T | None, options: Mapping[str, Any]) -> T:
     """The options of a call, from an object or from keywords. Raises `Misuse` if both are given or
     a keyword is unknown, and `ConfigError` for a value that is not allowed."""
     if config is None:
@@ -228,3 +228,6 @@ BOOLEAN: Final = OptionKind("true or false", _boolean, _boolean_from_text)
 TEXT: Final = OptionKind("text, in quotes", some_text)
 ANY_SIZE: Final = OptionKind(SIZE_ALLOWED, parse_size)
 ANY_DURATION: Final = OptionKind(SECONDS_ALLOWED, duration_ms, number_from_text)
+
+
+given = parse_options  # the name up to release 0.5

@@ -20,7 +20,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
 from aegis_cluster.basics.concurrency.failure import Failure
 from aegis_cluster.basics.concurrency.tasks import meanwhile, watch
-from aegis_cluster.basics.options import given, refusal
+from aegis_cluster.basics.options import parse_options, refusal
 from aegis_cluster.cdc.bad_changes import skip_ids, skipped_changes
 from aegis_cluster.cdc.column_filter import Tracker
 from aegis_cluster.cdc.commands import SNAPSHOT, Control, command, tables_of
@@ -122,8 +122,7 @@ class CDCEngine(BlockTask):
                 " MySQLSource(…)."
             )
         self._skip = skip_ids(skip)
-        # `given` builds validated options from an object and keywords.
-        self._verify = None if verify is None else given(VerifyConfig, verify, {})
+        self._verify = None if verify is None else parse_options(VerifyConfig, verify, {})
         self._mirrors = weakref.WeakSet[Mirror]()
         self._source = source
         self._captures = connector
@@ -260,7 +259,7 @@ class CDCEngine(BlockTask):
         Raises `ConfigError` for an unknown table or if the connector has other `tables` than this
         engine, `SourceError`, `SourceUnavailable`, `TopicNotFound`.
         """
-        config = given(VerifyConfig, config, options)
+        config = parse_options(VerifyConfig, config, options)
         names = None if tables is None else table_names(tables)
         listed = mirrors if isinstance(mirrors, (list, tuple)) else [mirrors]
         targets = [target_of(getattr(mirror, "target", mirror), "A mirror") for mirror in listed]
@@ -312,7 +311,7 @@ class CDCEngine(BlockTask):
         """
         names = table_names(tables)
         return ChangeSubscription(
-            self._engine, self.feed, names, given(CDCConfig, config, {}),
+            self._engine, self.feed, names, parse_options(CDCConfig, config, {}),
             lambda: self._failure.error, timeout, tables_now=self._tables_now,
             check_tables=partial(self._check_tables, names), on_raised=self._failure.dismiss,
         )  # fmt: skip
@@ -401,7 +400,7 @@ class CDCEngine(BlockTask):
         async with cdc.debezium(DebeziumConfig(prefix="shop")) as publisher:
             await publisher.stopped()
         """
-        form = given(DebeziumConfig, config, {})
+        form = parse_options(DebeziumConfig, config, {})
         publisher = DebeziumPublisher(self._engine, self.feed, self._source, form)
         return self._watched(publisher, publisher._name)
 

@@ -159,7 +159,7 @@ class Session:
         self.append_queues: dict[str, Any] = {}
         """By topic, the queue that all `EventStore` objects of this engine share."""
         self.task_calls: dict[str, Any] = {}
-        """By topic, the `TaskCalls` that all its tasks share."""
+        """By topic, the `TaskClient` that all its tasks share."""
         self._cluster: ClusterClient | None = None
         self.connect: Callable[[], ClusterClient] | None = None
         self._background: BackgroundThread | None = None

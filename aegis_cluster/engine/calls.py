@@ -18,7 +18,7 @@ from typing import (
 )
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.options import given
+from aegis_cluster.basics.options import parse_options
 from aegis_cluster.basics.payload_types import NO_TYPE
 from aegis_cluster.client import tracing
 from aegis_cluster.client.fixed_arguments import (
@@ -144,7 +144,7 @@ class EngineCalls:
         Raises `TopicExists`, `InvalidTopic`, `NotEnoughReplicas`, `ConfigError`, `RequestTimeout`,
         `OutcomeUnknown`.
         """
-        config = given(TopicConfig, config, options)
+        config = parse_options(TopicConfig, config, options)
         deadline = self.deadline(timeout)
         await create_named_topic(
             self.session, name, config, deadline, exist_ok=exist_ok, chosen=config
@@ -174,7 +174,7 @@ class EngineCalls:
         Raises `TopicNotFound`, `InvalidTopic` (fewer partitions, or an impossible value),
         `NotEnoughReplicas`, `ConfigError`, `OutcomeUnknown`, and `Misuse` without any option.
         """
-        wanted = given(TopicConfig, config, changes)
+        wanted = parse_options(TopicConfig, config, changes)
         if wanted == TopicConfig():
             raise Misuse("Nothing to alter was given; for example retention='1d'.")
         await self.cluster.alter_topic(
@@ -406,7 +406,7 @@ class EngineCalls:
         """
         from aegis_cluster.client.publish.producer import Producer, ProducerConfig
 
-        config = given(ProducerConfig, config, options)
+        config = parse_options(ProducerConfig, config, options)
         numbers = config.options(self.settings)
         timeout = config.timeout_s(self.request_timeout)
         transactional = None
@@ -655,7 +655,7 @@ class EngineCalls:
         from aegis_cluster.client.subscriptions import persistent
 
         if config is not None or options:
-            config = given(persistent.PersistentConfig, config, options)
+            config = parse_options(persistent.PersistentConfig, config, options)
         return persistent.PersistentSubscription(
             self.session, topic, name, config, typed_reader(self.session, type), options
         )
@@ -709,7 +709,7 @@ class EngineCalls:
             options["group_id"] = group
         if options.get("group_id") is not None and self.settings.consumer.auto_commit is None:
             options.setdefault("ack_mode", AckMode.AUTO)
-        config = given(SubscribeConfig, config, options)
+        config = parse_options(SubscribeConfig, config, options)
         if filter is not None:
             hint = "give an EventFilter(…), for example EventFilter(where=your_function)"
             arguments.instance(filter, EventFilter, "filter", hint)

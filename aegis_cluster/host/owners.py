@@ -58,7 +58,7 @@ def give(path: AnyPath) -> None:
             system.give_entry(folder, name, _REFERENCE_FILES.get(folder))
 
 
-def give_all(folder: AnyPath, but: Container[str] = ()) -> None:
+def chown_tree(folder: AnyPath, but: Container[str] = ()) -> None:
     """As root, `give` everything below a folder, except for these names."""
     if not system.is_root():
         return

@@ -205,7 +205,7 @@ class InProcessNode:
             write_identity(disk, directory, identity)
         elif gives_files:  # those that an earlier release has left
             # Hand root's files to the owner, except the file system's own, such as lost+found.
-            owners.give_all(directory, but=OF_VOLUME)
+            owners.chown_tree(directory, but=OF_VOLUME)
         if not identity.is_only_initial_member or has_other_nodes(self._directory):
             raise _belongs_to_others(self._directory, identity.node)
         address = NodeAddress(

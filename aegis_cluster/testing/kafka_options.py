@@ -12,9 +12,9 @@ from aegis_cluster.basics.options import (
     OptionKind,
     Options,
     duration,
-    given,
     integer,
     option,
+    parse_options,
     plain_value,
 )
 from aegis_cluster.config import PORT_MAX, KafkaSettings
@@ -68,7 +68,7 @@ class KafkaOptions(Options):
     def of(cls, keywords: Mapping[str, Any]) -> KafkaOptions:
         """Check keywords. Raises `Misuse` for an unknown keyword, and `ConfigError` for a wrong
         value."""
-        return given(
+        return parse_options(
             cls, None, {key: value for key, value in keywords.items() if value is not None}
         )
 

@@ -421,8 +421,9 @@ def encode_key(key: Key) -> tuple[bytes | None, list[Header]]:
         return key, [(KEY_HEADER, _BYTES_KEY)]
     if isinstance(key, str | bytes) and (base := base_value(key)) is not key:
         return encode_key(base)
-    if (row := type_of(key)) is not None and row.name != "unchanged":
-        return row.to_text(key).encode(), []
+    # "unchanged" is the placeholder for a column that a captured update has left out.
+    if (key_type := type_of(key)) is not None and key_type.name != "unchanged":
+        return key_type.to_text(key).encode(), []
     have = type(key).__name__
     hint = "Give it as text: str(key)."
     if isinstance(key, dict | list):

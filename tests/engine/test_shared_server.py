@@ -246,7 +246,7 @@ def test_root_gives_away_nothing_but_its_own_entry(home, tmp_path):
     (home / "link").symlink_to(secret)
     (home / "folder").symlink_to(tmp_path)
     (home / "everybodys").mkdir(0o1777)
-    owners.give_all(home)
+    owners.chown_tree(home)
     owners.give(home / "folder/secret")
     owners.make_folders(home / "everybodys/new")
     assert (secret.stat().st_uid, of_root(home)) == (0, [home / "everybodys/new"])

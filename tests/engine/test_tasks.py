@@ -29,7 +29,7 @@ from aegis_cluster import (
 from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.broker.subscriptions import dispatcher
 from aegis_cluster.client.tasks import listing
-from aegis_cluster.client.tasks.calls import TaskCalls
+from aegis_cluster.client.tasks.calls import TaskClient
 from aegis_cluster.client.tasks.values import Values
 from tests.engine.outbox_batches import hold_outbox_batches
 from tests.places import everywhere, in_simulated_time
@@ -183,8 +183,8 @@ def test_unknown_expired_and_waiting_are_three_answers(run, topic, naming):
 
 @in_simulated_time
 def test_waiting_for_many_results_does_not_poll(run, topic, monkeypatch):
-    asked, ask = [], TaskCalls.ask
-    monkeypatch.setattr(TaskCalls, "ask", lambda *a, **k: asked.append(a[1]) or ask(*a, **k))
+    asked, ask = [], TaskClient.ask
+    monkeypatch.setattr(TaskClient, "ask", lambda *a, **k: asked.append(a[1]) or ask(*a, **k))
 
     async def main(engine):
         gate = Gate()

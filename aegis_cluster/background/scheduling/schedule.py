@@ -34,9 +34,9 @@ from aegis_cluster.basics.concurrency.failure import Failure
 from aegis_cluster.basics.options import (
     Options,
     duration,
-    given,
     one_of,
     option,
+    parse_options,
     plain_value,
     refusal,
     text,
@@ -132,7 +132,7 @@ class Schedule(BackgroundPart):
         self.name = arguments.name(name, "name")
         checked = _ScheduleOptions(topic, name, cron, every, str(missed), grace or 0, str(overlap))
         self._skips = overlap == "skip"
-        self._task = given(TaskConfig, None, options) if options or self._skips else None
+        self._task = parse_options(TaskConfig, None, options) if options or self._skips else None
         self._timing = Timing(cron, str(timezone), plain_value(checked, "every", 0))
         _check_timing(self._timing)
         self._policy = Policy(missed, plain_value(checked, "grace"))

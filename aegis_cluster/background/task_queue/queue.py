@@ -16,7 +16,7 @@ from aegis_cluster.background.task_queue.function import FUNCTION_HEADER, TaskFu
 from aegis_cluster.background.task_queue.signature import TaskSignature
 from aegis_cluster.background.worker import Worker, WorkerOptions
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.options import given
+from aegis_cluster.basics.options import parse_options
 from aegis_cluster.client.subscriptions.descriptions import PersistentConfig
 from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
 from aegis_cluster.client.subscriptions.providing import provide_queue
@@ -110,7 +110,7 @@ class TaskQueue(Worker[Any]):
 
         Raises `ConfigError`, and `Misuse` for a name that the queue has already.
         """
-        given(TaskConfig, None, options)
+        parse_options(TaskConfig, None, options)
         if function is None:
             return partial(self.task, name=name, **options)
         if not (inspect.isfunction(function) or inspect.ismethod(function)) or is_generator(

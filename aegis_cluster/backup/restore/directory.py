@@ -114,7 +114,7 @@ def restore_directory(
                     )
                     _write_node_files(disk, Path(folder), wanted, restored.security)
                     # Under root, `owners` gives new files to the owner of their directory.
-                    owners.give_all(folder)
+                    owners.chown_tree(folder)
     return restored
 
 

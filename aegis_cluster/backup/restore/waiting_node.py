@@ -73,7 +73,7 @@ def restore_node(
             )
             _store_name(alone)
             # Under root, `owners` gives new files to the owner of their directory.
-            owners.give_all(folder)
+            owners.chown_tree(folder)
             asyncio.run(_require_waiting_peers(config))
     return restored._replace(has_keys=bool(secrets_of(config)))
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, Unpack
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import Failure, end_block
-from aegis_cluster.basics.options import check_names, given, refusal, text
+from aegis_cluster.basics.options import check_names, parse_options, refusal, text
 from aegis_cluster.basics.payload_types import ModelT, PayloadT
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.coordinators import deletion
@@ -847,7 +847,7 @@ class PersistentSubscription(Generic[ModelT]):
         if config is None and not changes:
             raise Misuse("Nothing to update was given; for example max_deliveries=10.")
         check_names(changes, list(RULE_OF))
-        wanted = given(PersistentConfig, config, changes)
+        wanted = parse_options(PersistentConfig, config, changes)
         named = binding(wanted, changes or RULE_OF)
         _check_dead_letter(self.topic, wanted)
         deadline = self._session.deadline(timeout)

@@ -14,7 +14,7 @@ from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection.coordinators import ask_coordinator, exists
 from aegis_cluster.client.subscriptions.descriptions import listed
 from aegis_cluster.client.tasks import delayed
-from aegis_cluster.client.tasks.calls import TaskCalls, has_tasks
+from aegis_cluster.client.tasks.calls import TaskClient, has_tasks
 from aegis_cluster.client.tasks.cancelling import BulkCancellation
 from aegis_cluster.client.tasks.topic_scan import TopicScan
 from aegis_cluster.ids import LATER_TOPIC
@@ -28,14 +28,14 @@ if TYPE_CHECKING:
 AT_ONCE: Final = 500
 
 
-async def bound_tasks(calls: SubscriptionCalls, deadline: float) -> TaskCalls | None:
+async def bound_tasks(calls: SubscriptionCalls, deadline: float) -> TaskClient | None:
     """Return the calls about the topic's tasks, if this queue runs them. A queue that has not met
     a task yet takes them over now, so that their states follow what is done to the queue."""
     cluster = calls.cluster
     if not await has_tasks(cluster, deadline) or not await exists(cluster, deadline, LATER_TOPIC):
         return None
     await calls.open("look", deadline)
-    tasks = TaskCalls(cluster, await cluster.topic(calls.topic, deadline))
+    tasks = TaskClient(cluster, await cluster.topic(calls.topic, deadline))
     return tasks if await tasks.bind(calls.name, deadline, creates=False) == calls.name else None
 
 
@@ -47,7 +47,7 @@ async def purge(
     # Update the cached metadata of the topic.
     await cluster.look_again(calls.topic, deadline_of())
     await calls.open("look", deadline_of())
-    topic_calls = TaskCalls(cluster, await cluster.topic(calls.topic, deadline_of()))
+    topic_calls = TaskClient(cluster, await cluster.topic(calls.topic, deadline_of()))
     count = 0
     if (tasks := await bound_tasks(calls, deadline_of())) is not None:
         # A task with a chosen ID or a unique name, even without a delay, travels as a delayed
@@ -67,7 +67,7 @@ async def purge(
     return count + (await calls.ask(request, deadline_of())).count
 
 
-async def _cancel_plain_messages(calls: TaskCalls, deadline_of: Callable[[], float]) -> int:
+async def _cancel_plain_messages(calls: TaskClient, deadline_of: Callable[[], float]) -> int:
     count = 0
     after = None
     while True:

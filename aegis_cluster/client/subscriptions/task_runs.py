@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection.coordinators import exists
-from aegis_cluster.client.tasks.calls import TaskCalls
+from aegis_cluster.client.tasks.calls import TaskClient
 from aegis_cluster.client.tasks.ids import id_at, id_named
 from aegis_cluster.errors import AegisError, SubscriptionNotFound
 from aegis_cluster.ids import LATER_TOPIC
@@ -105,7 +105,7 @@ async def succeed_if_renamed(calls: SubscriptionCalls, deadline: float) -> None:
         # The mode "look" reads the subscription without creating it.
         await calls.open("look", deadline)
     except SubscriptionNotFound:
-        tasks = TaskCalls(cluster, await cluster.topic(calls.topic, deadline))
+        tasks = TaskClient(cluster, await cluster.topic(calls.topic, deadline))
         await tasks.bind(calls.name, deadline, creates=False, handler=calls.handler, is_new=True)
 
 
@@ -126,7 +126,7 @@ class Binding:
         ):
             with suppress(AegisError):  # it is tried again when the coordinator changes
                 deadline = cluster.now() + DECLARE_S
-                tasks = TaskCalls(cluster, await cluster.topic(self._calls.topic, deadline))
+                tasks = TaskClient(cluster, await cluster.topic(self._calls.topic, deadline))
                 tasks.holder = self._calls.name
                 await tasks.bind(tasks.holder, deadline, creates=False, handler=self._calls.handler)
                 self._is_declared = True
@@ -144,7 +144,7 @@ class Binding:
         if has_seen_tasks and not versions.may_write(versions.TASKS, cluster.metadata.release):
             await cluster.refresh([], deadline)
         if versions.may_write(versions.TASKS, cluster.metadata.release):
-            tasks = TaskCalls(cluster, await cluster.topic(topic, deadline))
+            tasks = TaskClient(cluster, await cluster.topic(topic, deadline))
             handler = self._calls.handler
             holder = await tasks.bind(name, deadline, creates=has_seen_tasks, handler=handler)
             if has_seen_tasks and holder not in (name, self._holder):

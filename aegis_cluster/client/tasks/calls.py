@@ -73,7 +73,7 @@ async def require_tasks(cluster: ClusterClient, deadline: float, what: str = "Ta
         raise versions.not_finalized(what, cluster.metadata.release)
 
 
-class TaskCalls:
+class TaskClient:
     """The calls about one topic. A later topic of the same name needs another object."""
 
     def __init__(self, cluster: ClusterClient, info: TopicInfo) -> None:
@@ -195,20 +195,20 @@ class TaskCalls:
         return await self.ask(WatchTasks, *fields, deadline=deadline, ask_s=WATCH_S)
 
 
-async def task_calls(session: Session, topic: str, deadline: float) -> TaskCalls:
-    """Return the calls that all tasks of a topic share in this engine. Raises `TopicNotFound`."""
+async def task_calls(session: Session, topic: str, deadline: float) -> TaskClient:
+    """Return the client that all tasks of a topic share in this engine. Raises `TopicNotFound`."""
     cluster = session.cluster
     info = cluster.metadata.topics.get(topic) or await cluster.topic(topic, deadline)
-    calls: TaskCalls | None = session.task_calls.get(topic)
+    calls: TaskClient | None = session.task_calls.get(topic)
     if calls is None or calls.log != info.identity:
         if calls is not None:
             calls.watcher.end(cluster.topic_gone(topic))
-        calls = session.task_calls[topic] = TaskCalls(cluster, info)
+        calls = session.task_calls[topic] = TaskClient(cluster, info)
     return calls
 
 
-async def calls_for_writing(session: Session, topic: str, deadline: float) -> TaskCalls:
-    """Return the shared calls of a topic, for writing. Raises `UnsupportedVersion`, too."""
+async def task_client_for_writing(session: Session, topic: str, deadline: float) -> TaskClient:
+    """Return the shared client of a topic, for writing. Raises `UnsupportedVersion`, too."""
     calls = await task_calls(session, topic, deadline)
     try:
         await calls.use(deadline)
@@ -218,8 +218,10 @@ async def calls_for_writing(session: Session, topic: str, deadline: float) -> Ta
     return calls
 
 
-async def calls_for_reading(session: Session, topic: str, deadline: float) -> TaskCalls | None:
-    """Return the shared calls of a topic, only for reading; None if the topic can have no tasks."""
+async def task_client_for_reading(
+    session: Session, topic: str, deadline: float
+) -> TaskClient | None:
+    """Return the shared client of a topic, for reading; None if the topic can have no tasks."""
     cluster = session.cluster
     if not versions.may_write(versions.TASKS, cluster.metadata.release):
         await cluster.refresh([], deadline)

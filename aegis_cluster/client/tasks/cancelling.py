@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.connection.coordinators import exists
 from aegis_cluster.client.tasks import delayed
-from aegis_cluster.client.tasks.calls import calls_for_reading
+from aegis_cluster.client.tasks.calls import task_client_for_reading
 from aegis_cluster.client.tasks.status import place_of
 from aegis_cluster.client.tasks.topic_scan import TopicScan
 from aegis_cluster.errors import Misuse, OutcomeUnknown
@@ -35,7 +35,7 @@ from aegis_cluster.wire.task_header import header_in
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
-    from aegis_cluster.client.tasks.calls import TaskCalls
+    from aegis_cluster.client.tasks.calls import TaskClient
     from aegis_cluster.client.tasks.topic_scan import Found
     from aegis_cluster.wire.types import Key
 
@@ -44,7 +44,7 @@ ANSWER_S: Final = 2.0
 AT_ONCE: Final = 500
 
 
-async def cancel(calls: TaskCalls, key: str, what: str, deadline: float) -> str | None:
+async def cancel(calls: TaskClient, key: str, what: str, deadline: float) -> str | None:
     """Cancel a task, and wait until no worker may begin it. Returns the key under which it is
     cancelled; None if it has finished otherwise. Raises `OutcomeUnknown`.
 
@@ -76,7 +76,7 @@ async def cancel_by_key(
     # Update the cached metadata of the topic.
     await session.cluster.look_again(topic, deadline_of())
     await session.cluster.topic(topic, deadline_of())
-    if (calls := await calls_for_reading(session, topic, deadline_of())) is None:
+    if (calls := await task_client_for_reading(session, topic, deadline_of())) is None:
         return 0
     cancellation = BulkCancellation(calls, deadline_of)
     await cancellation.by_key(encoded)
@@ -89,7 +89,7 @@ class BulkCancellation:
     deadline_of: returns the deadline of each step.
     """
 
-    def __init__(self, calls: TaskCalls, deadline_of: Callable[[], float]) -> None:
+    def __init__(self, calls: TaskClient, deadline_of: Callable[[], float]) -> None:
         self._calls = calls
         self._deadline_of = deadline_of
         self._unconfirmed: dict[str, None] = {}

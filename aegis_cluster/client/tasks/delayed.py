@@ -17,7 +17,7 @@ from aegis_cluster.wire.messages.tasks import name_in
 from aegis_cluster.wire.task_header import header_in
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.tasks.calls import TaskCalls
+    from aegis_cluster.client.tasks.calls import TaskClient
     from aegis_cluster.wire.messages.delayed import Schedule, WaitingMessage
     from aegis_cluster.wire.task_header import TaskHeader
     from aegis_cluster.wire.task_records import Submission
@@ -70,7 +70,7 @@ def task_in(message: WaitingMessage, now_ms: int = 0) -> DelayedTask | None:
 
 
 async def page(
-    calls: TaskCalls, after: Order | None, count: int, deadline: float
+    calls: TaskClient, after: Order | None, count: int, deadline: float
 ) -> DelayedTaskPage:
     reply = await ask_coordinator(calls.cluster, ListLater(calls.topic, count, after), deadline)
     tasks = [task for message in reply.messages if (task := task_in(message, reply.now_ms))]
@@ -79,7 +79,7 @@ async def page(
 
 
 async def pages(
-    calls: TaskCalls, after: Order | None, deadline: float
+    calls: TaskClient, after: Order | None, deadline: float
 ) -> AsyncGenerator[DelayedTaskPage]:
     """Yield all tasks behind an order, in pages that grow."""
     count = FIRST_PAGE
@@ -89,7 +89,7 @@ async def pages(
         count = min(8 * count, LATER_LIST_MAX)
 
 
-async def now_ms(calls: TaskCalls, deadline: float) -> int:
+async def now_ms(calls: TaskClient, deadline: float) -> int:
     """Return the time on the clock by which messages are due."""
     return (await page(calls, None, 1, deadline)).now_ms
 
@@ -100,7 +100,7 @@ def due_ms_of(submission: Submission) -> int | None:
     return schedule.at_ms or (schedule.delay_ms and submission.time_ms + schedule.delay_ms) or None
 
 
-async def find(calls: TaskCalls, submission: Submission, deadline: float) -> DelayedTask | None:
+async def find(calls: TaskClient, submission: Submission, deadline: float) -> DelayedTask | None:
     """Return the delayed message of a task; None if it has arrived or was cancelled."""
     # Wait until the coordinator has passed on all tasks that were enqueued before.
     await calls.until_sent(deadline)
@@ -118,7 +118,7 @@ async def find(calls: TaskCalls, submission: Submission, deadline: float) -> Del
     return None
 
 
-async def withdraw(calls: TaskCalls, message: WaitingMessage, deadline: float) -> bool:
+async def withdraw(calls: TaskClient, message: WaitingMessage, deadline: float) -> bool:
     """Cancel a delayed message. Returns False if it is too late for that."""
     request = CancelLater(calls.topic, message.offset, message.stored_ms)
     return (await ask_coordinator(calls.cluster, request, deadline)).in_time

@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from msgspec.structs import replace
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.options import given, refusal, text
+from aegis_cluster.basics.options import parse_options, refusal, text
 from aegis_cluster.client.fixed_messages import in_step
 from aegis_cluster.client.message import now_ms, to_ms, to_row
 from aegis_cluster.client.outputs import note_output
 from aegis_cluster.client.publish.columns import check_message, row_bytes
 from aegis_cluster.client.publish.delayed import UNDATED, When
 from aegis_cluster.client.publish.many import all_or_partly
-from aegis_cluster.client.tasks.calls import calls_for_writing, task_calls
+from aegis_cluster.client.tasks.calls import task_calls, task_client_for_writing
 from aegis_cluster.client.tasks.ids import id_at, id_named, is_position
 from aegis_cluster.client.tasks.options import TaskConfig
 from aegis_cluster.client.tasks.task import Task
@@ -123,7 +123,11 @@ async def enqueue(
     """
     time_ms = now_ms()
     # `time_at` changes the time only under a test's clock.
-    header = given(TaskConfig, None, options).header(session.time_at(time_ms)) if options else USUAL
+    header = (
+        parse_options(TaskConfig, None, options).header(session.time_at(time_ms))
+        if options
+        else USUAL
+    )
     if naming is not None:
         row = to_row(tasks[0][0], UNDATED, tasks[0][1], headers)
         return [await send_named(session, topic, row, header, naming, deadline)]
@@ -131,7 +135,7 @@ async def enqueue(
     rows = [_with(to_row(message, time_ms, key, headers), added) for message, key in tasks]
     # Have the coordinator create the topic's table of task states, if necessary.
     if (known := session.task_calls.get(topic)) is None or not known.is_used:
-        await calls_for_writing(session, topic, deadline)
+        await task_client_for_writing(session, topic, deadline)
     if len(rows) == 1:
         receipts = [await (await producer.send_row(topic, rows[0], deadline)).receipt()]
     else:
@@ -200,7 +204,7 @@ async def send_named(
 async def _store(
     session: Session, topic: str, row: Row, header: TaskHeader, naming: Naming, deadline: float
 ) -> tuple[str, bool]:
-    calls = await calls_for_writing(session, topic, deadline)
+    calls = await task_client_for_writing(session, topic, deadline)
     return await calls.enqueue(*named_task(session, topic, row, header, naming), deadline)
 
 
@@ -222,11 +226,11 @@ def named_task(
             f" and this one has {len(schedule):,}."
         )
     kept_ms = info.settings.retention_ms if info.settings.deletes else None
-    lost_ms = when.delay_ms + (kept_ms or TASK_NAME_KEPT_MS)
+    deleted_after_ms = when.delay_ms + (kept_ms or TASK_NAME_KEPT_MS)
     expires_ms = header.terms.expires_ms
     left_ms = math.inf if expires_ms is None else expires_ms - session.time_at(now_ms())
     lapses_ms = int(max(0, min(left_ms, TASK_KEPT_MS_MAX)))
-    keep_ms = min(lost_ms + TASK_RESULT_MS_DEFAULT, TASK_KEPT_MS_MAX)
+    keep_ms = min(deleted_after_ms + TASK_RESULT_MS_DEFAULT, TASK_KEPT_MS_MAX)
     task = NamedTask(header.terms.name, naming.unique or "", naming.is_sole, lapses_ms, keep_ms)
     task.keeps_alias = naming.keeps_alias
     return task, schedule

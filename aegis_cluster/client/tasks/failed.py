@@ -21,12 +21,12 @@ from aegis_cluster.wire.task_header import key_digest
 
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.replay import DeadLetter
-    from aegis_cluster.client.tasks.calls import TaskCalls
+    from aegis_cluster.client.tasks.calls import TaskClient
     from aegis_cluster.client.tasks.status import TaskLookup
 
 
 async def resolve(
-    calls: TaskCalls, task_id: str, sighting: TaskLookup, deadline: float, *, dismisses: bool
+    calls: TaskClient, task_id: str, sighting: TaskLookup, deadline: float, *, dismisses: bool
 ) -> bool:
     """Run a failed task again, or give it up. Returns False if the task has not failed."""
     # The task's state at its coordinator.

@@ -25,7 +25,7 @@ from aegis_cluster.basics.options import one_of, refusal
 from aegis_cluster.client.connection.coordinators import ask_coordinator, exists
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.tasks import delayed
-from aegis_cluster.client.tasks.calls import calls_for_reading
+from aegis_cluster.client.tasks.calls import task_client_for_reading
 from aegis_cluster.client.tasks.ids import id_named, parse_id
 from aegis_cluster.client.tasks.status import (
     DELAYED,
@@ -43,7 +43,7 @@ from aegis_cluster.wire.task_records import TaskRecords
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
-    from aegis_cluster.client.tasks.calls import TaskCalls
+    from aegis_cluster.client.tasks.calls import TaskClient
     from aegis_cluster.client.tasks.delayed import Order
     from aegis_cluster.wire.records import Record
 
@@ -85,7 +85,7 @@ async def list_tasks(
     # Update the cached metadata of the topic.
     await session.cluster.look_again(topic, deadline)
     await session.cluster.topic(topic, deadline)
-    calls = await calls_for_reading(session, topic, deadline)
+    calls = await task_client_for_reading(session, topic, deadline)
     # `LATER_TOPIC` is the internal topic of delayed messages, which exists once tasks are used.
     if calls is None or not await exists(session.cluster, deadline, LATER_TOPIC):
         return []
@@ -96,7 +96,7 @@ class Listing:
     """One call of `list_tasks`."""
 
     def __init__(
-        self, session: Session, calls: TaskCalls, state: str | None, deadline: float
+        self, session: Session, calls: TaskClient, state: str | None, deadline: float
     ) -> None:
         self._session = session
         self._calls = calls

@@ -17,11 +17,11 @@ from aegis_cluster.wire.messages.tasks import UNFINISHED, State, key_at, key_nam
 from aegis_cluster.wire.task_header import header_in
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.tasks.calls import TaskCalls
+    from aegis_cluster.client.tasks.calls import TaskClient
     from aegis_cluster.ids import LogId
 
 
-async def find_overdue(calls: TaskCalls, key: str, deadline: float) -> str | None:
+async def find_overdue(calls: TaskClient, key: str, deadline: float) -> str | None:
     """Convert a task's key from the form `#NAME` to `LOG.OFFSET`; None if it is not found."""
     for log, offsets in (await _older_than_retention(calls, deadline)).items():
         for state in (UNFINISHED, State.FAILED.value):
@@ -35,7 +35,7 @@ async def find_overdue(calls: TaskCalls, key: str, deadline: float) -> str | Non
     return None
 
 
-async def _older_than_retention(calls: TaskCalls, deadline: float) -> dict[LogId, range]:
+async def _older_than_retention(calls: TaskClient, deadline: float) -> dict[LogId, range]:
     cluster = calls.cluster
     retention_ms = cluster.metadata.topic(calls.topic).settings.retention_ms
     if retention_ms is None:

@@ -12,7 +12,7 @@ import msgspec
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
-from aegis_cluster.basics.options import given
+from aegis_cluster.basics.options import parse_options
 from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.message import now_ms, to_row
 from aegis_cluster.client.publish.delayed import UNDATED, When
@@ -94,7 +94,7 @@ class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         # Validate the task's name, deduplication key and delay.
         naming = Naming.of(name, unique, delay, at)
         assert naming is not None
-        config = given(TaskConfig, None, options)
+        config = parse_options(TaskConfig, None, options)
         header = config.header(0)
         # A task header's `terms` are its name, expiry, time limit and retry delay.
         is_duration = header.terms.expires_ms != config.header(1).terms.expires_ms

@@ -18,7 +18,7 @@ from aegis_cluster.basics.concurrency.tasks import together
 from aegis_cluster.client.outputs import note_output
 from aegis_cluster.client.publish import delayed
 from aegis_cluster.client.session import caller
-from aegis_cluster.client.tasks.calls import calls_for_writing
+from aegis_cluster.client.tasks.calls import task_client_for_writing
 from aegis_cluster.client.tasks.enqueueing import named_task
 from aegis_cluster.client.tasks.planned import ExpectedTask, require_planned_tasks
 from aegis_cluster.errors import AegisError, Misuse
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.publish.accumulator import Accumulator
     from aegis_cluster.client.session import Session
-    from aegis_cluster.client.tasks.calls import TaskCalls
+    from aegis_cluster.client.tasks.calls import TaskClient
     from aegis_cluster.client.tasks.planned import PlannedTask
     from aegis_cluster.client.tasks.task import Task
     from aegis_cluster.wire.messages.tasks import NamedTask
@@ -45,7 +45,7 @@ class StagedTasks:
     def __init__(self, session: Session, is_open: Callable[[], bool]) -> None:
         self._is_open = is_open
         self._session = session
-        self._staged: list[tuple[TaskCalls, NamedTask, bytes]] = []
+        self._staged: list[tuple[TaskClient, NamedTask, bytes]] = []
         self._is_aborted = False
 
     async def add(self, accumulator: Accumulator, task: PlannedTask, deadline: float) -> Task:
@@ -56,7 +56,7 @@ class StagedTasks:
         await require_planned_tasks(session.cluster, deadline)
         row, header, naming = task.prepare(session)
         await delayed.checked_topic(accumulator, session.cluster, task.topic, row, deadline)
-        calls = await calls_for_writing(session, task.topic, deadline)
+        calls = await task_client_for_writing(session, task.topic, deadline)
         named, schedule = named_task(session, task.topic, row, header, naming)
         staged = msgspec.structs.replace(
             SCHEDULE.decode(schedule), staged_task=msgspec.msgpack.encode(named)
@@ -82,7 +82,7 @@ class StagedTasks:
         staged = self._staged
         self._staged = []
 
-        async def forward(task: tuple[TaskCalls, NamedTask, bytes]) -> None:
+        async def forward(task: tuple[TaskClient, NamedTask, bytes]) -> None:
             calls, named, schedule = task
             await calls.enqueue(named, schedule, deadline)
 

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from aegis_cluster.client.session import Session
-    from aegis_cluster.client.tasks.calls import TaskCalls
+    from aegis_cluster.client.tasks.calls import TaskClient
     from aegis_cluster.client.tasks.ids import TaskId
     from aegis_cluster.wire.messages.delayed import Schedule
     from aegis_cluster.wire.messages.tasks import Position
@@ -139,7 +139,7 @@ def place_of(view: TaskView) -> str:
 
 
 async def sight(
-    calls: TaskCalls, task: TaskId, deadline: float, record: Record | None = None
+    calls: TaskClient, task: TaskId, deadline: float, record: Record | None = None
 ) -> TaskLookup:
     """Find out all about a task.
 
@@ -174,7 +174,7 @@ async def sight(
 
 
 async def _read(
-    calls: TaskCalls, position: Position, deadline: float, *, is_sure: bool
+    calls: TaskClient, position: Position, deadline: float, *, is_sure: bool
 ) -> tuple[bool, Record | None]:
     """Return whether a position ever had a message, and the message if it is still there."""
     cluster = calls.cluster
@@ -195,7 +195,7 @@ async def _read(
 
 
 async def with_expiry(
-    session: Session, calls: TaskCalls, sighting: TaskLookup, deadline: float
+    session: Session, calls: TaskClient, sighting: TaskLookup, deadline: float
 ) -> TaskLookup:
     """Let a task expire that waits beyond its time. Otherwise only its worker would notice."""
     # A task header's `terms` are its name, expiry, time limit and retry delay.

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.tasks import cancelling, delayed, failed
-from aegis_cluster.client.tasks.calls import calls_for_reading
+from aegis_cluster.client.tasks.calls import task_client_for_reading
 from aegis_cluster.client.tasks.ids import parse_id
 from aegis_cluster.client.tasks.results import decode_value
 from aegis_cluster.client.tasks.status import (
@@ -48,7 +48,7 @@ from aegis_cluster.wire.task_records import Failure, TaskRecords
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.session import Session
-    from aegis_cluster.client.tasks.calls import TaskCalls
+    from aegis_cluster.client.tasks.calls import TaskClient
 
 SEARCH_S: Final = 2.0
 WITHDRAW_S: Final = 5.0
@@ -161,11 +161,11 @@ class Task:
             raise self._error_of(lookup.view)
         return await failed.resolve(calls, self.id, lookup, deadline, dismisses=dismisses)
 
-    async def _look_up_task(self, deadline: float) -> tuple[TaskCalls | None, TaskLookup]:
+    async def _look_up_task(self, deadline: float) -> tuple[TaskClient | None, TaskLookup]:
         unknown = TaskLookup(TaskView("", State.UNKNOWN))
         task = parse_id(self.id)
         for _ in range(2):  # the topic may have been created again
-            calls = task and await calls_for_reading(self._session, task.topic, deadline)
+            calls = task and await task_client_for_reading(self._session, task.topic, deadline)
             if task is None or calls is None:
                 break
             with suppress(TopicNotFound):

@@ -21,7 +21,7 @@ from aegis_cluster.wire.messages.tasks import AskTasks, Candidates, ListOutcomes
 from aegis_cluster.wire.task_header import header_in
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.tasks.calls import TaskCalls
+    from aegis_cluster.client.tasks.calls import TaskClient
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.tasks import Position, Reach
     from aegis_cluster.wire.records import Record
@@ -68,7 +68,7 @@ class TopicScan:
     now_ms: the time of day, by which tasks expire.
     """
 
-    def __init__(self, calls: TaskCalls, state: str | None, now_ms: int, deadline: float) -> None:
+    def __init__(self, calls: TaskClient, state: str | None, now_ms: int, deadline: float) -> None:
         self._calls = calls
         self._state = state
         self._now_ms = now_ms

@@ -12,7 +12,11 @@ from typing import TYPE_CHECKING, Literal
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import refusal, text
-from aegis_cluster.client.tasks.calls import TaskCalls, calls_for_reading, calls_for_writing
+from aegis_cluster.client.tasks.calls import (
+    TaskClient,
+    task_client_for_reading,
+    task_client_for_writing,
+)
 from aegis_cluster.errors import MessageTooLarge, ResultTimeout, TopicNotFound
 from aegis_cluster.limits import TASK_KEPT_MS_MAX, TASK_VALUE_BYTES_MAX
 from aegis_cluster.wire.messages.tasks import TaskView, ValueChange, key_of_value
@@ -103,10 +107,12 @@ class Values:
         counter = ValueRecords.decode((await self._view(id)).rows).counter
         return 0 if counter is None else counter.count
 
-    async def _calls(self) -> TaskCalls:
+    async def _calls(self) -> TaskClient:
         deadline = self._session.deadline(None)
-        calls = await calls_for_reading(self._session, self._topic, deadline)
-        return calls or await calls_for_writing(self._session, self._topic, deadline)  # it says why
+        calls = await task_client_for_reading(self._session, self._topic, deadline)
+        return calls or await task_client_for_writing(
+            self._session, self._topic, deadline
+        )  # it says why
 
     async def _view(self, id: str) -> TaskView:
         return await (await self._calls()).view(_key(id), self._session.deadline(None))
@@ -119,11 +125,11 @@ class Values:
         session = self._session
         deadline = self._session.deadline(None)
         try:
-            return await (await calls_for_writing(session, self._topic, deadline)).change(
+            return await (await task_client_for_writing(session, self._topic, deadline)).change(
                 change, data, deadline
             )
         except TopicNotFound:  # it may have been created again
-            return await (await calls_for_writing(session, self._topic, deadline)).change(
+            return await (await task_client_for_writing(session, self._topic, deadline)).change(
                 change, data, deadline
             )
 

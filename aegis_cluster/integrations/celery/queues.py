@@ -258,11 +258,11 @@ class TopicQueue:
         return consumer is not None and consumer.is_receiving
 
     async def _cancel_delayed(self) -> int:
-        from aegis_cluster.client.tasks.calls import calls_for_reading
+        from aegis_cluster.client.tasks.calls import task_client_for_reading
 
         engine = self._engine
         deadline = engine.deadline(None)
-        if calls := await calls_for_reading(engine.session, self.topic, deadline):
+        if calls := await task_client_for_reading(engine.session, self.topic, deadline):
             # Waits until the tasks that were enqueued before can be listed and cancelled.
             await calls.until_sent(deadline)
         cancelled = 0

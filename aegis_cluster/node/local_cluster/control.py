@@ -186,7 +186,7 @@ class LocalCluster:
                 self._stop(nodes, hand_over=False)
                 dead = nodes
             self._write([change for change in changes if change.node in dead])
-            owners.give_all(folder)
+            owners.chown_tree(folder)
             is_new = not any(cluster_id_in(node.config.data) for node in nodes)
             format_nodes(RealDisk(), [node.config for node in nodes], str(folder / PLAN_NAME))
             try:
@@ -229,7 +229,7 @@ class LocalCluster:
         return bool(view.get("cluster_id") == cluster_id_in(node.config.data))
 
     def _prepare_start(self, nodes: list[LocalNode]) -> None:
-        """Check the ports of all nodes that do not run, and separate a copy from its original.
+        """Check the ports of all nodes that do not run, and give a copied cluster a new ID.
 
         A node whose own ports are free must not start either, because it would reach the others.
         """
