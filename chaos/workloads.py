@@ -29,6 +29,7 @@ from chaos.age import run as old_age
 from chaos.age.plan import can_lower_limits
 from chaos.application import run as application
 from chaos.backups import simulation as backups
+from chaos.bootstrap import copies as copied_disks
 from chaos.bootstrap import run as bootstrap
 from chaos.gateways import simulation as gateways
 from chaos.recovery import run as recovery
@@ -104,6 +105,7 @@ WORKLOADS: Final[dict[str, Row]] = {
     "recovery": Row(10, reporting(recovery.run_seed)),
     "growth": Row(5, growth.run_seed),
     "founding": Row(15, bootstrap.run_seed),
+    "copied_disks": Row(3, copied_disks.run_seed),
     "moves": Row(10, lambda seed: moves.Moving(seed).run()),
     "quotas": Row(5, reporting(lambda seed: quotas.Run(seed).play())),
     "partial_failures": Row(15, reporting(lambda seed: partial_failures.Run(seed).play())),

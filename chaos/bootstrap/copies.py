@@ -12,10 +12,13 @@ from typing import TYPE_CHECKING, Final
 from chaos.bootstrap.run import SEEN_US, Forming, Stuck
 
 if TYPE_CHECKING:
+    from aegis_cluster.testing.report import Report
     from aegis_cluster.testing.simulator.node import DiskCopy
     from chaos.bootstrap.node import FormingNode
 
 ROLES: Final = ("creator", "initial member", "later member")
+SYNCS: Final = 6
+"""The syncs of a node before its shards start."""
 
 
 class CopiedDisk(Forming):
@@ -62,3 +65,9 @@ class CopiedDisk(Forming):
             was_sync = operation in ("sync", "sync_dir")
 
         node.disk.before = before  # until the waiting process ends
+
+
+def run_seed(seed: int) -> Report:
+    """Run the role and the stage that a seed selects."""
+    stage, role = divmod(seed, len(ROLES))
+    return CopiedDisk(seed, ROLES[role], stage % SYNCS).run()

@@ -62,12 +62,12 @@ def lose_replies(site, monkeypatch, is_lost):
     """Return the times of all tries whose reply was lost."""
     send, times = BatchForwarder.send, []
 
-    def unanswered(shipper, ship, batch, done):
+    def unanswered(forwarder, ship, batch, done):
         if is_lost(ship):
             times.append(site.world.now)
-            send(shipper, ship, batch, lambda _: done(errors.RequestTimeout("No reply.")))
+            send(forwarder, ship, batch, lambda _: done(errors.RequestTimeout("No reply.")))
         else:
-            send(shipper, ship, batch, done)
+            send(forwarder, ship, batch, done)
 
     monkeypatch.setattr(BatchForwarder, "send", unanswered)
     return times
@@ -92,7 +92,7 @@ def test_an_idle_scheduler_only_notes_the_time_and_an_empty_one_does_nothing(sit
 def test_a_backlog_goes_out_at_its_time_without_waiting_for_ticks(site, monkeypatch):
     monkeypatch.setattr(planning, "BATCH_MESSAGES", 1)
     monkeypatch.setattr(timetable, "CHUNK_BYTES", 1)
-    site.scheduler._shipper = shipper = Mock(wraps=site.scheduler._shipper)
+    site.scheduler._batch_forwarder = forwarder = Mock(wraps=site.scheduler._batch_forwarder)
 
     async def publish(engine):
         await engine.create_topic("new", partitions=1)
@@ -104,7 +104,7 @@ def test_a_backlog_goes_out_at_its_time_without_waiting_for_ticks(site, monkeypa
     assert site.arrived("new") == []
     site.wait(0.25)
     assert site.arrived("new") == list(range(20))
-    assert shipper.send.call_count == 20
+    assert forwarder.send.call_count == 20
 
 
 def test_cancels_of_one_moment_get_one_answer_each(site, rounds, monkeypatch):
@@ -136,12 +136,12 @@ def test_a_leader_that_is_replaced_within_a_round_refuses_its_cancels(site):
 def test_a_leader_without_a_majority_neither_sends_nor_answers(site):
     site.publish("once", 0.2)
     old, others = site.scheduler, [n for n in site.world.nodes if n != site.leader_of("__later+")]
-    old._shipper = Mock()
+    old._batch_forwarder = Mock()
     for node in others:
         node.pause()
     exchange = cancel(site, Mock(id="mail:77:77"))
     site.wait(5)
-    assert (old._shipper.send.called, exchange.reply.called) == (False, False)
+    assert (old._batch_forwarder.send.called, exchange.reply.called) == (False, False)
     for node in others:
         node.resume()
     site.wait(5)
@@ -166,12 +166,12 @@ def test_a_round_whose_frame_is_refused_is_repeated_after_a_pause(site, rounds, 
 
 @pytest.mark.parametrize("news", ["a cancel", "an arrival"])
 def test_what_cannot_begin_a_round_at_once_is_taken_up_by_a_tick(site, news, rounds):
-    site.scheduler._shipper = shipper = Mock()
+    site.scheduler._batch_forwarder = forwarder = Mock()
     site.publish("slow", 0)
     site.wait(2.5)
     rounds.reset_mock()
     site.scheduler._not_before_ms = site.shard.env.now_ms + 300
-    cancel(site, site.distant) if news == "a cancel" else shipper.send.call_args.args[2](None)
+    cancel(site, site.distant) if news == "a cancel" else forwarder.send.call_args.args[2](None)
     site.wait(0.2)
     assert not rounds.called
     site.wait(0.3)
@@ -223,15 +223,15 @@ def test_a_topic_may_replace_the_timestamp_by_the_time_of_arrival():
 
 
 def test_a_batch_that_is_under_way_is_not_sent_again(site, rounds):
-    site.scheduler._shipper = shipper = Mock()
+    site.scheduler._batch_forwarder = forwarder = Mock()
     for tries in (1, 2):
         for _ in range(2):
             site.publish("slow", 0)
             site.wait(1.2)
         rounds.reset_mock()
         site.wait(1)
-        assert (shipper.send.call_count, rounds.call_count) == (tries, 0)
-        shipper.send.call_args.args[2](errors.RequestTimeout("No reply."))
+        assert (forwarder.send.call_count, rounds.call_count) == (tries, 0)
+        forwarder.send.call_args.args[2](errors.RequestTimeout("No reply."))
 
 
 def test_a_deleted_topic_takes_its_messages_and_its_batch_along(site, monkeypatch, caplog):
@@ -270,10 +270,10 @@ def test_long_delays_of_a_queue_wait_here_unseen_and_return_once(lost, monkeypat
     monkeypatch.setattr(spilling, "LONG_MS", 500)
     send, tries = BatchForwarder.send, []
 
-    def lossy(shipper, ship, batch, done):
+    def lossy(forwarder, ship, batch, done):
         tries.append(ship)
         if len(tries) > lost:
-            site.world.scheduler.after(250_000, send, shipper, ship, batch, done)
+            site.world.scheduler.after(250_000, send, forwarder, ship, batch, done)
         else:
             done(errors.RequestTimeout("It was lost."))
 
