@@ -35,8 +35,8 @@ _OWN, _PEER = "#2a7f62", "#9aa0a6"
 
 
 def plot(rows: Mapping[str, Any], path: Path) -> None:
-    """Draw the systems that these rows have, if there are any."""
-    names = [name for name in BROKERS if any(median_of(rows, name, *panel) for panel in PANELS)]
+    """Draw the unencrypted systems of these rows. Only those take turns with each other."""
+    names = [name for name in PLAIN if any(median_of(rows, name, *panel) for panel in PANELS)]
     if not names:
         return
     import matplotlib as library
