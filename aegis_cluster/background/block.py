@@ -11,7 +11,7 @@ import inspect
 from typing import TYPE_CHECKING, Any, Self
 
 from aegis_cluster.background.group import ServiceGroup
-from aegis_cluster.background.parts import Parts, checked_parts
+from aegis_cluster.background.parts import Runnables, checked_runnables
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.health import Health
 from aegis_cluster.errors import Misuse
@@ -38,10 +38,14 @@ class Background:
     """
 
     def __init__(
-        self, engine: StreamingEngine, *parts: Parts, restart: bool = False, grace: Seconds = "20s"
+        self,
+        engine: StreamingEngine,
+        *parts: Runnables,
+        restart: bool = False,
+        grace: Seconds = "20s",
     ) -> None:
         self._engine = arguments.engine(engine, "Background")
-        self._given = checked_parts(parts)
+        self._given = checked_runnables(parts)
         self._restarts = arguments.instance(restart, bool, "restart", "give True or False")
         if restart and any(map(inspect.iscoroutine, self._given)):
             raise Misuse("A coroutine cannot restart. Give its function: `work`, not `work()`.")

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Self
 
-from aegis_cluster.background.parts import Function, OnePart, Setup, parts_after
+from aegis_cluster.background.parts import Function, Runnable, Setup, parts_after
 from aegis_cluster.background.supervisor import Supervisor
 from aegis_cluster.basics.concurrency.failure import end_block
 from aegis_cluster.basics.concurrency.tasks import Tasks, together
@@ -33,7 +33,7 @@ class ServiceGroup:
     def __init__(self, engine: StreamingEngine, grace_s: float) -> None:
         self._engine = engine
         self._grace_s = grace_s
-        self._parts: dict[Supervisor, OnePart] = {}
+        self._parts: dict[Supervisor, Runnable] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._over = asyncio.Event()
 
@@ -56,7 +56,7 @@ class ServiceGroup:
         await self._close(min(self._grace_s, leaving_s(kind) or self._grace_s))
         end_block(kind, *(supervisor.failure for supervisor in self._parts))
 
-    async def add(self, given: OnePart, *, restarts: bool, must_start: bool) -> None:
+    async def add(self, given: Runnable, *, restarts: bool, must_start: bool) -> None:
         """Start a part, and return once it is ready or has failed.
 
         restarts: start it again after a failure. Otherwise its failure ends `wait`.
@@ -78,7 +78,7 @@ class ServiceGroup:
         self._parts[supervisor] = given
         await supervisor.start(must_start=must_start)
 
-    async def _adopt(self, parts: list[OnePart], *, restarts: bool) -> None:
+    async def _adopt(self, parts: list[Runnable], *, restarts: bool) -> None:
         for given in parts:
             if self.is_open:
                 await self.add(given, restarts=restarts, must_start=False)

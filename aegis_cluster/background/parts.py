@@ -35,7 +35,10 @@ class Setup:
         self,
         function: Callable[[StreamingEngine], Awaitable[object]] | Callable[[], Awaitable[object]],
     ) -> None:
-        if not (is_async(function) and (takes(function) or takes(function, "engine"))):
+        if not (
+            is_async(function)
+            and (accepts_arguments(function) or accepts_arguments(function, "engine"))
+        ):
             raise Misuse(
                 f"Setup got {function!r:.60}; give an async function that takes the engine or"
                 " nothing, without calling it."
@@ -46,31 +49,33 @@ class Setup:
         return f"<Setup {getattr(self.function, '__name__', self.function)}>"
 
 
-OnePart: TypeAlias = (
+Runnable: TypeAlias = (
     BackgroundPart
     | Setup
     | Callable[[StreamingEngine], Awaitable[object]]
     | Callable[[], Awaitable[object]]
     | Coroutine[Any, Any, object]
 )
-Parts: TypeAlias = OnePart | Sequence[OnePart | Sequence[OnePart]]
+Runnables: TypeAlias = Runnable | Sequence[Runnable | Sequence[Runnable]]
 
 
-def flattened(parts: Iterable[object]) -> Iterator[Any]:
+def flatten_runnables(parts: Iterable[object]) -> Iterator[Any]:
     for part in parts:
-        yield from flattened(part) if isinstance(part, list | tuple) else [part]
+        yield from flatten_runnables(part) if isinstance(part, list | tuple) else [part]
 
 
-def is_part(given: object) -> bool:
-    is_function = is_async(given) and (takes(given) or takes(given, "engine"))
+def is_runnable(given: object) -> bool:
+    is_function = is_async(given) and (
+        accepts_arguments(given) or accepts_arguments(given, "engine")
+    )
     return isinstance(given, BackgroundPart | Setup) or is_function or inspect.iscoroutine(given)
 
 
-def checked_parts(parts: Iterable[object]) -> list[OnePart]:
+def checked_runnables(parts: Iterable[object]) -> list[Runnable]:
     """Return the parts in these values and lists. Raises `Misuse`."""
-    listed = list(flattened(parts))
+    listed = list(flatten_runnables(parts))
     for given in listed:
-        if not is_part(given):
+        if not is_runnable(given):
             raise Misuse(
                 f"{given!r:.60} cannot run in this Background. Give a Worker, Schedule,"
                 " StreamProcessor, ProjectionRunner, CDCEngine, outbox or mirror that is not"
@@ -82,20 +87,20 @@ def checked_parts(parts: Iterable[object]) -> list[OnePart]:
     return listed
 
 
-async def parts_after(setup: Setup, engine: StreamingEngine) -> list[OnePart]:
+async def parts_after(setup: Setup, engine: StreamingEngine) -> list[Runnable]:
     """Run the function, and return its parts. Raises `Misuse` for other results."""
     result = await _run(setup.function, engine)
-    return [] if result is None else checked_parts([result])
+    return [] if result is None else checked_runnables([result])
 
 
 async def _run(work: Any, engine: StreamingEngine) -> Any:
     """Run a coroutine, or an async function that takes the engine or nothing."""
     if inspect.iscoroutine(work):
         return await call(as_outcome, lambda: work)
-    return await call(as_outcome, work, *(() if takes(work) else (engine,)))
+    return await call(as_outcome, work, *(() if accepts_arguments(work) else (engine,)))
 
 
-def takes(function: Any, *arguments: object) -> bool:
+def accepts_arguments(function: Any, *arguments: object) -> bool:
     try:
         inspect.signature(function).bind(*arguments)
     except TypeError:
@@ -109,7 +114,7 @@ class Function(Service):
     adopt: runs the parts that it returns.
     """
 
-    def __init__(self, work: Any, adopt: Callable[[list[OnePart]], Awaitable[None]]) -> None:
+    def __init__(self, work: Any, adopt: Callable[[list[Runnable]], Awaitable[None]]) -> None:
         name = getattr(work.func if isinstance(work, partial) else work, "__name__", None)
         super().__init__(f"{name}()" if name else repr(work))
         self._work = work
@@ -123,8 +128,8 @@ class Function(Service):
         FUNCTION.set(self.name)
         IN_FLIGHT.set(self._requests)
         result = await _run(self._work, self._engine)
-        if any(isinstance(given, BackgroundPart | Setup) for given in flattened([result])):
-            await self._adopt(checked_parts([result]))
+        if any(isinstance(given, BackgroundPart | Setup) for given in flatten_runnables([result])):
+            await self._adopt(checked_runnables([result]))
 
     async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         """Whether it waits for no request, as it does before it subscribes."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster import background
 from aegis_cluster.background import worker
 from aegis_cluster.background.parts import Setup as Setup
-from aegis_cluster.background.parts import flattened
+from aegis_cluster.background.parts import flatten_runnables
 from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.portal import (
     Blocking,
@@ -32,12 +32,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from typing import TypeAlias, Unpack
 
-    from aegis_cluster.background.parts import OnePart
+    from aegis_cluster.background.parts import Runnable
     from aegis_cluster.basics.payload_types import NO_TYPE, TypeOf
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.sync.queues import LeasedMessage
 
-    _One: TypeAlias = OnePart | Blocking[Any]
+    _One: TypeAlias = Runnable | Blocking[Any]
     BlockingParts: TypeAlias = _One | Sequence[_One | Sequence[_One]]
 
 
@@ -113,7 +113,7 @@ class Background(BlockingJob[background.Background]):
 
 def inner_parts(portal: Portal, parts: tuple[object, ...]) -> list[Any]:
     """The asyncio forms of parts that are to run on the event loop of this portal."""
-    given = list(flattened(parts))
+    given = list(flatten_runnables(parts))
     for part in given:
         if isinstance(part, Blocking) and portal_of(part).loop is not portal.loop:
             raise Misuse(f"{part!r} belongs to another engine; run it in a Background there.")

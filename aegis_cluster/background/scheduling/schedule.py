@@ -21,9 +21,9 @@ from aegis_cluster import versions
 from aegis_cluster.background.block import Background
 from aegis_cluster.background.scheduling.store import ScheduleStore
 from aegis_cluster.background.scheduling.ticks import (
-    NICKNAMES,
+    CRON_ALIASES,
     PROBE_MS,
-    Policy,
+    MissedTickPolicy,
     ScheduleState,
     Timing,
     advance,
@@ -135,7 +135,7 @@ class Schedule(BackgroundPart):
         self._task = parse_options(TaskConfig, None, options) if options or self._skips else None
         self._timing = Timing(cron, str(timezone), plain_value(checked, "every", 0))
         _check_timing(self._timing)
-        self._policy = Policy(missed, plain_value(checked, "grace"))
+        self._policy = MissedTickPolicy(missed, plain_value(checked, "grace"))
         if isinstance(payload, Message) or callable(payload):
             raise Misuse(f"payload is {payload!r:.60}; give the value for the handler of a Worker.")
         to_row(payload, 0, key, headers)
@@ -203,7 +203,7 @@ def _check_timing(timing: Timing) -> None:
         why = str(error).lower() if isinstance(error, CronSimError) else "it matches no time"
         raise ConfigError(
             f"cron = {timing.cron!r:.100}: {why}. Give minute, hour, day, month and weekday, such"
-            f' as "30 2 * * MON-FRI", or one of {", ".join(NICKNAMES)}.',
+            f' as "30 2 * * MON-FRI", or one of {", ".join(CRON_ALIASES)}.',
             key="cron",
         ) from error
 

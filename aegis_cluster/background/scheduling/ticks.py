@@ -25,7 +25,7 @@ TICKS_AT_ONCE: Final = 200
 DEPLOYMENT_MS: Final = 15 * 60_000
 PROBE_MS: Final = 90_000
 """The time in which a running version answers a probe. It reads its state every minute."""
-NICKNAMES: Final = {
+CRON_ALIASES: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
     "@midnight": "0 0 * * *",
@@ -52,7 +52,7 @@ class Timing(Struct, frozen=True):
         if self.cron is None:
             yield from count(time_ms - time_ms % self.every_ms + self.every_ms, self.every_ms)
             return
-        fields = NICKNAMES.get(self.cron.strip().lower(), self.cron)
+        fields = CRON_ALIASES.get(self.cron.strip().lower(), self.cron)
         for tick in map(to_ms, CronSim(fields, self.local(time_ms))):
             if tick > time_ms:  # within a repeated hour, the library begins in its first pass
                 yield (time_ms := tick)
@@ -70,7 +70,7 @@ class Timing(Struct, frozen=True):
         return last
 
 
-class Policy(Struct, frozen=True):
+class MissedTickPolicy(Struct, frozen=True):
     """The policy for ticks that are more than `grace_ms` late."""
 
     missed: str
@@ -87,7 +87,7 @@ class ScheduleState(Struct, frozen=True):
     """
 
     timing: Timing
-    policy: Policy
+    policy: MissedTickPolicy
     through_ms: int
     next_ms: int
     last_ms: int | None = None
@@ -104,7 +104,12 @@ class Advance(NamedTuple):
 
 
 def advance(
-    state: ScheduleState | None, timing: Timing, policy: Policy, *, started_ms: int, now_ms: int
+    state: ScheduleState | None,
+    timing: Timing,
+    policy: MissedTickPolicy,
+    *,
+    started_ms: int,
+    now_ms: int,
 ) -> Advance:
     """Decide what is due.
 
@@ -145,7 +150,9 @@ def _start_of_changed(timing: Timing, due_ms: int, started_ms: int) -> int:
     return started_ms
 
 
-def _last_skipped(timing: Timing, policy: Policy, through_ms: int, now_ms: int) -> int | None:
+def _last_skipped(
+    timing: Timing, policy: MissedTickPolicy, through_ms: int, now_ms: int
+) -> int | None:
     kept_from_ms = now_ms - policy.grace_ms
     if policy.missed == "latest":
         kept_from_ms = min(kept_from_ms, timing.last_between(through_ms, now_ms) or now_ms)

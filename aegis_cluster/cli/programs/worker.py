@@ -20,7 +20,7 @@ from aegis_cluster.client.portal import portal_of
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine, sync
-    from aegis_cluster.background.parts import OnePart
+    from aegis_cluster.background.parts import Runnable
     from aegis_cluster.cli.runner.program import Host, Main
 
 _WANTED: Final = "a Worker, a list of what Background runs, or a function of the engine"
@@ -45,12 +45,14 @@ class WorkerProgram(Program):
     def run_loop(self, engine: StreamingEngine, main: Main) -> None:
         """Blocking objects belong to the event loop of a blocking engine."""
         from aegis_cluster import sync
-        from aegis_cluster.background.parts import flattened
+        from aegis_cluster.background.parts import flatten_runnables
         from aegis_cluster.client.portal import Blocking
         from aegis_cluster.client.user_functions import is_async
         from aegis_cluster.sync.engine import parts
 
-        blocking = [given for given in flattened([self._loaded]) if isinstance(given, Blocking)]
+        blocking = [
+            given for given in flatten_runnables([self._loaded]) if isinstance(given, Blocking)
+        ]
         with users_code(self.name):
             if callable(self._loaded) and not is_async(self._loaded):
                 with sync.StreamingEngine(engine) as self._blocking:
@@ -72,10 +74,10 @@ class WorkerProgram(Program):
         return 0
 
     async def _call(self, function: Any, engine: StreamingEngine) -> object:
-        from aegis_cluster.background.parts import takes
+        from aegis_cluster.background.parts import accepts_arguments
         from aegis_cluster.client.session import FUNCTION
 
-        given = [self._blocking or engine] if takes(function, engine) else []
+        given = [self._blocking or engine] if accepts_arguments(function, engine) else []
         before = FUNCTION.set(self.name)
         try:
             loaded = (
@@ -87,20 +89,20 @@ class WorkerProgram(Program):
             FUNCTION.reset(before)
         return loaded
 
-    def _parts_in(self, loaded: object) -> list[OnePart]:
+    def _parts_in(self, loaded: object) -> list[Runnable]:
         """Return the parts in a user's value. Raises `BadParameter`, `Misuse`."""
-        from aegis_cluster.background.parts import checked_parts, flattened, is_part
+        from aegis_cluster.background.parts import checked_runnables, flatten_runnables, is_runnable
         from aegis_cluster.sync.background import asyncio_form
 
-        listed = [asyncio_form(given) for given in flattened([loaded])]
-        if not listed or not all(map(is_part, listed)):
+        listed = [asyncio_form(given) for given in flatten_runnables([loaded])]
+        if not listed or not all(map(is_runnable, listed)):
             raise click.BadParameter(f"{self.name} gives {loaded!r:.60}, not {_WANTED}")
         if any(map(inspect.iscoroutine, listed)):
             raise click.BadParameter("a coroutine cannot restart; list `work`, not `work()`")
-        return [_with_own_run(part) for part in checked_parts(listed)]
+        return [_with_own_run(part) for part in checked_runnables(listed)]
 
 
-def _with_own_run(part: OnePart) -> OnePart:
+def _with_own_run(part: Runnable) -> Runnable:
     """Run an application's subclass of `Worker` or `Schedule` by the `run` that it defines."""
     from aegis_cluster import Schedule, Worker
 

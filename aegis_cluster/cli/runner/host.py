@@ -29,7 +29,7 @@ from aegis_cluster.host.process_tree import kill_with_descendants
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
-    from aegis_cluster.background.parts import OnePart
+    from aegis_cluster.background.parts import Runnable
     from aegis_cluster.cli.runner.program import Program
 
 GRACE_S: Final = 365 * 86_400.0
@@ -92,7 +92,7 @@ class ProgramHost:
             self._program.report()
 
     async def serve(
-        self, engine: StreamingEngine, parts: Sequence[OnePart], helpers: Sequence[OnePart] = ()
+        self, engine: StreamingEngine, parts: Sequence[Runnable], helpers: Sequence[Runnable] = ()
     ) -> None:
         """Run parts until the command stops. `helpers` run beside them, and always restart."""
         reporter = self.reporter
@@ -123,8 +123,8 @@ class ProgramHost:
         self,
         engine: StreamingEngine,
         group: ServiceGroup,
-        parts: Sequence[OnePart],
-        helpers: Sequence[OnePart],
+        parts: Sequence[Runnable],
+        helpers: Sequence[Runnable],
     ) -> None:
         """Start the parts, and return at their end. Raises the failure of an embedded node, which
         needs a new process."""
@@ -152,7 +152,7 @@ class ProgramHost:
             system.end_now(FAILED)
 
 
-def _own_engines(parts: Sequence[OnePart]) -> list[StreamingEngine]:
+def _own_engines(parts: Sequence[Runnable]) -> list[StreamingEngine]:
     """A module makes its connectors and projections with an engine that it cannot open itself."""
     services = (part.as_service() for part in parts if isinstance(part, BackgroundPart))
     return [service.own_engine for service in services if service.own_engine is not None]

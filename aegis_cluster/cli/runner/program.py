@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from aegis_cluster import StreamingEngine
-    from aegis_cluster.background.parts import OnePart
+    from aegis_cluster.background.parts import Runnable
     from aegis_cluster.cli.runner.reporter import Reporter
 
 SIGNALLED: Final = 128
@@ -34,7 +34,7 @@ class Host(Protocol):
     reporter: Reporter
 
     async def serve(
-        self, engine: StreamingEngine, parts: Sequence[OnePart], helpers: Sequence[OnePart] = ()
+        self, engine: StreamingEngine, parts: Sequence[Runnable], helpers: Sequence[Runnable] = ()
     ) -> None:
         """Run parts until the command is stopped. Unless the program `restarts`, also until all
         have ended or one has failed.

@@ -43,7 +43,7 @@ from aegis_cluster.integrations.django.options import options_of
 from aegis_cluster.integrations.django.record import TaskRecord, error_entry, error_in, record_of
 
 if TYPE_CHECKING:
-    from aegis_cluster.background.parts import OnePart
+    from aegis_cluster.background.parts import Runnable
     from aegis_cluster.client.subscriptions.persistent import LeasedMessage
     from aegis_cluster.client.tasks.status import TaskAttempt
 
@@ -53,7 +53,7 @@ UNREPORTED: Final = ("", class_of(TimeLimitExceeded("")))
 log = logging.getLogger(__name__)
 
 
-def workers(backend: str = "default", queues: Sequence[str] = ()) -> list[OnePart]:
+def workers(backend: str = "default", queues: Sequence[str] = ()) -> list[Runnable]:
     """Return what `manage.py aegis_worker` runs, for a `Background` or a test."""
     return Executor(task_backends[backend]).jobs(queues)
 
@@ -66,7 +66,7 @@ class Executor:
         self._without_ttl: set[str] = set()
         """The topics whose queues were opened before `finalize`, when they could not store it."""
 
-    def jobs(self, queues: Sequence[str]) -> list[OnePart]:
+    def jobs(self, queues: Sequence[str]) -> list[Runnable]:
         """Create the topics, and return what serves these queues; by default all."""
         backend = self._backend
         if unknown := backend.queues and set(queues) - backend.queues:

@@ -18,7 +18,7 @@ from unittest.mock import patch
 
 from aegis_cluster import sync
 from aegis_cluster.background import Background
-from aegis_cluster.background.parts import flattened
+from aegis_cluster.background.parts import flatten_runnables
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.location import BOOTSTRAP_VARIABLE, set_default_location
 from aegis_cluster.client.portal import Blocking, portal_of
@@ -141,13 +141,13 @@ class Sandbox:
                     "This call would block the application's event loop. Await"
                     " run_until_idle_async() or advance_async() instead."
                 )
-        for part in flattened(parts):
+        for part in flatten_runnables(parts):
             if (
                 isinstance(part, Blocking)
                 and portal_of(part).loop is not portal_of(self.engine).loop
             ):
                 return portal_of(part).run(self._beside(inner_parts(portal_of(part), parts), drive))
-        with sync.Background(self.engine, *flattened(parts), grace=0):
+        with sync.Background(self.engine, *flatten_runnables(parts), grace=0):
             return portal_of(self.engine).run(drive())
 
     async def run_until_idle_async(
@@ -172,7 +172,9 @@ class Sandbox:
         async with AsyncExitStack() as stack:
             if parts:
                 engine = await stack.enter_async_context(StreamingEngine.connect(self.bootstrap))
-                await stack.enter_async_context(Background(engine, *flattened(parts), grace=0))
+                await stack.enter_async_context(
+                    Background(engine, *flatten_runnables(parts), grace=0)
+                )
             return await drive()
 
     def _prepared(self, time: Seconds, jump: bool, allow_failures: bool, timeout: Seconds) -> Drive:

@@ -8,10 +8,10 @@ from itertools import islice, permutations
 
 import pytest
 
-from aegis_cluster.background.scheduling.ticks import Policy, Timing, advance
+from aegis_cluster.background.scheduling.ticks import MissedTickPolicy, Timing, advance
 from aegis_cluster.client.message import to_ms
 
-LATEST = Policy("latest", 30_000)
+LATEST = MissedTickPolicy("latest", 30_000)
 
 
 def ms(text):
@@ -45,7 +45,7 @@ def test_changes_of_summer_time(cron, zone, start, ticks):
     "timing", [Timing(every_ms=20_000), Timing("*/5 * * * *", "Europe/Berlin")]
 )
 def test_missed_ticks_equal_a_plain_model(missed, timing):
-    rng, policy, now = random.Random(1), Policy(missed, 30_000), ms("2026-10-24T20:00Z")
+    rng, policy, now = random.Random(1), MissedTickPolicy(missed, 30_000), ms("2026-10-24T20:00Z")
     state = at(now, None, timing, policy).state
     for _ in range(80):
         before, now = now, now + 10_000 * rng.choice((0, 1, 3, 20, 200))
@@ -83,7 +83,7 @@ TIMINGS = [
 def test_a_changed_schedule_starts_with_its_next_tick_after_any_outage(missed, back):
     for old, new in permutations(TIMINGS, 2):
         state = at(ms("2026-01-01T13:31Z"), None, old).state
-        ticks, changed = at(ms(back), state, new, Policy(missed, 30_000))
+        ticks, changed = at(ms(back), state, new, MissedTickPolicy(missed, 30_000))
         assert (ticks, changed.next_ms, changed.skipped_ms) == ([], next(new.after(ms(back))), None)
 
 
