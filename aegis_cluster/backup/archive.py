@@ -19,7 +19,7 @@ from aegis_cluster.storage.files.reserve import NO_SPACE
 if TYPE_CHECKING:
     from pathlib import Path
 
-UNFINISHED: Final = ".unfinished"
+PARTIAL_SUFFIX: Final = ".unfinished"
 """The ending of a file that is being written."""
 FREE_SPACE: Final = "Make room with `aegis backup prune`, which needs none, and try again."
 
@@ -102,7 +102,7 @@ class Directory:
     ) -> None:
         check()
         path = self._path / name
-        aside = path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}{UNFINISHED}")
+        aside = path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}{PARTIAL_SUFFIX}")
         with self._explained("written"):
             _make_folder(path.parent)
             try:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from aegis_cluster.backup.manifest import BackupChunk
 
 
-class Chunks:
+class ChunkStore:
     """The chunks of an archive. Its calls block, and raise `StorageFailed`."""
 
     def __init__(self, archive: Archive) -> None:

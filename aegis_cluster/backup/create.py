@@ -3,7 +3,7 @@
 A cut is a consistent point across all logs, whose data the nodes pin against deletion. Log entries
 (frames) are stored in runs of consecutive ones, each in a chunk: a file named by its hash. A state
 is a snapshot, sent as a header (package) and parts (slices) by the broker process (shard) that
-leads the log. A `Presence` is a heartbeat file that keeps removals out of the archive meanwhile.
+leads the log. An `ArchiveLockFile` is a heartbeat file that keeps removals out of the archive meanwhile.
 
 The idea: if the cluster loses a part of the cut meanwhile, as when a node restarts, a later cut is
 taken. What was copied counts towards it, just as an earlier backup does.
@@ -20,9 +20,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.backup.chunks import Chunks
-from aegis_cluster.backup.cut import Cutter, ask_shard, decode_part
-from aegis_cluster.backup.log_copy import CutLost, Diverged, LogCopy, Runs
+from aegis_cluster.backup.chunks import ChunkStore
+from aegis_cluster.backup.cut import CutCoordinator, ask_shard, decode_part
+from aegis_cluster.backup.log_copy import CutLost, FrameRunBuilder, LogCopy, LogDiverged
 from aegis_cluster.backup.manifest import (
     MANIFESTS,
     BackupChunk,
@@ -33,7 +33,7 @@ from aegis_cluster.backup.manifest import (
     encode_slices,
     number_of,
 )
-from aegis_cluster.backup.presence import CREATING, REMOVING, Presence
+from aegis_cluster.backup.presence import CREATING, REMOVING, ArchiveLockFile
 from aegis_cluster.backup.reader import backup_names, read_manifest
 from aegis_cluster.basics.concurrency.tasks import meanwhile
 from aegis_cluster.client.connection.failures import is_transient
@@ -53,7 +53,7 @@ from aegis_cluster.wire.protocol import take_part
 
 if TYPE_CHECKING:
     from aegis_cluster.backup.archive import Archive
-    from aegis_cluster.backup.cut import Cut
+    from aegis_cluster.backup.cut import ConsistentCut
     from aegis_cluster.backup.manifest import SavedLog
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.connection.metadata import ShardAddress
@@ -83,11 +83,11 @@ async def create_backup(
 
     Raises `Refused`, `StorageFailed`.
     """
-    cutter = Cutter(cluster)
+    cutter = CutCoordinator(cluster)
     await cluster.refresh([], cluster.deadline_in(timeout_s))
-    async with Presence(archive, CREATING).kept() as presence:
+    async with ArchiveLockFile(archive, CREATING).kept() as presence:
         await presence.wait_for_others(REMOVING)
-        chunks = await asyncio.to_thread(Chunks, archive)
+        chunks = await asyncio.to_thread(ChunkStore, archive)
         copies = {}
         if not full:
             copies = await asyncio.to_thread(_earlier, archive, chunks, cluster.metadata.cluster_id)
@@ -99,7 +99,7 @@ async def create_backup(
         )
 
 
-def _earlier(archive: Archive, chunks: Chunks, cluster_id: str) -> dict[LogId, LogCopy]:
+def _earlier(archive: Archive, chunks: ChunkStore, cluster_id: str) -> dict[LogId, LogCopy]:
     """Return what can be used of the cluster's newest backup that can be read."""
     times = {entry.name: entry.modified_s for entry in archive.entries(MANIFESTS)}
     for name in reversed(backup_names(archive)):
@@ -113,9 +113,9 @@ def _earlier(archive: Archive, chunks: Chunks, cluster_id: str) -> dict[LogId, L
 
 def _finish(
     archive: Archive,
-    presence: Presence,
-    cutter: Cutter,
-    cut: Cut,
+    presence: ArchiveLockFile,
+    cutter: CutCoordinator,
+    cut: ConsistentCut,
     logs: list[SavedLog],
     written_bytes: int,
 ) -> Manifest:
@@ -136,7 +136,7 @@ def _finish(
     def check_chunks() -> None:
         presence.renew()
         is_overtaken = presence.has_lapsed and presence.others(REMOVING)
-        if is_overtaken or not all(map(Chunks(archive).has, manifest.chunks())):
+        if is_overtaken or not all(map(ChunkStore(archive).has, manifest.chunks())):
             raise RequestTimeout(
                 f"No backup was taken: files were removed from {archive} meanwhile. Try again."
             )
@@ -150,8 +150,8 @@ class _Copying:
 
     def __init__(
         self,
-        cutter: Cutter,
-        chunks: Chunks,
+        cutter: CutCoordinator,
+        chunks: ChunkStore,
         copies: dict[LogId, LogCopy],
         timeout_s: float,
         on_progress: Callable[[int, int], object] | None,
@@ -169,7 +169,7 @@ class _Copying:
     def _deadline(self) -> float:
         return self._cluster.deadline_in(self._timeout_s)
 
-    async def run(self) -> tuple[Cut, list[SavedLog]]:
+    async def run(self) -> tuple[ConsistentCut, list[SavedLog]]:
         for _ in range(CUTS_MAX):
             cut = await self._cutter.cut(self._deadline())
             await self._cluster.refresh(None, self._deadline(), cut.metadata_index)
@@ -191,7 +191,7 @@ class _Copying:
             " their disks have room."
         )
 
-    def _plan_copies(self, cut: Cut) -> None:
+    def _plan_copies(self, cut: ConsistentCut) -> None:
         earlier = self._copies
         self._copies = {}
         self._lost = None
@@ -206,7 +206,9 @@ class _Copying:
         total_bytes = max(self._done_bytes, self._total_bytes)
         await call(as_nothing, self._on_progress, self._done_bytes, total_bytes)
 
-    async def _copy_logs(self, cut: Cut, left: Iterator[LogId], saved: list[SavedLog]) -> None:
+    async def _copy_logs(
+        self, cut: ConsistentCut, left: Iterator[LogId], saved: list[SavedLog]
+    ) -> None:
         for log_id in left:
             log, shard = cut.logs[log_id]
             try:
@@ -220,16 +222,16 @@ class _Copying:
 
     # ---- frames
 
-    async def _copy_frames(self, cut: Cut, log: LogCut) -> LogCopy:
+    async def _copy_frames(self, cut: ConsistentCut, log: LogCut) -> LogCopy:
         for _ in ("after the earlier frames", "from the beginning"):
             try:
                 return await self._extend(self._copies[log.log], cut, log)
-            except Diverged:
+            except LogDiverged:
                 self._copies[log.log] = LogCopy.empty(log)
         raise CutLost("its frames have changed")
 
-    async def _extend(self, copy: LogCopy, cut: Cut, log: LogCut) -> LogCopy:
-        runs = Runs(copy, log)
+    async def _extend(self, copy: LogCopy, cut: ConsistentCut, log: LogCut) -> LogCopy:
+        runs = FrameRunBuilder(copy, log)
         while not runs.is_done:
             request = ReadFrames(
                 self._cutter.token, cut.number, log.log, runs.end.index + 1, log.end[0]
@@ -242,7 +244,9 @@ class _Copying:
             await self._progress(len(data))
         return copy
 
-    def _store_frames(self, copy: LogCopy, runs: Runs, data: bytes, trusted_to: int) -> None:
+    def _store_frames(
+        self, copy: LogCopy, runs: FrameRunBuilder, data: bytes, trusted_to: int
+    ) -> None:
         for run, frames in runs.add(data, trusted_to):
             self._chunks.store(run, frames)
             copy.runs.append(run)
@@ -270,7 +274,7 @@ class _Copying:
 
     # ---- states
 
-    async def _copy_state(self, cut: Cut, log: LogCut, shard: str) -> SavedState:
+    async def _copy_state(self, cut: ConsistentCut, log: LogCut, shard: str) -> SavedState:
         package = b""
         chunks = []
         number = 0

@@ -62,7 +62,7 @@ HOLDS_MS: Final = (400, 400, 400, 800, 1_600, HOLD_MS_MAX)
 AGAIN: Final = Backoff(0.05, 1.0)
 
 
-class Cut(NamedTuple):
+class ConsistentCut(NamedTuple):
     """One instant of a cluster.
 
     logs: by id, each with the endpoint that has captured its state.
@@ -75,7 +75,7 @@ class Cut(NamedTuple):
     logs: dict[LogId, tuple[LogCut, str]]
 
 
-class Cutter:
+class CutCoordinator:
     """The pins and cuts of one run of a backup."""
 
     def __init__(self, cluster: ClusterClient) -> None:
@@ -100,7 +100,7 @@ class Cutter:
         finally:
             await self._ask_all(self._pins(keep=False), CONNECT_S)
 
-    async def cut(self, deadline: float) -> Cut:
+    async def cut(self, deadline: float) -> ConsistentCut:
         """Take a cut of all logs. Raises `RequestTimeout`, `Unavailable`, `UnsupportedVersion`."""
         pauses = Pauses(AGAIN, deadline)
         await self.cluster.refresh([], deadline)
@@ -116,7 +116,7 @@ class Cutter:
                     ) from error
             await self.cluster.refresh(None, deadline)
 
-    async def _attempt(self) -> Cut:
+    async def _attempt(self) -> ConsistentCut:
         """Try once to find a consistent cut. Raises `NotReady`."""
         self._number += 1
         hold_ms = HOLDS_MS[min(self._too_short, len(HOLDS_MS) - 1)]
@@ -139,7 +139,9 @@ class Cutter:
         self._too_short += len(cuts) < len(holds)
         logs = self._judge(cuts)
         controller = cuts[logs[METADATA_LOG][1]]
-        return Cut(self._number, time_ms, controller.release, controller.metadata_index, logs)
+        return ConsistentCut(
+            self._number, time_ms, controller.release, controller.metadata_index, logs
+        )
 
     def _judge(self, cuts: Mapping[str, ShardCut]) -> dict[LogId, tuple[LogCut, str]]:
         """Return all logs of the cluster. Raises `NotReady` unless they are of one instant."""

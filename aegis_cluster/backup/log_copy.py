@@ -39,7 +39,7 @@ SHORT_RUNS_MAX: Final = 32
 """The number of short runs at the end of a log that are copied again, as one."""
 
 
-class Diverged(Exception):
+class LogDiverged(Exception):
     """The frames of the cluster do not go with those that the copy has."""
 
 
@@ -126,7 +126,7 @@ class LogCopy:
         return SavedLog(*name, self.begin, self.runs, state, compacted_to, self.doubtful_from)
 
 
-class Runs:
+class FrameRunBuilder:
     """Checks the frames that follow a copy, and divides them into runs.
 
     Where a run ends depends on its frames alone. So a log that is read again, from any replica,
@@ -147,7 +147,7 @@ class Runs:
         return self.end.index == self._last.index
 
     def add(self, data: bytes, trusted_to: int) -> list[tuple[FrameRun, bytearray]]:
-        """Return the runs that these frames complete. Raises `Diverged`, `CutLost`. Up to the index
+        """Return the runs that these frames complete. Raises `LogDiverged`, `CutLost`. Up to the index
         `trusted_to`, compaction has used nothing that came after the cut.
         """
         complete = []
@@ -159,7 +159,7 @@ class Runs:
                     self._cut.log, data, position, self.end.index + 1, self.end.chain
                 )
             except CorruptRecord as error:
-                raise Diverged from error
+                raise LogDiverged from error
             if header.kind is FrameKind.GAP or header.is_rewritten:
                 self._check_compacted(header, trusted_to)
             self._append(header, view[position : position + header.size])
@@ -169,14 +169,14 @@ class Runs:
                 self._open = bytearray()
                 complete.append((FrameRun(digest_of(run), len(run), self.end), run))
         if self.is_done and self.end.chain != self._last.chain:
-            raise Diverged
+            raise LogDiverged
         return complete
 
     def _check_compacted(self, header: FrameHeader, trusted_to: int) -> None:
         if header.index > min(trusted_to, self._last.index):
             raise CutLost("it was compacted meanwhile")
         if self.end.offset < self._tombstones_to:
-            raise Diverged
+            raise LogDiverged
         self.compacted_to = max(self.compacted_to, header.index)
 
     def _append(self, header: FrameHeader, frame: memoryview) -> None:
@@ -185,7 +185,7 @@ class Runs:
             gap = decode_gap(frame, header)
             if gap.first <= self.end.index:
                 if header.term != self.end.term:  # only one leader's frames surely go together
-                    raise Diverged
+                    raise LogDiverged
                 gap = Gap(LogIndex(self.end.index + 1), self.end.chain, offset, gap.end_offset)
                 frame = memoryview(encode_gap(self._cut.log, gap, header))
             offset = gap.end_offset

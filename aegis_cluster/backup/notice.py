@@ -34,7 +34,7 @@ FAILURE_NOTE_S: Final = 3.0
 log = logging.getLogger(__name__)
 
 
-def noticed(cluster: ClusterClient) -> AbstractAsyncContextManager[Any]:
+def holding_backup_lease(cluster: ClusterClient) -> AbstractAsyncContextManager[Any]:
     """Hold the lease during a block."""
     # `meanwhile` runs coroutines as background tasks for the duration of a block.
     return meanwhile(_hold(cluster))

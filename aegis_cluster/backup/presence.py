@@ -34,7 +34,7 @@ LOOK_S: Final = 0.5
 log = logging.getLogger(__name__)
 
 
-class Presence:
+class ArchiveLockFile:
     """The file of this command. The plain methods block."""
 
     def __init__(self, archive: Archive, kind: str) -> None:
@@ -55,7 +55,7 @@ class Presence:
         return self._has_lapsed or abs(time.time() - self._renewed_s) > DEAD_S / 2
 
     @asynccontextmanager
-    async def kept(self, *, is_optional: bool = False) -> AsyncIterator[Presence]:
+    async def kept(self, *, is_optional: bool = False) -> AsyncIterator[ArchiveLockFile]:
         """Keep the file during a block. Raises `StorageFailed`, unless the file is optional."""
         try:
             await asyncio.to_thread(self.renew)

@@ -6,7 +6,7 @@ The rules it protects: manifests go first, so a kill leaves only chunks that nob
 next removal takes them. Only files that a backup has written are removed. A removal works in an
 archive that is too full for any write.
 
-Running commands see each other by their `Presence`, a heartbeat file in the archive.
+Running commands see each other by their `ArchiveLockFile`, a heartbeat file in the archive.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.backup.archive import UNFINISHED
+from aegis_cluster.backup.archive import PARTIAL_SUFFIX
 from aegis_cluster.backup.manifest import CHUNKS, MANIFESTS, NAME, number_of
-from aegis_cluster.backup.presence import CREATING, DEAD_S, LOOK_S, REMOVING, Presence
+from aegis_cluster.backup.presence import CREATING, DEAD_S, LOOK_S, REMOVING, ArchiveLockFile
 from aegis_cluster.backup.reader import backup_names, choose, read_manifests
 from aegis_cluster.errors import BackupDamaged, CorruptLog, NotReady
 
 if TYPE_CHECKING:
     from aegis_cluster.backup.archive import Archive
 
-_TEMPORARY_SUFFIX: Final = rf"\.[0-9a-f]{{8}}{re.escape(UNFINISHED)}"
+_TEMPORARY_SUFFIX: Final = rf"\.[0-9a-f]{{8}}{re.escape(PARTIAL_SUFFIX)}"
 _OURS: Final = re.compile(
     rf"{CHUNKS}/[0-9a-f]{{2}}/[0-9a-f]{{32}}({_TEMPORARY_SUFFIX})?|{MANIFESTS}/{NAME.pattern}{_TEMPORARY_SUFFIX}"
 )
@@ -118,7 +118,7 @@ async def remove(
     """
     removed: list[str] = []
     deleted: dict[str, int] = {}
-    async with Presence(archive, REMOVING).kept(is_optional=True) as presence:
+    async with ArchiveLockFile(archive, REMOVING).kept(is_optional=True) as presence:
         for _ in range(ATTEMPTS):
             await _wait_for_exclusive_access(archive, presence)
             plan = await asyncio.to_thread(make_plan, archive)
@@ -137,7 +137,10 @@ class _Outdated(Exception):
 
 
 async def _delete_files(
-    archive: Archive, presence: Presence, plan: RemovalPlan, on_progress: Callable[[int, int], None]
+    archive: Archive,
+    presence: ArchiveLockFile,
+    plan: RemovalPlan,
+    on_progress: Callable[[int, int], None],
 ) -> AsyncIterator[dict[str, int]]:
     """Delete the files of a plan, and yield them in batches. Raises `_Outdated`."""
 
@@ -159,7 +162,7 @@ async def _delete_files(
         yield batch
 
 
-async def _wait_for_exclusive_access(archive: Archive, presence: Presence) -> None:
+async def _wait_for_exclusive_access(archive: Archive, presence: ArchiveLockFile) -> None:
     """Wait until the files of killed commands are old. Raises `NotReady` if one is alive."""
     first = await asyncio.to_thread(presence.others, CREATING)
     if first:

@@ -477,14 +477,16 @@ class StreamingEngine(EngineCalls, LegacyMethods):
         """
         from aegis_cluster.backup.create import create_backup
         from aegis_cluster.backup.location import open_archive
-        from aegis_cluster.backup.notice import note_failed, note_finished, noticed
+        from aegis_cluster.backup.notice import holding_backup_lease, note_failed, note_finished
         from aegis_cluster.backup.summary import summary_of
 
         on_progress = checked_progress(on_progress)
         timeout_s = self.request_timeout if timeout is None else arguments.seconds(timeout)
         try:
             archive = open_archive(location)
-            async with contextlib.nullcontext() if self.is_embedded else noticed(self.cluster):
+            async with (
+                contextlib.nullcontext() if self.is_embedded else holding_backup_lease(self.cluster)
+            ):
                 manifest = await create_backup(
                     self.cluster, archive, timeout_s=timeout_s, full=full, on_progress=on_progress
                 )

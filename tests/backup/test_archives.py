@@ -170,7 +170,7 @@ def test_nothing_is_removed_while_a_backup_is_taken(first, monkeypatch):
     monkeypatch.setattr(presence, "RENEW_S", 0.01)
 
     async def main():
-        async with presence.Presence(open_archive("saved"), presence.CREATING).kept():
+        async with presence.ArchiveLockFile(open_archive("saved"), presence.CREATING).kept():
             return await asyncio.to_thread(run, ["backup", "delete", "saved", "1"])
 
     assert asyncio.run(main()) == 1
@@ -211,7 +211,7 @@ def test_a_wrong_place_gives_a_sentence(first, monkeypatch, capsys, words, code,
 def test_two_at_once_do_no_harm_and_hold_no_data_that_they_have_copied(tmp_path, monkeypatch):
     monkeypatch.setattr(log_copy, "RUN_BYTES", 20_000)
     monkeypatch.setattr(backups, "FRAMES_BYTES", 50_000)
-    held, add = ByteCounter(), log_copy.Runs.add
+    held, add = ByteCounter(), log_copy.FrameRunBuilder.add
 
     def counted(runs, *frames):
         return [(run, held.counted(data)) for run, data in add(runs, *frames)]
@@ -222,7 +222,7 @@ def test_two_at_once_do_no_harm_and_hold_no_data_that_they_have_copied(tmp_path,
             for _ in range(100):
                 await engine.publish_many("orders", payloads(30))
             await asyncio.gather(*(engine.backup(tmp_path / "both") for _ in range(2)))
-            monkeypatch.setattr(log_copy.Runs, "add", counted)
+            monkeypatch.setattr(log_copy.FrameRunBuilder, "add", counted)
             await engine.backup(tmp_path / "third")
 
     asyncio.run(main())

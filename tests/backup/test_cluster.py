@@ -324,7 +324,7 @@ def test_a_leader_counts_only_if_a_majority_has_its_term():
 
 
 def test_a_cut_has_the_logs_that_the_controller_knows_and_nobody_knows_more():
-    me, cutter = Member(1, "first"), cut.Cutter(Mock(**{"metadata.topics": {}}))
+    me, cutter = Member(1, "first"), cut.CutCoordinator(Mock(**{"metadata.topics": {}}))
 
     def judge(logs, index=5, voters=(me,)):
         led = [LogCut(n, "t", 0, 1, voters, LOG_BEGIN, LOG_BEGIN, 0, 0, 0, 0) for n in logs]
@@ -376,7 +376,7 @@ def test_holds_grow_longer_while_shards_answer_too_late(site):
     ("kind", "error", "says"),
     [
         (ReadState, NotReady("Gone."), "20 times.* its leader did not keep its state"),
-        (ReadFrames, log_copy.Diverged(), "20 times.* its frames have changed"),
+        (ReadFrames, log_copy.LogDiverged(), "20 times.* its frames have changed"),
         (ReadState, Forbidden("Not you."), "^Not you"),
         (PinLogs, NotReady("Too many."), r"No backup was taken\. Too many"),
     ],
@@ -390,7 +390,7 @@ def test_a_backup_that_is_refused_again_and_again_gives_up_with_the_reason(site,
 
 def test_a_backup_shows_as_a_lease_while_it_runs(monkeypatch):
     async def main():
-        async with notice.noticed(None):
+        async with notice.holding_backup_lease(None):
             await asyncio.sleep(1)
             assert not lease.__aexit__.called
         assert lease.__aexit__.called

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from aegis_cluster.backup import log_copy
-from aegis_cluster.backup.log_copy import CutLost, Diverged, LogCopy, Runs
+from aegis_cluster.backup.log_copy import CutLost, FrameRunBuilder, LogCopy, LogDiverged
 from aegis_cluster.backup.manifest import BackupChunk, FrameRun, SavedState, digest_of
 from aegis_cluster.backup.reader import read_run
 from aegis_cluster.errors import Corruption
@@ -126,30 +126,30 @@ def test_runs_depend_on_their_frames_alone(at_once, run_bytes, monkeypatch):
         if len(data) >= run_bytes * (1 if is_drawn else 4) or point == POINTS[-1]:
             wanted.append((FrameRun(digest_of(data), len(data), point), data))
             data = b""
-    runs = Runs(copy_of(), cut_of(last=-1))
+    runs = FrameRunBuilder(copy_of(), cut_of(last=-1))
     parts = [b"".join(FRAMES[at : at + at_once]) for at in range(0, len(FRAMES), at_once)]
     assert [run for part in parts for run in runs.add(part, 0)] == wanted
 
 
 @pytest.mark.parametrize("first", [1, 2, 3])
 def test_a_gap_begins_where_the_copy_ends(first):
-    runs = Runs(copy_of(RUN), cut_of(last=5, expired_to=4))
+    runs = FrameRunBuilder(copy_of(RUN), cut_of(last=5, expired_to=4))
     [(run, data)] = runs.add(gap(first, 5), 5)
     assert (run.end, data, runs.compacted_to) == (POINTS[5], gap(3, 5), 5)
-    assert Runs(copy_of(), cut_of(last=9, expired_to=9)).add(gap(1, 9), 9)
+    assert FrameRunBuilder(copy_of(), cut_of(last=9, expired_to=9)).add(gap(1, 9), 9)
 
 
 def test_frames_that_do_not_go_with_the_copy_or_the_cut_are_refused():
     for error, cut, data, trusted_to in [
-        (Diverged, cut_of(), FRAMES[3], 9),
-        (Diverged, cut_of(end=forked(3)), FRAMES[2], 9),
-        (Diverged, cut_of(), gap(2, 9), 9),
-        (Diverged, cut_of(expired_to=5), gap(3, 5), 9),
+        (LogDiverged, cut_of(), FRAMES[3], 9),
+        (LogDiverged, cut_of(end=forked(3)), FRAMES[2], 9),
+        (LogDiverged, cut_of(), gap(2, 9), 9),
+        (LogDiverged, cut_of(expired_to=5), gap(3, 5), 9),
         (CutLost, cut_of(), gap(3, 5), 4),
         (CutLost, cut_of(last=4), gap(3, 5), 9),
     ]:
         with pytest.raises(error):
-            Runs(copy_of(RUN), cut).add(data, trusted_to)
+            FrameRunBuilder(copy_of(RUN), cut).add(data, trusted_to)
 
 
 def test_a_whole_chunk_is_refused_at_another_place_of_the_log():

@@ -17,7 +17,7 @@ from aegis_cluster.backup import presence
 from aegis_cluster.backup.create import create_backup
 from aegis_cluster.backup.manifest import decode_manifest, decode_slices, encode_manifest
 from aegis_cluster.backup.notice import note_finished
-from aegis_cluster.backup.presence import Presence
+from aegis_cluster.backup.presence import ArchiveLockFile
 from aegis_cluster.backup.reader import Backup, choose
 from aegis_cluster.backup.remove import plan_delete, plan_prune, remove
 from aegis_cluster.backup.restore.logs import SavedCluster
@@ -206,7 +206,7 @@ def test_a_command_waits_until_the_file_of_a_killed_one_is_old(killed):
 def test_no_manifest_is_written_if_chunks_may_have_gone(happens, monkeypatch):
     async def work(shelf):
         def meanwhile(*_):
-            monkeypatch.setattr(Presence, "has_lapsed", "pause" in happens)
+            monkeypatch.setattr(ArchiveLockFile, "has_lapsed", "pause" in happens)
             if "removal" in happens:
                 shelf.archive.write("running/remove-12345678", b"")
             if "loss" in happens:
@@ -225,7 +225,7 @@ def test_no_manifest_is_written_if_chunks_may_have_gone(happens, monkeypatch):
 @pytest.mark.parametrize(("pause_s", "lapses"), [(15, False), (15.1, True), (-15.1, True)])
 def test_a_command_remembers_that_it_was_silent_for_too_long(pause_s, lapses, monkeypatch):
     monkeypatch.setattr(presence, "time", clock := Mock(time=lambda: 100))
-    own = Presence(MemoryArchive(), "create")
+    own = ArchiveLockFile(MemoryArchive(), "create")
     clock.time = lambda: 100 + pause_s
     own.renew()
     clock.time = lambda: 101 + pause_s
@@ -234,7 +234,7 @@ def test_a_command_remembers_that_it_was_silent_for_too_long(pause_s, lapses, mo
 
 def test_a_command_renews_its_file_through_failures_of_the_store():
     async def main():
-        async with Presence(archive, "create").kept():
+        async with ArchiveLockFile(archive, "create").kept():
             archive.before_change = Mock(side_effect=StorageFailed("It is away."))
             await asyncio.sleep(10)
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from aegis_cluster.backup.log_copy import LogCopy, Runs
-from aegis_cluster.backup.presence import Presence
+from aegis_cluster.backup.log_copy import FrameRunBuilder, LogCopy
+from aegis_cluster.backup.presence import ArchiveLockFile
 from aegis_cluster.broker.maintenance.backups import Backups
 from aegis_cluster.broker.replica.replicas import ReplicaManager
 from aegis_cluster.testing.report import Verdict
@@ -47,13 +47,13 @@ def compaction_goes_on_after_the_cut(monkeypatch):
 
 
 def a_backup_keeps_values_whose_tombstones_are_gone(monkeypatch):
-    begin = Runs.__init__
+    begin = FrameRunBuilder.__init__
 
     def begin_carelessly(self, *arguments):
         begin(self, *arguments)
         self._tombstones_to = 0
 
-    monkeypatch.setattr(Runs, "__init__", begin_carelessly)
+    monkeypatch.setattr(FrameRunBuilder, "__init__", begin_carelessly)
 
 
 def a_backup_keeps_records_whose_abort_is_forgotten(monkeypatch):
@@ -80,7 +80,7 @@ def a_killed_command_counts_as_running(monkeypatch):
         entries = self._archive.entries("running")
         return {e.name: e.modified_s for e in entries if f"/{kind}-" in e.name}
 
-    monkeypatch.setattr(Presence, "others", all_others)
+    monkeypatch.setattr(ArchiveLockFile, "others", all_others)
 
 
 MISTAKES = [

@@ -34,7 +34,7 @@ IDS_SKIPPED: Final = 2**32
 """The old cluster went on granting producer ids, and Kafka clients may come with one of those."""
 
 
-class Endings:
+class OpenWorkResolver:
     """Ends the open work in the logs of a backup. Pass those of `__transactions` first."""
 
     def __init__(self, next_producer_id: ProducerId) -> None:

@@ -4,7 +4,7 @@ Users' logs keep their entries (frames). The cluster's own logs (table topics) k
 of their state, so a replica that joins later copies that state, and never applies a command about
 the old cluster.
 
-A `Replay` computes the state of one saved log, and `Endings` ends its open transactions. An event
+A `Replay` computes the state of one saved log, and `OpenWorkResolver` ends its open transactions. An event
 store keeps its table of streams in sorted files (runs), which every replica gets.
 """
 
@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from aegis_cluster.backup.restore.endings import Endings
+from aegis_cluster.backup.restore.endings import OpenWorkResolver
 from aegis_cluster.backup.restore.metadata import table_for
 from aegis_cluster.backup.restore.replay import Replay
 from aegis_cluster.backup.restore.replicas import NewReplica
@@ -85,7 +85,7 @@ class NewCluster:
         self._saved = saved
         self._nodes = {node.info.member: node for node in nodes}
         self._table = table_for(saved.table, [node.info for node in nodes], replicas, grows_to)
-        self._endings = Endings(saved.table.next_producer_id)
+        self._endings = OpenWorkResolver(saved.table.next_producer_id)
         topics = sorted(self._table.topics.values(), key=lambda t: t.name != TRANSACTIONS_TOPIC)
         self._logs = [(topic, placed) for topic in topics for placed in topic.partitions]
 

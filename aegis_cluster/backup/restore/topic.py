@@ -4,7 +4,7 @@ The idea: batches are sent as they are stored, with their offsets. One without r
 the offsets of markers and of aborted or removed records. A leader takes a batch only at its offset,
 and says how far it has them. So a repeated command goes on where the last one has ended.
 
-A backup yields each log in runs of entries (frames). `Endings` commits or aborts the transactions
+A backup yields each log in runs of entries (frames). `OpenWorkResolver` commits or aborts the transactions
 that were open when the backup was taken.
 """
 
@@ -19,7 +19,7 @@ from difflib import get_close_matches
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
-from aegis_cluster.backup.restore.endings import Endings
+from aegis_cluster.backup.restore.endings import OpenWorkResolver
 from aegis_cluster.client.connection.leaders import ask_partition
 from aegis_cluster.errors import InvalidTopic, TopicExists, TopicNotFound
 from aegis_cluster.ids import SCHEMAS_TOPIC, TRANSACTIONS_TOPIC, is_internal_topic
@@ -130,7 +130,7 @@ class TopicRestore:
         """Read the topic once, which checks it and shows how its transactions end. A thread reads,
         so that the client answers its nodes; in short steps, so that the command can be stopped."""
         saved = self._saved
-        endings = Endings(saved.table.next_producer_id)
+        endings = OpenWorkResolver(saved.table.next_producer_id)
         decisions = saved.table.topics.get(TRANSACTIONS_TOPIC)
         if decisions:
             for placed in decisions.partitions:

@@ -14,7 +14,7 @@ from aegis_cluster import StreamingEngine
 from aegis_cluster.backup.create import create_backup
 from aegis_cluster.backup.reader import Backup
 from aegis_cluster.backup.restore import replicas
-from aegis_cluster.backup.restore.endings import Endings
+from aegis_cluster.backup.restore.endings import OpenWorkResolver
 from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.broker.feeds.table import FeedPoint, FeedTable
 from aegis_cluster.broker.groups.table import GroupStateMachine
@@ -89,7 +89,11 @@ def test_a_transaction_without_its_markers_ends_as_it_was_decided(end, monkeypat
         patch.setattr(MarkerSender, "send", Mock())
         saved = saved_amid(work)
     assert after_restore(saved, go_on) == ["sent"] * (end == "commits") + ["new"]
-    endings, decisions, log = Endings(5), replay(saved, "__transactions"), replay(saved, "t")
+    endings, decisions, log = (
+        OpenWorkResolver(5),
+        replay(saved, "__transactions"),
+        replay(saved, "t"),
+    )
     [(producer, (epoch, _))] = log.state.producers.open_transactions.items()
     endings.end(decisions), endings.end(log)
     ended = decisions.state.of(TransactionStateMachine).table.transactions["a"]
@@ -160,7 +164,7 @@ def test_members_of_kafka_do_not_stay_in_their_groups():
     log = replay(saved_amid(member, 5), "__groups")
     group = log.state.of(GroupStateMachine).table.groups["g"]
     assert group.hosted.members
-    Endings(1).end(log)
+    OpenWorkResolver(1).end(log)
     assert not group.hosted.members
 
 
@@ -176,7 +180,7 @@ def test_a_dead_letter_on_its_way_is_stored_once(monkeypatch):
         patch.setattr(MarkerSender, "send", Mock())
         log = replay(saved := saved_amid(fail), "__subscriptions")
     assert after_restore(saved, fail) == 2
-    (endings := Endings(1)).end(log)  # as if the coordinator had not decided
+    (endings := OpenWorkResolver(1)).end(log)  # as if the coordinator had not decided
     assert len(endings.aborted) == 1
 
 
@@ -187,7 +191,7 @@ def test_a_feed_notes_the_restore_and_compaction_begins_again():
     log, point = replay(saved_amid(publish), "t"), FeedPoint(1, "connector", 20, 2, b"mark")
     log.add(FrameKind.POSITION, point.encode())
     log.add(FrameKind.POSITION, NOTHING_SETTLED._replace(held=2, clean_to=3, expired_to=1).encode())
-    Endings(1).end(log)
+    OpenWorkResolver(1).end(log)
     writer = Restored(point.position, 3).with_writer("")
     assert log.state.of(FeedTable).committed == point._replace(writer=writer)
     assert log.state.settled.committed == NOTHING_SETTLED._replace(held=2)
