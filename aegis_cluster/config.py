@@ -27,13 +27,13 @@ from aegis_cluster.basics.options import (
     OptionKind,
     duration,
     integer,
+    non_blank_text,
     one_of,
     or_unlimited,
     setting,
     size,
-    some_text,
 )
-from aegis_cluster.basics.quantities import TwoReadings, shown
+from aegis_cluster.basics.quantities import AmbiguousValue, format_value
 from aegis_cluster.basics.quantities import parse_duration as parse_duration
 from aegis_cluster.basics.quantities import parse_size as parse_size
 from aegis_cluster.errors import ConfigError
@@ -127,7 +127,7 @@ class KafkaSettings:
 def _path(value: object) -> Path:
     if "\0" in str(value):
         raise ValueError(value)
-    return value if isinstance(value, Path) else Path(_from_home(some_text(value)))
+    return value if isinstance(value, Path) else Path(_from_home(non_blank_text(value)))
 
 
 def _from_home(path: str) -> str:
@@ -479,7 +479,7 @@ def _fill(of: type[Table], prefix: str, written: Mapping[str, Written]) -> Table
 def checked_value(written: Written, kind: OptionKind) -> Any:
     try:
         return kind.parse(written.value)
-    except TwoReadings as error:
+    except AmbiguousValue as error:
         raise refusal_of(written, f"{kind.allowed}. {error}") from error
     except (ValueError, TypeError) as error:
         raise refusal_of(written, kind.allowed) from error
@@ -487,7 +487,7 @@ def checked_value(written: Written, kind: OptionKind) -> Any:
 
 def refusal_of(written: Written, allowed: str) -> ConfigError:
     return ConfigError(
-        f"{written.source}: `{written.key}` is {shown(written.value)}; allowed: {allowed}",
+        f"{written.source}: `{written.key}` is {format_value(written.value)}; allowed: {allowed}",
         file=written.source,
         key=written.key,
         value=written.value,
@@ -504,7 +504,7 @@ def _unknown(written: Written, key: str, kinds: Mapping[str, OptionKind]) -> Con
     if close and kinds[close[0]] is HIDDEN:
         written = written._replace(value="…")
     return ConfigError(
-        f"{written.source}: `{written.key}` = {shown(written.value)} is not a setting{guess}; "
+        f"{written.source}: `{written.key}` = {format_value(written.value)} is not a setting{guess}; "
         f"allowed: {allowed}",
         file=written.source,
         key=written.key,

@@ -14,7 +14,7 @@ from aegis_cluster.basics.options import (
     OptionKind,
     integer,
     list_from_text,
-    some_text,
+    non_blank_text,
 )
 from aegis_cluster.config import (
     BASE_PORT_DEFAULT,
@@ -35,7 +35,7 @@ HOST_ALLOWED: Final = (
 
 
 def _host(value: object) -> str:
-    text = some_text(value)
+    text = non_blank_text(value)
     address = ip_of(text)
     if address is None:
         # Numbers with dots that are not an address are a mistake, and not a name.
@@ -47,14 +47,14 @@ def _host(value: object) -> str:
 
 
 def _bind_address(value: object) -> str:
-    address = ip_of(some_text(value))
+    address = ip_of(non_blank_text(value))
     if address is None or address.is_multicast:
         raise ValueError(value)
     return str(address)
 
 
 def _host_port(value: object, port_min: int = 1) -> HostPort:
-    host, _, port = some_text(value).rpartition(":")
+    host, _, port = non_blank_text(value).rpartition(":")
     if not port.isdecimal() or not port_min <= int(port) <= PORT_MAX:
         raise ValueError(value)
     if host.startswith("[") and host.endswith("]"):
@@ -86,7 +86,7 @@ def _reached_at(value: object) -> HostPort:
 
 
 def _address(value: object) -> NodeAddress:
-    text = some_text(value)
+    text = non_blank_text(value)
     has_port = ":" in text.rpartition("]")[2]
     return NodeAddress(
         *_host_port(text if has_port else f"{text}:{BASE_PORT_DEFAULT}", BASE_PORT_MIN)

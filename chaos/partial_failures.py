@@ -14,7 +14,7 @@ from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import Message, StreamingEngine
-from aegis_cluster.basics.concurrency.tasks import meanwhile, together
+from aegis_cluster.basics.concurrency.tasks import background_tasks, map_concurrently
 from aegis_cluster.bench.data_path import keys_of
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.testing import simulated
@@ -132,7 +132,7 @@ class Clients:
 
     async def _append(self) -> None:
         streams = [f"stream-{number}" for number in range(2 * PARTITIONS)]
-        await together(lambda name: self._store.append(name, Event("Counted", 1)), streams)
+        await map_concurrently(lambda name: self._store.append(name, Event("Counted", 1)), streams)
         self._appends += 1
 
     async def problems(self) -> list[str]:
@@ -184,7 +184,7 @@ class Run:
         clients = Clients(world.bootstrap)
         async with AsyncExitStack() as stack:
             await clients.open(stack)
-            await together(lambda step: step(), clients.steps.values())
+            await map_concurrently(lambda step: step(), clients.steps.values())
             for episode in self.episodes:
                 await asyncio.sleep(REST_S + self._rng.random())
                 if episode in OVERLOADS:
@@ -209,7 +209,7 @@ class Run:
                     self._problems.append(f"{episode}: {name} has waited for {took:.1f} s")
                 await asyncio.sleep(3 * self._rng.random())
 
-        await together(repeat, clients.steps)
+        await map_concurrently(repeat, clients.steps)
 
     # ---- faults of one node
 
@@ -225,7 +225,7 @@ class Run:
             await asyncio.sleep(self._rng.choice((0, 0, 1, 4)))
             await self._keep_working(world, clients, fault, FAULT_S)
         else:
-            async with meanwhile(strike(1 + self._rng.random())):
+            async with background_tasks(strike(1 + self._rng.random())):
                 await self._keep_working(world, clients, fault, FAULT_S)
         world.network.mend()
         node.end_hang()
@@ -256,7 +256,7 @@ class Run:
     async def _overload(self, world: World, clients: Clients, kind: str) -> None:
         before = _terms(world)
         load = self._starve(world) if kind == "starved" else self._saturate(world, clients)
-        async with meanwhile(load):
+        async with background_tasks(load):
             await self._keep_working(world, clients, kind, 2 * FAULT_S)
         world.network.bytes_per_s = 0
         changed = sum(term != before.get(log, term) for log, term in _terms(world).items())

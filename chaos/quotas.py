@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 
 from aegis_cluster import ProducerConfig, StreamingEngine
-from aegis_cluster.basics.concurrency.tasks import meanwhile, together
+from aegis_cluster.basics.concurrency.tasks import background_tasks, map_concurrently
 from aegis_cluster.client.admin.quotas import set_quotas
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.security.acl.model import ANONYMOUS, Caller
@@ -88,9 +88,9 @@ class Run:
             changes = [QuotaChange(self.entity, self.direction, RATE)]
             changes.append(QuotaChange(Entity("other"), self.direction, 100 * RATE))
             await set_quotas(admin.cluster, changes, admin.deadline(None))
-            async with meanwhile(self._other(world), self._kill(world, admin)) as (other, _):
+            async with background_tasks(self._other(world), self._kill(world, admin)) as (other, _):
                 began = world.now
-                await together(lambda door: self._client(world, door), self.doors)
+                await map_concurrently(lambda door: self._client(world, door), self.doors)
                 self.seconds = world.now - began
                 if other.done():
                     other.result()

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Self
 
 from aegis_cluster.background.parts import Function, Runnable, Setup, parts_after
 from aegis_cluster.background.supervisor import Supervisor
-from aegis_cluster.basics.concurrency.failure import end_block
-from aegis_cluster.basics.concurrency.tasks import Tasks, together
+from aegis_cluster.basics.concurrency.failure import raise_unreported
+from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.client.session import leaving_s
@@ -54,7 +54,7 @@ class ServiceGroup:
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         await self._close(min(self._grace_s, leaving_s(kind) or self._grace_s))
-        end_block(kind, *(supervisor.failure for supervisor in self._parts))
+        raise_unreported(kind, *(supervisor.failure for supervisor in self._parts))
 
     async def add(self, given: Runnable, *, restarts: bool, must_start: bool) -> None:
         """Start a part, and return once it is ready or has failed.
@@ -93,7 +93,7 @@ class ServiceGroup:
     async def healthy(self, *, timeout: Timeout = None) -> Health:
         """Whether the engine and all services can work now."""
         checks = [self._engine.healthy, *(supervisor.healthy for supervisor in self._parts)]
-        results = await together(lambda check: check(timeout=timeout), checks)
+        results = await map_concurrently(lambda check: check(timeout=timeout), checks)
         return Health.of(*(result.reason for result in results))
 
     async def wait(self) -> None:
@@ -124,4 +124,4 @@ class ServiceGroup:
                 await supervisor.stop(deadline)
         finally:
             self._over.set()
-            await together(Tasks.close, [supervisor.tasks for supervisor in supervisors])
+            await map_concurrently(Tasks.close, [supervisor.tasks for supervisor in supervisors])

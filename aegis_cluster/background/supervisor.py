@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Restarts
-from aegis_cluster.basics.concurrency.failure import Failure
-from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
+from aegis_cluster.basics.concurrency.backoff import Backoff, RestartBackoff
+from aegis_cluster.basics.concurrency.failure import FirstError
+from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
 from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.client.connection.in_flight import stop_counting
 from aegis_cluster.client.health import Health
@@ -43,7 +43,7 @@ class Supervisor(Work):
         self.service = service
         self.restarts = restarts
         self.has_started = False
-        self.failure = Failure(service.name, log, engine.session.failures)
+        self.failure = FirstError(service.name, log, engine.session.failures)
         self.tasks = Tasks(self.failure.report)
         self._engine = engine
         self._is_starting = True
@@ -100,7 +100,7 @@ class Supervisor(Work):
 
     async def _keep_running(self) -> None:
         now = asyncio.get_running_loop().time
-        restarts = Restarts(RESTARTS, RECOVERED_S)
+        restarts = RestartBackoff(RESTARTS, RECOVERED_S)
         while True:
             begun = now()
             try:
@@ -128,7 +128,7 @@ class Supervisor(Work):
 
     async def _work(self) -> None:
         """Work until the stop, or the service's own end. Raises its failure."""
-        async with meanwhile(self.service.wait(), self._stopping.wait()) as tasks:
+        async with background_tasks(self.service.wait(), self._stopping.wait()) as tasks:
             until_end = partial(asyncio.wait, tasks, return_when=asyncio.FIRST_COMPLETED)
             work, _ = tasks
             if self.failure.reason:

@@ -35,7 +35,7 @@ from aegis_cluster.backup.manifest import (
 )
 from aegis_cluster.backup.presence import CREATING, REMOVING, ArchiveLockFile
 from aegis_cluster.backup.reader import backup_names, read_manifest
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.client.user_functions import as_nothing, call
@@ -177,8 +177,8 @@ class _Copying:
             await self._progress(0)
             saved: list[SavedLog] = []
             left = iter(cut.logs)
-            # `meanwhile` runs coroutines as background tasks for the duration of a block.
-            async with meanwhile(
+            # `background_tasks` runs coroutines as background tasks for the duration of a block.
+            async with background_tasks(
                 *(self._copy_logs(cut, left, saved) for _ in range(LOGS_AT_ONCE))
             ) as workers:
                 await asyncio.gather(*workers)

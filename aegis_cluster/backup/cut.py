@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from aegis_cluster import versions
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.connection.cluster import CONNECT_S
 from aegis_cluster.client.connection.failures import is_answer
 from aegis_cluster.errors import (
@@ -94,15 +94,15 @@ class CutCoordinator:
                 await self._ask_all(self._pins(keep=True), PIN_S)
 
         try:
-            # `meanwhile` runs coroutines as background tasks for the duration of a block.
-            async with meanwhile(renew()):
+            # `background_tasks` runs coroutines as background tasks for the duration of a block.
+            async with background_tasks(renew()):
                 yield
         finally:
             await self._ask_all(self._pins(keep=False), CONNECT_S)
 
     async def cut(self, deadline: float) -> ConsistentCut:
         """Take a cut of all logs. Raises `RequestTimeout`, `Unavailable`, `UnsupportedVersion`."""
-        pauses = Pauses(AGAIN, deadline)
+        pauses = RetryDelays(AGAIN, deadline)
         await self.cluster.refresh([], deadline)
         while True:
             try:

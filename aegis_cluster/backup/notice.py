@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.errors import AegisError
 from aegis_cluster.security.acl.implied import BACKUP_LEASES
@@ -36,8 +36,8 @@ log = logging.getLogger(__name__)
 
 def holding_backup_lease(cluster: ClusterClient) -> AbstractAsyncContextManager[Any]:
     """Hold the lease during a block."""
-    # `meanwhile` runs coroutines as background tasks for the duration of a block.
-    return meanwhile(_hold(cluster))
+    # `background_tasks` runs coroutines as background tasks for the duration of a block.
+    return background_tasks(_hold(cluster))
 
 
 async def _hold(cluster: ClusterClient) -> None:

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
 from aegis_cluster.backup.archive import FREE_SPACE, ArchiveEntry, no_check
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
-from aegis_cluster.basics.text.extras import install
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
+from aegis_cluster.basics.text.extras import install_command
 from aegis_cluster.errors import ConfigError, StorageFailed
 
 T = TypeVar("T")
@@ -59,7 +59,7 @@ class ObjectStore:
             from obstore import exceptions, store
         except ImportError:
             raise ConfigError(
-                f"Backups in an object store need obstore: {install('backup')}."
+                f"Backups in an object store need obstore: {install_command('backup')}."
             ) from None
         self._url = url.rstrip("/")
         self._errors = (exceptions.BaseError, OSError, ValueError)
@@ -131,7 +131,7 @@ class ObjectStore:
     def _retried(
         self, verb: str, request: Callable[[], T], check: Callable[[], None] = no_check
     ) -> T:
-        pauses = Pauses(RETRIES)
+        pauses = RetryDelays(RETRIES)
         since_s = None
         while True:
             check()

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.errors import StorageFailed
 
 if TYPE_CHECKING:
@@ -66,8 +66,8 @@ class ArchiveLockFile:
             if not is_optional:
                 raise
             self.is_announced = False
-        # `meanwhile` runs coroutines as background tasks for the duration of a block.
-        async with meanwhile(self._keep_renewing()) as (renewing,):
+        # `background_tasks` runs coroutines as background tasks for the duration of a block.
+        async with background_tasks(self._keep_renewing()) as (renewing,):
             try:
                 yield self
             finally:

@@ -11,14 +11,14 @@ from collections.abc import Awaitable, Iterable
 from datetime import timedelta
 from typing import Any, Final, TypeVar
 
-from aegis_cluster.basics.quantities import TwoReadings, is_number, parse_duration
-from aegis_cluster.basics.text.suggestions import is_series, many_instead
+from aegis_cluster.basics.quantities import AmbiguousValue, is_number, parse_duration
+from aegis_cluster.basics.text.suggestions import is_series, iterable_hint
 from aegis_cluster.errors import Misuse
 
 T = TypeVar("T")
 
 _NUMBERS: Final = (int, float)
-WHOLE_MAX: Final = 2**63 - 1
+INTEGER_MAX: Final = 2**63 - 1
 """The largest number that fits a message."""
 SECONDS_MAX: Final = 366 * 86_400.0
 """A year. Longer timeouts are reduced to it, so that every clock can add them to the present
@@ -83,8 +83,8 @@ def is_unicode(text: str) -> bool:
     return True
 
 
-def whole(value: Any, what: str, *, least: int) -> int:
-    """Return `value` as an integer from `least` to `WHOLE_MAX`. Raises `Misuse`."""
+def integer(value: Any, what: str, *, least: int) -> int:
+    """Return `value` as an integer from `least` to `INTEGER_MAX`. Raises `Misuse`."""
     try:
         if isinstance(value, bool):
             raise TypeError
@@ -93,8 +93,8 @@ def whole(value: Any, what: str, *, least: int) -> int:
         raise Misuse(f"{what} is {_given(value)}; give a whole number.") from None
     if number < least:
         raise Misuse(f"{what} is {number}; give {least} or more.")
-    if number > WHOLE_MAX:
-        raise Misuse(f"{what} is {number}; give {WHOLE_MAX} or less.")
+    if number > INTEGER_MAX:
+        raise Misuse(f"{what} is {number}; give {INTEGER_MAX} or less.")
     return number
 
 
@@ -107,20 +107,20 @@ def seconds(value: Any, what: str = "timeout") -> float:
         return min(value.total_seconds(), SECONDS_MAX)
     try:
         return min(float(value) if is_number(value) else parse_duration(value) / 1000, SECONDS_MAX)
-    except TwoReadings as error:
+    except AmbiguousValue as error:
         raise Misuse(f"{what}: {error}.") from None
     except ValueError:
         hint = 'give seconds, as a number, or a duration such as "30s"'
         raise Misuse(f"{what} is {_given(value)}; {hint}.") from None
 
 
-def many(value: Any, what: str, hint: str) -> Iterable[Any]:
+def iterable(value: Any, what: str, hint: str) -> Iterable[Any]:
     """Return `value` if it is a series of values. Text, mappings and tables are refused, although
     Python can iterate over them. Raises `Misuse`."""
     if is_series(value):
         series: Iterable[Any] = value
         return series
-    raise Misuse(f"{what} is {_given(value)}; {many_instead(value) or hint}.")
+    raise Misuse(f"{what} is {_given(value)}; {iterable_hint(value) or hint}.")
 
 
 def _given(value: object) -> str:

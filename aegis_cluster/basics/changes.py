@@ -15,7 +15,7 @@ K = TypeVar("K")
 KEPT_MIN: Final = 8
 
 
-class Changes(Generic[K]):
+class ChangedKeys(Generic[K]):
     """The keys of a table's latest changes.
 
     version: the table's version, which only rises.
@@ -50,13 +50,13 @@ class Changes(Generic[K]):
         return list(dict.fromkeys(reversed(keys)))
 
 
-class Follower:
+class ChangeCursor:
     """A cursor: the last version of a table that one reader has seen."""
 
     def __init__(self) -> None:
         self._version = -1
 
-    def take(self, changes: Changes[K]) -> list[K] | None:
+    def take(self, changes: ChangedKeys[K]) -> list[K] | None:
         """Return the keys that have changed since the last call; None: any may have."""
         seen = self._version
         self._version = changes.version

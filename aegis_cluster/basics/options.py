@@ -217,7 +217,7 @@ def list_from_text(text: str) -> object:
     return [item.strip() for item in text.split(",")]
 
 
-def some_text(value: object) -> str:
+def non_blank_text(value: object) -> str:
     """Return `value` if it is text that is not blank. Raises ValueError."""
     if not isinstance(value, str) or not value.strip() or not arguments.is_unicode(value):
         raise ValueError(value)
@@ -225,7 +225,7 @@ def some_text(value: object) -> str:
 
 
 BOOLEAN: Final = OptionKind("true or false", _boolean, _boolean_from_text)
-TEXT: Final = OptionKind("text, in quotes", some_text)
+TEXT: Final = OptionKind("text, in quotes", non_blank_text)
 ANY_SIZE: Final = OptionKind(SIZE_ALLOWED, parse_size)
 ANY_DURATION: Final = OptionKind(SECONDS_ALLOWED, duration_ms, number_from_text)
 

@@ -53,7 +53,7 @@ _RATE: Final = re.compile(r"\s*([0-9]{1,9})\s*/\s*(\S.{0,30})")
 _QUANTITY_MAX: Final = 2**62
 
 
-class TwoReadings(ValueError):
+class AmbiguousValue(ValueError):
     """A text with two possible meanings."""
 
 
@@ -64,7 +64,7 @@ def parse_size(value: object) -> int:
     match = _SIZE.fullmatch(value) if isinstance(value, str) else None
     unit = _SIZE_UNITS.get(match[3].lower()) if match else None
     if match is None or unit is None:
-        raise ValueError(f"{shown(value)} is not {SIZE_ALLOWED}")
+        raise ValueError(f"{format_value(value)} is not {SIZE_ALLOWED}")
     return _checked(_times(match, unit), value, SIZE_ALLOWED)
 
 
@@ -78,7 +78,7 @@ def duration_ms(value: object) -> int:
     if not is_number(value):
         return parse_duration(value)
     if not 0 <= value <= _QUANTITY_MAX // 1000:
-        raise ValueError(f"{shown(value)} is not {SECONDS_ALLOWED} from 0 on")
+        raise ValueError(f"{format_value(value)} is not {SECONDS_ALLOWED} from 0 on")
     return round(float(value) * 1000)
 
 
@@ -89,14 +89,14 @@ def number_from_text(text: str) -> float | str:
 
 def parse_duration(value: object) -> int:
     """Convert a `Span`, such as "30s", "7 days" or "1h30m", to milliseconds. A `timedelta` is
-    rounded. Raises ValueError for anything else, and `TwoReadings` for "6M"."""
+    rounded. Raises ValueError for anything else, and `AmbiguousValue` for "6M"."""
     if isinstance(value, timedelta):
         if value < timedelta(0):
-            raise ValueError(f"{shown(value)} is not {DURATION_ALLOWED}, but negative")
+            raise ValueError(f"{format_value(value)} is not {DURATION_ALLOWED}, but negative")
         return round(value / timedelta(milliseconds=1))
     if isinstance(value, str) and (match := _MONTHS_OR_MINUTES.fullmatch(value)):
-        raise TwoReadings(
-            f'{shown(value)} may be minutes or months; write "{match[1]}min", or the months in days'
+        raise AmbiguousValue(
+            f'{format_value(value)} may be minutes or months; write "{match[1]}min", or the months in days'
         )
     total = 0
     longer = _QUANTITY_MAX
@@ -111,7 +111,7 @@ def parse_duration(value: object) -> int:
         longer = unit
         at = part.end()
     if not text or at < len(text):
-        raise ValueError(f"{shown(value)} is not {DURATION_ALLOWED}")
+        raise ValueError(f"{format_value(value)} is not {DURATION_ALLOWED}")
     return total
 
 
@@ -125,7 +125,7 @@ def _times(match: re.Match[str], unit: int) -> int | None:
 
 def _checked(amount: int | None, value: object, allowed: str) -> int:
     if amount is None or amount > _QUANTITY_MAX:
-        raise ValueError(f"{shown(value)} is not {allowed}, in whole units")
+        raise ValueError(f"{format_value(value)} is not {allowed}, in whole units")
     return amount
 
 
@@ -143,7 +143,7 @@ class Rate(NamedTuple):
             period_ms = parse_duration(match[2] if match[2][0].isdigit() else f"1{match[2]}")
             if int(match[1]) and 1_000 <= period_ms <= 31 * 86_400_000:
                 return cls(int(match[1]), period_ms)
-        raise ValueError(f"{shown(value)} is not {RATE_ALLOWED}")
+        raise ValueError(f"{format_value(value)} is not {RATE_ALLOWED}")
 
     def __str__(self) -> str:
         return f"{self.count}/{re.sub(r'^1(?=[a-z]$)', '', duration_text(self.period_ms))}"
@@ -165,7 +165,7 @@ def duration_text(length_ms: int) -> str:
     return "".join(parts) or "0s"
 
 
-def shown(value: object) -> str:
+def format_value(value: object) -> str:
     """A value as it is written in a file, shortened to fit a sentence."""
     if isinstance(value, bool):
         return str(value).lower()

@@ -22,7 +22,7 @@ SUBSCRIPTIONS_TOPIC: Final = "__subscriptions"
 """The topic of the persistent subscriptions."""
 TRANSACTIONS_TOPIC: Final = "__transactions"
 """The topic of the state of transactional ids."""
-LATER_TOPIC: Final = "__later+"
+DELAYED_TOPIC: Final = "__later+"
 """The topic of the delayed messages. No user's topic ever had a `+` in its name."""
 CDC_TOPIC: Final = "aegis.cdc"
 """The statuses of connectors, their commands, and records of the changes that they have skipped."""
@@ -53,7 +53,7 @@ class Role(NamedTuple):
     replicas: whether their number follows the user, the size of the cluster, or users' topics.
     is_transactional: it can take part in a transaction.
     is_table: a snapshot of its state replaces all earlier log entries.
-    keeps_records: neither retention, compaction nor a request removes a record.
+    forbids_removal: neither retention, compaction nor a request removes a record.
     """
 
     name: str
@@ -64,7 +64,7 @@ class Role(NamedTuple):
     replicas: Literal["user", "cluster", "topics"] = "cluster"
     is_transactional: bool = True
     is_table: bool = False
-    keeps_records: bool = False
+    forbids_removal: bool = False
 
 
 USER: Final = Role("user", is_listed=True, needs_exact_acl=False, replicas="user")
@@ -77,9 +77,9 @@ NAMED: Final = {
     GROUPS_TOPIC: _COMMANDS,
     SUBSCRIPTIONS_TOPIC: _COMMANDS,
     TRANSACTIONS_TOPIC: _COMMANDS._replace(is_transactional=False),
-    LATER_TOPIC: _COMMANDS._replace(is_table=False),
+    DELAYED_TOPIC: _COMMANDS._replace(is_table=False),
     AUDIT_TOPIC: Role("audit", is_writable=False),
-    SCHEMAS_TOPIC: Role("schemas", keeps_records=True),
+    SCHEMAS_TOPIC: Role("schemas", forbids_removal=True),
     CDC_TOPIC: Role("connectors"),
 }
 STORED: Final = {role.name: role for role in (USER, PROCESSOR, SCHEDULES)}

@@ -14,7 +14,7 @@ from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile, together
+from aegis_cluster.basics.concurrency.tasks import background_tasks, map_concurrently
 from aegis_cluster.bench.figures import HEALTH_MS, PAGE_S, Sample, WrongCount
 from aegis_cluster.node.local_cluster.node_files import Wanted
 
@@ -45,7 +45,7 @@ async def dashboards(stage: Stage, seconds: float) -> Sample:
         is_watched = turn % 4 in (1, 2)
         async with stage.topic() as topic:
             viewers = [_every(0.1, probe), *(_viewers(port, topic) if is_watched else ())]
-            async with meanwhile(*viewers) as tasks:
+            async with background_tasks(*viewers) as tasks:
                 await _write(stage, topic, SETTLE_S)
                 began = time.perf_counter()
                 records[is_watched] += await _write(stage, topic, seconds)
@@ -53,7 +53,7 @@ async def dashboards(stage: Stage, seconds: float) -> Sample:
                 for task in filter(asyncio.Task.done, tasks):
                     task.result()
     without, watched = (count / spent for count, spent in zip(records, spent_s, strict=True))
-    await together(lambda number: stage.make_topic(f"many-{number}", 1), range(TOPICS), 16)
+    await map_concurrently(lambda number: stage.make_topic(f"many-{number}", 1), range(TOPICS), 16)
     page_s = await _get(port + 1, "/ui/api/topics")  # at a listener that has collected nothing yet
     figures = {KEPT: 100 * watched / without, HEALTH_MS: 1e3 * max(waits), PAGE_S: page_s}
     extra = {"records/s without": without, "records/s with them": watched}

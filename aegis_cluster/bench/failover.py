@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.bench.data_path import keys_of
 from aegis_cluster.client.message import Message
 from aegis_cluster.errors import AegisError, NotReady, OutcomeUnknown, Refused
@@ -126,7 +126,7 @@ async def writing(stage: Stage) -> AsyncIterator[_Writers]:
     """Write to each partition of a new topic until the block ends."""
     async with stage.topic() as topic:
         writers = _Writers(stage, topic)
-        async with meanwhile(*map(writers.write, writers.acknowledged)):
+        async with background_tasks(*map(writers.write, writers.acknowledged)):
             yield writers
 
 

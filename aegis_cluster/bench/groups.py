@@ -16,7 +16,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
+from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
 from aegis_cluster.bench.data_path import SMALL, sample_of, values_of
 from aegis_cluster.bench.figures import (
     PAUSE_S,
@@ -107,7 +107,7 @@ async def rebalance(stage: Stage, seconds: float) -> Sample:
     config = SubscribeConfig(group_id=f"bench-rebalance-{next(_NUMBERS)}")
     async with (
         stage.topic(PARTITIONS) as topic,
-        meanwhile(_tick(stage, topic)),
+        background_tasks(_tick(stage, topic)),
         _member(stage.engine, topic, config, lambda m: got.append(_seen(m))) as first,
     ):
         await _until(lambda: len(first.assignment) == PARTITIONS)
@@ -144,7 +144,7 @@ async def _member(
                 await message.ack()
                 note(message)
 
-        async with meanwhile(read()):
+        async with background_tasks(read()):
             yield subscriber
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import psutil
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.bench.figures import Sample
 from aegis_cluster.bench.readers import QUIET_S
 from aegis_cluster.bench.scale import WAIT_S
@@ -51,7 +51,7 @@ async def idle_application(stage: Stage, seconds: float) -> Sample:
         async with (
             CDCEngine(engine, SQLiteSource(path)),
             await processor.start(engine),
-            meanwhile(jobs.run(lambda _: None)),
+            background_tasks(jobs.run(lambda _: None)),
         ):
             await asyncio.sleep(SETTLE_S)
             seconds = max(seconds, MEASURE_S_MIN)

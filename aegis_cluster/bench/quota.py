@@ -13,7 +13,7 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.bench.figures import Sample
 from aegis_cluster.bench.scale import WAIT_S
 from aegis_cluster.client.admin.quotas import set_quotas
@@ -78,7 +78,7 @@ async def _rate_during(
     """Return the single writes a second beside some work, and how long that took."""
     begun = time.perf_counter()
     count = 0
-    async with meanwhile(work) as (working,):
+    async with background_tasks(work) as (working,):
         while not working.done():
             await engine.publish(topic, bytes(100))
             count += 1

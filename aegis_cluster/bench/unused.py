@@ -11,7 +11,7 @@ import statistics
 import time
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.bench.figures import Sample, WrongCount
 from aegis_cluster.bench.scale import WAIT_S, until_ready
 from aegis_cluster.bench.stage import largest_shard_mb, running_stage
@@ -73,7 +73,7 @@ async def _leave_behind(stage: Stage, count: int) -> None:
             await producer.send(TOPIC, b"x", key=name)
         await commit_positions(engine.cluster, name, positions, logs, engine.deadline(WAIT_S))
 
-    await together(job, range(count), AT_ONCE)
+    await map_concurrently(job, range(count), AT_ONCE)
     await until_ready(stage.nodes)
     tables = (await shard_status(stage.nodes[0].config.endpoint, WAIT_S))["identity"]["tables"]
     producers = tables["producers_in_memory"] + tables["producers_on_disk"]

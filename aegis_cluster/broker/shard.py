@@ -91,8 +91,8 @@ from aegis_cluster.broker.transactions.requests import TransactionRequests
 from aegis_cluster.broker.transactions.table import TransactionStateMachine
 from aegis_cluster.errors import AegisError, StorageFailed
 from aegis_cluster.ids import (
+    DELAYED_TOPIC,
     GROUPS_TOPIC,
-    LATER_TOPIC,
     METADATA_LOG,
     METADATA_TOPIC,
     METADATA_VOTERS,
@@ -149,7 +149,7 @@ def state_of(name: TopicPartition) -> PartitionState:
         return PartitionState(STATE_MACHINES[name.topic](), noted={"arrivals": Arrivals()})
     if name.topic in STATE_MACHINES:
         return PartitionState(STATE_MACHINES[name.topic]())
-    if name.topic == LATER_TOPIC:
+    if name.topic == DELAYED_TOPIC:
         return PartitionState(noted={"later": DelayStateMachine(), "arrivals": Arrivals()})
     noted = {"events": EventStateMachine(), "feed": FeedTable(), "arrivals": Arrivals()}
     return PartitionState(noted=noted)

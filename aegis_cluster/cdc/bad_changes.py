@@ -71,7 +71,7 @@ class BadChange(NamedTuple):
 def skip_ids(skip: str | Sequence[str]) -> list[str]:
     """Return the ids and patterns in an argument. Raises `Misuse`."""
     hint = "give the ids that errors have named"
-    ids = [skip] if isinstance(skip, str) else arguments.many(skip, "skip", hint)
+    ids = [skip] if isinstance(skip, str) else arguments.iterable(skip, "skip", hint)
     return [arguments.instance(name, str, "skip", hint) for name in ids]
 
 

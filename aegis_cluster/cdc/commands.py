@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cdc.control_topic import (
     COMMAND,
     POLL_S,
@@ -148,9 +148,9 @@ class Control:
 
     async def run(self) -> None:
         """Run until cancelled, and retry after failures."""
-        pauses = Pauses(Backoff(STATUS_S, STATUS_S))
-        # `meanwhile` runs coroutines as background tasks until the block ends.
-        async with meanwhile(self._ask_source(), on_failure=self._connector.helpers.report):
+        pauses = RetryDelays(Backoff(STATUS_S, STATUS_S))
+        # `background_tasks` runs coroutines as background tasks until the block ends.
+        async with background_tasks(self._ask_source(), on_failure=self._connector.helpers.report):
             while True:
                 with contextlib.suppress(AegisError):
                     await self._run()

@@ -26,9 +26,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
-from aegis_cluster.basics.concurrency.failure import Failure
-from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
+from aegis_cluster.basics.concurrency.failure import FirstError
+from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
 from aegis_cluster.cdc.bad_changes import Skips
 from aegis_cluster.cdc.catalog_keeper import CatalogKeeper, as_in_feed
 from aegis_cluster.cdc.column_filter import Tracker
@@ -140,7 +140,7 @@ class Connector:
         self._stored_copies: object = None
         self.on_change: Callable[[], None] = lambda: None
         """Called when `state.role` or `state.error` has changed."""
-        self.helpers = Failure(f"A helper of feed {info.name}", log, engine.session.failures)
+        self.helpers = FirstError(f"A helper of feed {info.name}", log, engine.session.failures)
         """The failure of commands, verifications or checks, without which the capture goes on."""
         self.helpers.on_change = lambda failure: self.show("helpers", failure)
         self._engine = engine
@@ -202,7 +202,7 @@ class Connector:
             self._warnings[subject] = warning
         self._show_warnings()
 
-    def show(self, subject: str, failure: Failure) -> None:
+    def show(self, subject: str, failure: FirstError) -> None:
         """Have a warning while other work on this feed has failed."""
         if failure.reason:
             self._warnings[subject] = failure.reason  # first, since it is logged already
@@ -219,12 +219,12 @@ class Connector:
         `SourceError` and `TopicNotFound`."""
         wishes = self.snapshots.grant_wishes(lambda: self.state.role == "running")
         helpers = self._tend(), wishes, self.snapshots.end_notes()
-        # `meanwhile` runs coroutines as background tasks until the block ends.
-        async with meanwhile(*helpers, on_failure=self.helpers.report):
+        # `background_tasks` runs coroutines as background tasks until the block ends.
+        async with background_tasks(*helpers, on_failure=self.helpers.report):
             await self._run()
 
     async def _run(self) -> None:
-        pauses = Pauses(RESTARTS)
+        pauses = RetryDelays(RESTARTS)
         while True:
             sent = self.state.changes
             try:
@@ -271,7 +271,7 @@ class Connector:
         lease = await leases.acquire(
             name, ttl=LEASE_TTL_S, holder=f"feed {self._info.name}", timeout=LEASE_WAIT_S
         )
-        async with lease, meanwhile(self._hold(lease), lease.lost()) as (working, losing):
+        async with lease, background_tasks(self._hold(lease), lease.lost()) as (working, losing):
             await asyncio.wait({working, losing}, return_when=asyncio.FIRST_COMPLETED)
             if not working.done():
                 raise LeaseLost(f"The lease of {name!r} has ended.")

@@ -14,7 +14,7 @@ import shlex
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.message import Message, from_record
 from aegis_cluster.client.read.follower import TopicFollower
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig
@@ -69,7 +69,7 @@ class ControlTopics:
         known = cluster.metadata
         names = (n for n in known.topics if is_control_topic(n) and n not in known.unreadable)
         self._topics = {name: self._topics.get(name) or ControlTopic(name) for name in names}
-        await together(follow, topics := [*self._topics.values()])
+        await map_concurrently(follow, topics := [*self._topics.values()])
         return topics
 
 
@@ -169,7 +169,7 @@ async def newest_of_all(engine: StreamingEngine, kind: str) -> dict[str, Any]:
         with contextlib.suppress(Forbidden, TopicNotFound):
             await topic.catch_up(engine.cluster, engine.deadline(None))
 
-    await together(read, topics)
+    await map_concurrently(read, topics)
     return newest_in(topics, kind)
 
 

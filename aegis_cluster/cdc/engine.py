@@ -17,9 +17,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
-from aegis_cluster.basics.concurrency.failure import Failure
-from aegis_cluster.basics.concurrency.tasks import meanwhile, watch
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
+from aegis_cluster.basics.concurrency.failure import FirstError
+from aegis_cluster.basics.concurrency.tasks import background_tasks, report_failure_of
 from aegis_cluster.basics.options import parse_options, refusal
 from aegis_cluster.cdc.bad_changes import skip_ids, skipped_changes
 from aegis_cluster.cdc.column_filter import Tracker
@@ -136,7 +136,7 @@ class CDCEngine(BlockTask):
         self.first_start: FirstStart | None = None
         """Set if it has created its feed. It is for this package."""
         name = f"The connector of feed {self.feed}"
-        super().__init__(engine, Failure(name, log, engine.session.failures))
+        super().__init__(engine, FirstError(name, log, engine.session.failures))
         self._news = asyncio.Event()
 
     def __repr__(self) -> str:
@@ -194,7 +194,7 @@ class CDCEngine(BlockTask):
             obeying = self._tasks.start_awaited(
                 self._control.run(), name=f"cdc control {self.feed}"
             )
-            watch(obeying, self._connector.helpers.report)
+            report_failure_of(obeying, self._connector.helpers.report)
         try:
             async with advising(self._engine.cluster, "connector", self.feed):
                 await self._started(self._connector)
@@ -205,7 +205,7 @@ class CDCEngine(BlockTask):
             raise
         return self
 
-    def _failures(self) -> list[Failure]:
+    def _failures(self) -> list[FirstError]:
         return [] if self._connector is None else [self._failure, self._connector.helpers]
 
     async def close(self) -> None:
@@ -222,7 +222,7 @@ class CDCEngine(BlockTask):
         with `is_snapshot`. Returns once the request is durable. The process whose connector runs
         carries it out. Raises `SourceError` for a table that is not captured, if this process runs
         the connector."""
-        pauses = Pauses(RESTARTING)
+        pauses = RetryDelays(RESTARTING)
         seconds = self._engine.request_timeout if timeout is None else arguments.seconds(timeout)
         async with self._engine.cluster.delays.timeout(seconds):
             while self._connector is not None and self._connector.state.role != "stopped":
@@ -460,7 +460,9 @@ class CDCEngine(BlockTask):
 
     async def _run(self, connector: Connector) -> None:
         try:
-            async with meanwhile(*self._verifying(connector), on_failure=connector.helpers.report):
+            async with background_tasks(
+                *self._verifying(connector), on_failure=connector.helpers.report
+            ):
                 reporter = self._engine.session.reporter
                 reported = reporter.running(connector.subject, connector.as_report)
                 with self._engine.session.work.having(self), reported:

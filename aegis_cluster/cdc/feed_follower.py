@@ -10,8 +10,8 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Self
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
-from aegis_cluster.basics.concurrency.failure import Failure
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
+from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.health import Health
@@ -47,7 +47,7 @@ class FeedFollower(BlockTask):
         """Called with a temporary error, before the next attempt."""
         self._engine = engine
         self._feed = feed
-        super().__init__(engine, Failure(f"{type(self).__name__} of feed {feed}", log))
+        super().__init__(engine, FirstError(f"{type(self).__name__} of feed {feed}", log))
         self._problem = ""
 
     def __repr__(self) -> str:
@@ -99,7 +99,7 @@ class FeedFollower(BlockTask):
             self._failure.report(error)
 
     async def _keep_following(self) -> None:
-        pauses = Pauses(RESTARTS)
+        pauses = RetryDelays(RESTARTS)
         while True:
             try:
                 async with self._advising():

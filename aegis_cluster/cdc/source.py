@@ -39,7 +39,7 @@ def table_names(tables: str | Sequence[str]) -> list[str]:
     """Return the names and patterns without duplicates. Raises `Misuse` for anything else, and if
     there are none."""
     hint = "give a table's name or a list of names"
-    asked = [tables] if isinstance(tables, str) else arguments.many(tables, "tables", hint)
+    asked = [tables] if isinstance(tables, str) else arguments.iterable(tables, "tables", hint)
     names = list(dict.fromkeys(arguments.name(table, "table") for table in asked))
     if not names:
         raise Misuse("Name at least one table or pattern.")

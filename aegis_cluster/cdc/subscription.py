@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from aegis_cluster.basics.concurrency.failure import end_block
+from aegis_cluster.basics.concurrency.failure import raise_unreported
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import halves
 from aegis_cluster.cdc.names import is_table
@@ -129,7 +129,7 @@ class ChangeSubscription:
     async def __aexit__(self, kind: object = None, *_: object) -> None:
         await self.close()
         # Raise a background failure that the caller has not seen.
-        end_block(kind, self._subscriber.consumer.failure)
+        raise_unreported(kind, self._subscriber.consumer.failure)
 
     async def close(self) -> None:
         """Stop reading. A waiting iteration ends."""

@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from aegis_cluster.cdc.copies import Copies, is_named_as_copy
-from aegis_cluster.cdc.names import hint, is_table, like, spelled, table_hint
+from aegis_cluster.cdc.names import hint, is_table, similar_names, spelled, table_hint
 from aegis_cluster.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -243,7 +243,7 @@ def check_reader(
     }
     for name in wanted:
         is_there = any(spelled(source, name) in columns for source, columns in matching)
-        if matching and not is_there and (near := like(name, others)):
+        if matching and not is_there and (near := similar_names(name, others)):
             raise ConfigError(
                 f"No table of this subscription has a column {name!r}; did you mean"
                 f" {' or '.join(map(repr, near))}?",

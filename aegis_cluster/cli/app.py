@@ -17,7 +17,7 @@ from typing import Any, Final
 import click
 
 from aegis_cluster import versions
-from aegis_cluster.basics.text.printable import visible, visible_lines
+from aegis_cluster.basics.text.printable import escape_controls, escape_controls_in_lines
 from aegis_cluster.cli import interrupts
 from aegis_cluster.cli.output.terminal import (
     Sentences,
@@ -217,10 +217,10 @@ class _EscapingFormatter(logging.Formatter):
     """Escapes control characters in warnings, which may contain names that others chose."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        return "\n".join(wrapped(visible(record.message), terminal_width(err=True)))
+        return "\n".join(wrapped(escape_controls(record.message), terminal_width(err=True)))
 
     def format(self, record: logging.LogRecord) -> str:
-        return visible_lines(super().format(record))  # with the lines of a traceback
+        return escape_controls_in_lines(super().format(record))  # with the lines of a traceback
 
 
 def run(arguments: Sequence[str]) -> int:

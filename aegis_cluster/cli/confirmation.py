@@ -7,7 +7,7 @@ from typing import Final
 
 import click
 
-from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.cli.app import CommandFailed
 
 yes_option: Final = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
@@ -17,5 +17,5 @@ def confirm(question: str) -> None:
     """Raise `CommandFailed` unless the user agrees."""
     if not sys.stdin.isatty():
         raise CommandFailed("Nothing was changed: there is no terminal to ask on. Add --yes.")
-    if not click.confirm(visible(question), err=True):
+    if not click.confirm(escape_controls(question), err=True):
         raise CommandFailed("Nothing was changed.")

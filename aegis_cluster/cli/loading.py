@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from aegis_cluster.basics.text.user_traceback import line_of
+from aegis_cluster.basics.text.user_traceback import user_code_location
 from aegis_cluster.cli.app import DEBUG_VARIABLE, CommandFailed
 from aegis_cluster.databases.errors import is_drivers
 from aegis_cluster.errors import AegisError
@@ -56,7 +56,7 @@ def users_code(name: str) -> Iterator[None]:
             raise cause from None
         notes = "".join(f" {note}" for note in getattr(cause, "__notes__", ()))
         raise CommandFailed(
-            f"{name} failed with {type(cause).__name__}: {cause}{line_of(cause)}.{notes}"
+            f"{name} failed with {type(cause).__name__}: {cause}{user_code_location(cause)}.{notes}"
             f" {DEBUG_VARIABLE}=1 shows the traceback."
         ) from error
 

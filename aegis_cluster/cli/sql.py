@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.cli.connection import on_cluster
 from aegis_cluster.cli.output import tables
 from aegis_cluster.cli.output.bars import Meter
@@ -115,7 +115,7 @@ async def sql(
 
 def _remark(remarks: list[str]) -> None:
     for remark in remarks:
-        note(visible(remark))
+        note(escape_controls(remark))
 
 
 def _hand_over(temporary: Path, target: Path | None, *, is_replaced: bool) -> None:
@@ -137,9 +137,11 @@ def _first_rows(result: Any) -> tuple[list[str], list[tuple[Any, ...]]]:
 
 def _show(names: list[str], rows: list[tuple[Any, ...]]) -> None:
     if names == ["explain_key", "explain_value"]:
-        write_data(f"{visible(line)}\n" for _, plan in rows for line in str(plan).splitlines())
+        write_data(
+            f"{escape_controls(line)}\n" for _, plan in rows for line in str(plan).splitlines()
+        )
         return
     cells = ([None if v is None else text_of(v) for v in row] for row in rows[:SHOWN_ROWS_MAX])
-    tables.show(list(map(visible, names)), cells, empty="The result has no rows.")
+    tables.show(list(map(escape_controls, names)), cells, empty="The result has no rows.")
     if len(rows) > SHOWN_ROWS_MAX:
         note(f"These are the first {SHOWN_ROWS_MAX:,} rows. --format csv or --output gives all.")

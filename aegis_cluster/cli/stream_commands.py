@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.cli.connection import Output, json_option, on_cluster
 from aegis_cluster.cli.loading import processor_maker
 from aegis_cluster.cli.output.tables import show
@@ -158,7 +158,9 @@ def _asks_first(command: Callable[..., None]) -> Callable[..., None]:
     @wraps(command)
     def asking(*, yes: bool, **options: Any) -> None:
         if not (yes or options["dry_run"] or options.get("keep_state")) and sys.stdin.isatty():
-            click.confirm(f"Delete the state of {visible(options['app'])}?", abort=True, err=True)
+            click.confirm(
+                f"Delete the state of {escape_controls(options['app'])}?", abort=True, err=True
+            )
         command(**options)
 
     return asking

@@ -170,7 +170,7 @@ async def verify(
       aegis view verify views.sql --dialect source \\
           --source sqlite:shop.db --into sqlite:report.db
     """
-    from aegis_cluster.basics.text.hints import listed
+    from aegis_cluster.basics.text.hints import hint_with_choices
     from aegis_cluster.cli.programs.views import feed_of
     from aegis_cluster.stream.views.verify.verification import ViewVerification
     from aegis_cluster.stream.windows import span_ms
@@ -178,7 +178,9 @@ async def verify(
     views = await asyncio.to_thread(given.read)
     names = [view.name for view in views]
     if unknown := [each for each in chosen if each not in names]:
-        raise ConfigError(f"{given} has no view {unknown[0]}; {listed(unknown[0], names)}")
+        raise ConfigError(
+            f"{given} has no view {unknown[0]}; {hint_with_choices(unknown[0], names)}"
+        )
     name = given.application_id(name)
     wait_s = engine.request_timeout
     verification = ViewVerification(engine, name, feed_of(name), given.source, into, wait_s)

@@ -24,8 +24,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
-from aegis_cluster.basics.concurrency.failure import Failure, end_block
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
+from aegis_cluster.basics.concurrency.failure import FirstError, raise_unreported
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.basics.names import bounded_name
@@ -80,7 +80,7 @@ class Lease:
         self._leases = leases
         self._until = until
         self._ended = asyncio.Event()
-        self._failure = Failure(f"The renewal of {name!r}", log)
+        self._failure = FirstError(f"The renewal of {name!r}", log)
         self._is_end_known = False
         self._tasks = Tasks(self._failure.report)
 
@@ -148,7 +148,7 @@ class Lease:
             await self.release()
         if not self._is_end_known:
             # Raise the loss of the lease, unless the block raises an error of its own.
-            end_block(kind, self._failure)
+            raise_unreported(kind, self._failure)
 
     async def _keep(self) -> None:
         pause_s = self.ttl / RENEWALS_PER_TTL
@@ -201,7 +201,7 @@ class Leases:
             else mark
         )
         deadline = self._cluster.deadline_in(arguments.seconds(timeout))
-        pauses = Pauses(RETRY, deadline)
+        pauses = RetryDelays(RETRY, deadline)
         while True:
             lease = Lease(self, name, who, 0, ttl=ttl, until=0.0)
             asked_at = steady_s()

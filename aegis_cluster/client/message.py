@@ -392,7 +392,7 @@ class Offset:
     @classmethod
     def at(cls, number: int) -> Offset:
         """Start at this offset in every partition."""
-        return cls(_Kind.AT, arguments.whole(number, "offset", least=0))
+        return cls(_Kind.AT, arguments.integer(number, "offset", least=0))
 
     @classmethod
     def at_time(cls, time: datetime) -> Offset:

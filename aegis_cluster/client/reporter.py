@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from aegis_cluster.basics.concurrency.tasks import Tasks, together
+from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently
 from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.basics.text.passwords import without_passwords
 from aegis_cluster.client.connection.coordinators import ask_coordinator
@@ -35,7 +35,7 @@ from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, REPORT_NAMES_MAX, REPORT_
 from aegis_cluster.wire.messages.reports import Fault, Report, SendReport, Subject
 
 if TYPE_CHECKING:
-    from aegis_cluster.basics.concurrency.failure import Failure
+    from aegis_cluster.basics.concurrency.failure import FirstError
     from aegis_cluster.client.connection.cluster import ClusterClient
 
     Look = Callable[[], Report]
@@ -87,7 +87,7 @@ class Reporter:
 
     @contextmanager
     def running(
-        self, subject: Subject, look: Look, failure: Failure | None = None
+        self, subject: Subject, look: Look, failure: FirstError | None = None
     ) -> Iterator[None]:
         """Report a consumer during the block, and then how it has ended.
 
@@ -156,8 +156,8 @@ class Reporter:
         while self._consumers:
             is_last = self._closing.is_set()
             self._news.clear()
-            # `together` calls the function for all items concurrently.
-            await together(self._send, list(self._consumers))
+            # `map_concurrently` calls the function for all items concurrently.
+            await map_concurrently(self._send, list(self._consumers))
             if is_last:
                 return
             if not await is_set_within(self._closing, GAP_S):

@@ -45,7 +45,10 @@ def running_code(session: Session, label: str, definition: Iterable[object]) -> 
 
 
 def _version(definition: tuple[object, ...]) -> str:
-    from aegis_cluster.basics.fingerprints.walker import Reach, fingerprint  # few programs get here
+    from aegis_cluster.basics.fingerprints.walker import (  # few programs get here
+        FingerprintScope,
+        fingerprint,
+    )
 
     # A hash of the definition and of the application's own code that it refers to.
-    return fingerprint(definition, Reach.OWN_CODE)
+    return fingerprint(definition, FingerprintScope.OWN_CODE)

@@ -13,8 +13,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, Self
 
-from aegis_cluster.basics.concurrency.failure import Failure, end_block
-from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
+from aegis_cluster.basics.concurrency.failure import FirstError, raise_unreported
+from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.session import Work
 
@@ -82,7 +82,7 @@ class Service(BackgroundPart):
 class BlockTask(BackgroundPart, Work):
     """Work that runs in a task of its own, while its `async with` block lasts."""
 
-    def __init__(self, engine: Engine, failure: Failure) -> None:
+    def __init__(self, engine: Engine, failure: FirstError) -> None:
         self._own_engine = engine
         self._failure = failure
         self._tasks = Tasks(failure.report)
@@ -99,7 +99,7 @@ class BlockTask(BackgroundPart, Work):
     async def __aexit__(self, kind: object = None, *_: object) -> None:
         await self.close()
         # Raise a failure that nobody has seen, unless the block raises an error of its own.
-        end_block(kind, *self._failures())
+        raise_unreported(kind, *self._failures())
 
     async def close(self) -> None:
         """Stop the work. What is committed stays."""
@@ -121,7 +121,7 @@ class BlockTask(BackgroundPart, Work):
     def as_service(self) -> Service:
         return _BlockService(self, self._own_engine)
 
-    def _failures(self) -> list[Failure]:
+    def _failures(self) -> list[FirstError]:
         """The service's own failure, and those of tasks that only a restart brings back."""
         return [self._failure]
 
@@ -137,8 +137,8 @@ class _BlockService(Service):
     async def wait(self) -> None:
         failures = self._work._failures()
         crashes = (failure.happened.wait() for failure in failures)
-        # `meanwhile` runs the coroutines as tasks until the block ends.
-        async with meanwhile(self._work.stopped(), *crashes) as tasks:
+        # `background_tasks` runs the coroutines as tasks until the block ends.
+        async with background_tasks(self._work.stopped(), *crashes) as tasks:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for failure in failures:
             failure.check()

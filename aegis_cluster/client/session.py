@@ -21,7 +21,7 @@ from aegis_cluster.client.connection.background import BackgroundThread
 from aegis_cluster.errors import Misuse
 
 if TYPE_CHECKING:
-    from aegis_cluster.basics.concurrency.failure import Failure
+    from aegis_cluster.basics.concurrency.failure import FirstError
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.home_loop import HomeLoop
@@ -150,7 +150,7 @@ class Session:
         self.producers = _Open[Sending]()
         """Producers, which have to be closed before the links."""
         self.work = _Open[Work]()
-        self.failures: dict[Failure, None] = {}
+        self.failures: dict[FirstError, None] = {}
         """The failures of background work that no call has raised yet."""
         self.schemas: Any = None
         """The copy of the schema registry that all decoders share, once one has needed it."""

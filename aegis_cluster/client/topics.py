@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.arguments import WHOLE_MAX
+from aegis_cluster.basics.arguments import INTEGER_MAX
 from aegis_cluster.basics.lazy_imports import lazy_imports
 from aegis_cluster.basics.options import (
     ANY_DURATION,
@@ -54,8 +54,8 @@ class TopicConfig(Options):
         key, and is itself removed after `tombstone_retention` (`"1d"`), so that readers see it.
     """
 
-    partitions: int | None = option(integer(1, WHOLE_MAX))
-    replication_factor: int | None = option(integer(1, WHOLE_MAX))
+    partitions: int | None = option(integer(1, INTEGER_MAX))
+    replication_factor: int | None = option(integer(1, INTEGER_MAX))
     retention: Seconds | None = option(or_unlimited(ANY_DURATION))
     retention_bytes: Size | None = option(or_unlimited(ANY_SIZE))
     cleanup: str | None = option(TEXT)

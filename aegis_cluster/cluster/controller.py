@@ -38,7 +38,7 @@ from aegis_cluster.errors import (
     TopicNotFound,
     WrongCluster,
 )
-from aegis_cluster.ids import AUDIT_TOPIC, INTERNAL_TOPICS, LATER_TOPIC, SCHEMAS_TOPIC
+from aegis_cluster.ids import AUDIT_TOPIC, DELAYED_TOPIC, INTERNAL_TOPICS, SCHEMAS_TOPIC
 from aegis_cluster.limits import (
     BATCH_BYTES_MAX,
     FILE_NAME_BYTES_MAX,
@@ -295,7 +295,7 @@ def internal_topic(
     if name in table.topics:
         return None
     settings = TopicSettings()
-    if name == LATER_TOPIC:
+    if name == DELAYED_TOPIC:
         if not versions.may_write(versions.LATER, table.release):
             raise versions.not_finalized("Delayed messages", table.release)
         settings = TopicSettings(max_message_bytes=BATCH_BYTES_MAX)  # that of their topic applies

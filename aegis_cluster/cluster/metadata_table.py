@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from aegis_cluster import versions
-from aegis_cluster.basics.changes import Changes
+from aegis_cluster.basics.changes import ChangedKeys
 from aegis_cluster.cluster.metadata import (
     AlterTopic,
     AssignReplicas,
@@ -159,9 +159,9 @@ class MetadataTable:
         self.begin_changes()
 
     def begin_changes(self) -> None:
-        self.changed_topics: Changes[str] = Changes(self.index)
+        self.changed_topics: ChangedKeys[str] = ChangedKeys(self.index)
         """The topics that were created, altered, moved or deleted, by the index of the command."""
-        self.changed_logs: Changes[LogId] = Changes(self.index)
+        self.changed_logs: ChangedKeys[LogId] = ChangedKeys(self.index)
         """The logs that were created, moved or deleted, or whose topic has other settings."""
 
     def apply(self, index: LogIndex, command: Command) -> None:

@@ -12,7 +12,7 @@ from functools import cache
 from time import monotonic
 from typing import Any, Final
 
-from aegis_cluster.basics.text.extras import install
+from aegis_cluster.basics.text.extras import install_command
 from aegis_cluster.databases.address import Address, quoted
 from aegis_cluster.databases.errors import described, explained, is_unavailable
 from aegis_cluster.databases.values import converted, for_psycopg2
@@ -44,7 +44,7 @@ def library() -> Any:
         import psycopg2.extensions
         import psycopg2.extras
     except ImportError as error:
-        raise SourceError(f"PostgreSQL needs psycopg2: {install('postgres')}.") from error
+        raise SourceError(f"PostgreSQL needs psycopg2: {install_command('postgres')}.") from error
     return psycopg2
 
 

@@ -369,7 +369,7 @@ class EngineCalls:
         from aegis_cluster.client.publish.many import all_or_partly
 
         hint = "give a list of topics; publish() takes one"
-        names = [arguments.name(topic) for topic in arguments.many(topics, "topics", hint)]
+        names = [arguments.name(topic) for topic in arguments.iterable(topics, "topics", hint)]
         more: Any = {"key": key, "headers": headers, "timestamp": timestamp, "timeout": timeout}
         calls = [self.publish(name, message, delay=delay, at=at, **more) for name in names]
         return all_or_partly(await asyncio.gather(*calls, return_exceptions=True))
@@ -534,7 +534,7 @@ class EngineCalls:
         from aegis_cluster.client.tasks.listing import list_tasks
 
         topic = arguments.name(topic)
-        limit = arguments.whole(limit, "limit", least=1)
+        limit = arguments.integer(limit, "limit", least=1)
         return await list_tasks(self.session, topic, state, limit, before, self.deadline(timeout))
 
     async def cancel_tasks(self, topic: str, *, key: Key, timeout: Timeout = None) -> int:
@@ -586,7 +586,7 @@ class EngineCalls:
         from aegis_cluster.client.publish import delayed
 
         topic = arguments.name(topic)
-        limit = arguments.whole(limit, "limit", least=1)
+        limit = arguments.integer(limit, "limit", least=1)
         return await delayed.list_waiting(self.cluster, topic, limit, self.deadline(timeout))
 
     # ---- transactions
@@ -744,7 +744,7 @@ class EngineCalls:
         from aegis_cluster.client.read.history import History, last_messages
 
         topic = arguments.name(topic)
-        count = arguments.whole(count, "count", least=1)
+        count = arguments.integer(count, "count", least=1)
         typed = typed_reader(self.session, type)
         return History(
             lambda: last_messages(self.cluster, topic, count, self.deadline(timeout), typed)
@@ -894,7 +894,7 @@ def checked_progress(on_progress: OnProgress | None) -> OnProgress | None:
 def topic_names(topics: str | Sequence[str]) -> list[str]:
     """The names and patterns without duplicates. Raises `Misuse`."""
     hint = "give a topic's name or a list of names"
-    asked = [topics] if isinstance(topics, str) else arguments.many(topics, "topics", hint)
+    asked = [topics] if isinstance(topics, str) else arguments.iterable(topics, "topics", hint)
     names = list(dict.fromkeys(arguments.name(topic) for topic in asked))
     if not names:
         raise Misuse("A subscription needs at least one topic or pattern.")

@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.metadata import OneNodeRoutes
 from aegis_cluster.engine.embedded import log_new_directory, node_failure
@@ -174,7 +174,7 @@ class SharedDirectory:
 
     def _name_server(self) -> str:
         with contextlib.suppress(OSError):
-            if server := visible((self._folder / "server").read_text("utf-8", "replace")):
+            if server := escape_controls((self._folder / "server").read_text("utf-8", "replace")):
                 return (
                     f"{self.path} is served by {server}. If that process is suspended, as in a"
                     " debugger, resume or end it."

@@ -34,7 +34,7 @@ from typing import (
 )
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.concurrency.failure import end_block
+from aegis_cluster.basics.concurrency.failure import raise_unreported
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.options import refusal
@@ -361,7 +361,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         unseen = list(self.session.failures)  # without those that closing causes
         await self.close(timeout=leaving_s(kind))
-        end_block(kind, *unseen)
+        raise_unreported(kind, *unseen)
 
     async def close(self, *, timeout: Timeout = None) -> None:
         """Wait until every sent message is stored or has failed, then close all connections.

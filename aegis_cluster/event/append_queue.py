@@ -21,7 +21,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.tasks import Alarm, Tasks
+from aegis_cluster.basics.concurrency.tasks import DeadlineTimer, Tasks
 from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.errors import AegisError, OutcomeUnknown, RequestTimeout, StreamHeld
 from aegis_cluster.event.append_group import AppendCall, AppendGroup
@@ -62,9 +62,9 @@ class AppendQueue:
         """The appends that are the first of their streams: without and with a transaction."""
         self._in_flight: tuple[dict[AppendGroup, float], ...] = ({}, {})
         self._is_woken = False
-        # An `Alarm` is a timer, and `ring_by` sets it unless it is due earlier.
-        self._gathered = Alarm(self._loop, lambda _: self._wake())
-        self._deadlines = Alarm(self._loop, self._expire)
+        # A `DeadlineTimer` is a timer, and `fire_by` sets it unless it is due earlier.
+        self._gathered = DeadlineTimer(self._loop, lambda _: self._wake())
+        self._deadlines = DeadlineTimer(self._loop, self._expire)
         self._tasks = Tasks()
         self._unshared_until = -math.inf
         self._opening: asyncio.Event | None = None
@@ -139,7 +139,7 @@ class AppendQueue:
 
     def _offer(self, call: AppendCall) -> None:
         """Have a call sent, once no earlier one has one of its streams."""
-        self._deadlines.ring_by(self._deadline(call))
+        self._deadlines.fire_by(self._deadline(call))
         for write in call.writes:
             if self._streams[write.append.stream][0] is not call:
                 return
@@ -169,7 +169,7 @@ class AppendQueue:
         waiting = [call for calls in self._streams.values() for call in calls if call.group is None]
         for call in waiting:
             if (deadline := self._deadline(call)) > now:
-                self._deadlines.ring_by(max(deadline, now + 0.01))
+                self._deadlines.fire_by(max(deadline, now + 0.01))
             else:
                 _fail(call, self._too_late())
                 self._remove(call)
@@ -196,7 +196,7 @@ class AppendQueue:
                 continue
             awaited = [group for group, until in in_flight.items() if until > now]
             if sum([len(group.calls) for group in awaited]) >= IN_FLIGHT:
-                self._gathered.ring_by(in_flight[awaited[0]] + 0.001)
+                self._gathered.fire_by(in_flight[awaited[0]] + 0.001)
             else:
                 self._start(list(ready))
 

@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.concurrency.failure import end_block
+from aegis_cluster.basics.concurrency.failure import raise_unreported
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.delivery import AsyncItemIterator
@@ -129,7 +129,7 @@ class EventConsumer:
     async def __aexit__(self, kind: object = None, *_: object) -> None:
         await self.close()
         # Raise a background error that the program has not seen, unless the block has its own.
-        end_block(kind, self.subscription.failure)
+        raise_unreported(kind, self.subscription.failure)
 
     def __aiter__(self) -> AsyncIterator[LeasedEvent]:
         return AsyncItemIterator(self.delivery, self.__anext__, python_internals.calling_frame())

@@ -1,6 +1,6 @@
 """Decides whether a snapshot was made from the aggregate's present attributes and upcasters.
 
-A *fingerprint* is a hash of that code; `Reach` says how far it follows dependencies. A snapshot of
+A *fingerprint* is a hash of that code; `FingerprintScope` says how far it follows dependencies. A snapshot of
 a release up to 0.5 has only a legacy digest, which overlooks some edits. The first load that meets
 such a digest *adopts* it: it records today's fingerprint for it in the event store. So an upgrade
 keeps all snapshots, and any later edit invalidates them.
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
 from aegis_cluster.basics.fingerprints import legacy
-from aegis_cluster.basics.fingerprints.walker import Reach, fingerprint, is_comparable
+from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint, is_comparable
 from aegis_cluster.errors import AegisError
 from aegis_cluster.event.aggregate import AggregateRoot
 from aegis_cluster.event.model import Event
@@ -56,7 +56,7 @@ class SnapshotInputs:
 
     @cached_property
     def fingerprint(self) -> str:
-        return fingerprint(self._inputs, Reach.LIBRARIES)
+        return fingerprint(self._inputs, FingerprintScope.LIBRARIES)
 
     def fields(self) -> dict[str, str]:
         """Return the fields for a new snapshot. Without upcasters it has no fingerprint, and so
@@ -72,7 +72,7 @@ def code_of(kind: type[AggregateRoot]) -> str:
     if kind not in _CODES:
         classes = [base for base in kind.__mro__ if base not in (AggregateRoot, object)]
         members = (member for base in classes for _, member in sorted(vars(base).items()))
-        _CODES[kind] = fingerprint([*filter(isfunction, members)], Reach.APPLICATION)
+        _CODES[kind] = fingerprint([*filter(isfunction, members)], FingerprintScope.APPLICATION)
     return _CODES[kind]
 
 

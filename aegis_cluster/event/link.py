@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
-from aegis_cluster.basics.concurrency.tasks import Tasks, together
+from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.cluster import CONNECT_S
 from aegis_cluster.client.connection.failures import is_answer
@@ -219,7 +219,7 @@ class EventLink:
 
     async def stamps(self, partitions: int, deadline: float) -> list[Stamped]:
         ask = partial(self.stamp_of, deadline=deadline)
-        return await together(ask, range(partitions), partitions)
+        return await map_concurrently(ask, range(partitions), partitions)
 
     async def learn_stamps(self, partitions: int, deadline: float) -> None:
         """Note the stamps of those partitions that answer in time."""
@@ -228,7 +228,7 @@ class EventLink:
             with suppress(AegisError):
                 await self.stamp_of(partition, deadline)
 
-        await together(learn, range(partitions), partitions)
+        await map_concurrently(learn, range(partitions), partitions)
 
     async def seal(self, partitions: Sequence[int], stamp: int) -> dict[int, int]:
         """The offsets before which everything lies that will ever have a stamp up to this one.
@@ -242,7 +242,7 @@ class EventLink:
                 self._warning.warn("seal", text)
                 raise
 
-        ends = await together(
+        ends = await map_concurrently(
             lambda p: retry_transient(partial(end_of, p)), partitions, len(partitions)
         )
         return dict(zip(partitions, ends, strict=True))

@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.topics import TopicConfig, create_named_topic
@@ -214,7 +214,7 @@ class EventLog:
                 unread[partition] = page.following
 
         while unread and limit != 0:
-            await together(read_on, sorted(unread))
+            await map_concurrently(read_on, sorted(unread))
             found.sort(key=lambda info: info.stream)
             if limit is not None and len(found) >= limit:
                 del found[limit:]
@@ -352,4 +352,4 @@ class EventLog:
 
 def whole(name: str, value: Any) -> int | None:
     """A whole number from 0 on, or None. Raises `Misuse`."""
-    return None if value is None else arguments.whole(value, name, least=0)
+    return None if value is None else arguments.integer(value, name, least=0)

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.basics.concurrency.tasks import Alarm
+from aegis_cluster.basics.concurrency.tasks import DeadlineTimer
 from aegis_cluster.client.read.checkpoint import Span
 from aegis_cluster.client.read.fetched_frames import is_hidden
 from aegis_cluster.errors import (
@@ -73,7 +73,7 @@ class FrameDecoder:
         self._kept: dict[bytes, Decoded] = {}
         self._size = 0
         self._loop = asyncio.get_running_loop()
-        self._alarm = Alarm(self._loop, self._forget)
+        self._alarm = DeadlineTimer(self._loop, self._forget)
 
     def _forget(self, _: float = 0) -> None:
         self._kept = {}
@@ -94,7 +94,7 @@ class FrameDecoder:
         if self._size > KEPT_BYTES:
             self._forget()
         # Set the timer, unless it is due earlier.
-        self._alarm.ring_by(self._loop.time() + KEPT_S)
+        self._alarm.fire_by(self._loop.time() + KEPT_S)
         return whole
 
 

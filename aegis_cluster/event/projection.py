@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, cast
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.concurrency.failure import Failure
+from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.retries import RESTART, retry_transient
@@ -169,7 +169,7 @@ class ProjectionRunner(BackgroundPart, Work):
         self._warning = RepeatedWarning(log)
         self._news = asyncio.Event()
         """Set at the next commit, and then replaced by a new event."""
-        self._failure = Failure(self.label, log)
+        self._failure = FirstError(self.label, log)
         self._is_open = False
         self._database = name_of(self._target)
         name = f"{projection.name}@{short(self._database)}"

@@ -20,7 +20,7 @@ from functools import partial
 from itertools import chain, count
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point, Span
 from aegis_cluster.client.read.continuity import check
@@ -164,7 +164,7 @@ class EventReader:
     async def _read_more(self) -> None:
         wanted = self._wanted_partitions()
         if indexed := sorted(wanted & self._indexed.keys()):
-            await together(self._read_indexed, indexed)
+            await map_concurrently(self._read_indexed, indexed)
             return
         others = self._positions.keys() - wanted
         self._fetcher.defer({TopicPartition(self._info.name, number) for number in others})

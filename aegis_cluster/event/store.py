@@ -119,7 +119,7 @@ class EventStore(EventLog):
         subject_keys: SubjectKeys | None = None,
     ) -> None:
         if snapshot_every is not None:
-            arguments.whole(snapshot_every, "snapshot_every", least=1)
+            arguments.integer(snapshot_every, "snapshot_every", least=1)
         super().__init__(
             engine, topic, partitions=partitions, upcasters=upcasters, subject_keys=subject_keys
         )

@@ -48,7 +48,7 @@ def checked_events(stream: str, events: Any) -> list[Event]:
     listed: list[Event] = [events] if isinstance(events, Event) else events
     if not isinstance(listed, list) or set(map(type, listed)) != {Event}:
         what = f"What is appended to {stream!r}"
-        given = arguments.many(listed, what, "give events")
+        given = arguments.iterable(listed, what, "give events")
         listed = [arguments.instance(event, Event, what, "give events") for event in given]
     if not listed:
         raise Misuse(f"An append to {stream!r} needs at least one event.")

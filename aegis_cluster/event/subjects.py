@@ -14,7 +14,7 @@ import sqlite3
 import threading
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.text.extras import install
+from aegis_cluster.basics.text.extras import install_command
 from aegis_cluster.errors import CorruptRecord, Misuse
 from aegis_cluster.errors import SubjectErased as SubjectErased
 from aegis_cluster.host import owners
@@ -58,7 +58,9 @@ class SubjectKeys:
         try:
             from cryptography.hazmat.primitives.ciphers.aead import AESGCM
         except ImportError:
-            raise Misuse(f"Keys of subjects need cryptography: {install('crypto')}.") from None
+            raise Misuse(
+                f"Keys of subjects need cryptography: {install_command('crypto')}."
+            ) from None
         self._cipher = AESGCM
         self._lock = threading.Lock()
         # Under root, a new file is given to the owner of its directory.

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.concurrency.backoff import Backoff
-from aegis_cluster.basics.concurrency.tasks import Tasks, together
+from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently
 from aegis_cluster.client.connection.retries import RETRY
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.client.publish.batches import InTransaction
@@ -150,7 +150,7 @@ class EventTransactions:
 
         with suppress(AegisError, TimeoutError):
             async with asyncio.timeout(RELEASE_S):  # a quota would move the deadline
-                await together(release, writers)
+                await map_concurrently(release, writers)
 
     def _take_writer(self) -> _TransactionalWriter:
         """Return the writer that was used last and whose transaction has ended, or a new one."""
@@ -228,7 +228,7 @@ class EventTransactions:
     async def _reserve(self, group: AppendGroup, hold_ms: int, deadline: float) -> dict[int, int]:
         """Appends that merely share a transaction need no common stamp."""
         parts = list(group.parts) if group.spans_partitions else []
-        stamps = await together(
+        stamps = await map_concurrently(
             lambda p: self._link.reserve(p, hold_ms, deadline), parts, len(parts)
         )
         return dict(zip(parts, stamps, strict=True))
@@ -247,7 +247,7 @@ class EventTransactions:
             except (WrongExpectedVersion, StreamHeld, StreamDeleted) as error:
                 errors.append(error)
 
-        await together(prepare, sorted(group.parts), len(group.parts))
+        await map_concurrently(prepare, sorted(group.parts), len(group.parts))
         if _is_repeated(group, written):
             return written
         if errors:

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
-from aegis_cluster.basics.text.extras import install
+from aegis_cluster.basics.text.extras import install_command
 from aegis_cluster.client import tracing
 from aegis_cluster.client.subscriptions.failures import in_one_line
 from aegis_cluster.client.subscriptions.hooks import add_job_hook, remove_job_hook
@@ -22,7 +22,9 @@ from aegis_cluster.client.subscriptions.job import JOB
 try:
     from opentelemetry import context, propagate, trace
 except ImportError as error:
-    raise ImportError(f"Tracing needs OpenTelemetry: {install('opentelemetry')}.") from error
+    raise ImportError(
+        f"Tracing needs OpenTelemetry: {install_command('opentelemetry')}."
+    ) from error
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager

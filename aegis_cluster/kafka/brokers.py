@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.errors import AegisError
 from aegis_cluster.wire.descriptions import FIRST_LISTENER
@@ -171,7 +171,7 @@ class Brokers:
 
     async def _watch(self) -> None:
         starts_until = self._cluster.now() + STARTING_S
-        pauses = Pauses(FIRST_LOOKS, starts_until)
+        pauses = RetryDelays(FIRST_LOOKS, starts_until)
         try:
             while not await self._look() and self._cluster.now() < starts_until:
                 await pauses.wait()

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.client.connection.cluster import CONNECT_S
 from aegis_cluster.client.connection.first_answer import first_answer
 from aegis_cluster.errors import AegisError, NotLeader, NotReady, TopicNotFound, Unavailable
@@ -114,7 +114,7 @@ class Leaders:
         self, names: Sequence[str] | None, timeout_s: float = ELECTION_S
     ) -> tuple[list[TopicInfo], dict[LogId, Lead]]:
         deadline = self._cluster.now() + timeout_s
-        pauses = Pauses(ELECTION_PAUSES, deadline)
+        pauses = RetryDelays(ELECTION_PAUSES, deadline)
         while True:
             topics, leads = await self._look_here(names)
             await self._ask_replicas(topics, leads)

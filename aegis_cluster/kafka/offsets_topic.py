@@ -18,7 +18,7 @@ from aegis_cluster.wire.descriptions import TopicSettings
 from aegis_cluster.wire.topic_rules import is_topic_name
 
 if TYPE_CHECKING:
-    from aegis_cluster.basics.changes import Follower
+    from aegis_cluster.basics.changes import ChangeCursor
     from aegis_cluster.client.connection.metadata import Metadata
     from aegis_cluster.wire.descriptions import TopicInfo
 
@@ -47,7 +47,7 @@ def visible(topics: Iterable[TopicInfo]) -> list[TopicInfo]:
 
 
 def visible_changes(
-    metadata: Metadata, follower: Follower, before: Iterable[str]
+    metadata: Metadata, follower: ChangeCursor, before: Iterable[str]
 ) -> dict[str, TopicInfo | None]:
     """Return the topics that have changed since the last call, as clients see them; None for those
     that are gone.

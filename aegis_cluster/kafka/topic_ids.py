@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
-from aegis_cluster.basics.changes import Follower
+from aegis_cluster.basics.changes import ChangeCursor
 from aegis_cluster.ids import GROUPS_TOPIC
 from aegis_cluster.kafka.leaders import Leaders
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, visible_changes
@@ -49,7 +49,7 @@ class TopicNames:
         self._ids: dict[str, bytes] = {}
         # The index in the metadata log at which the names were loaded.
         self._index = -1
-        self._follower = Follower()  # a cursor in the list of changed topics
+        self._follower = ChangeCursor()  # a cursor in the list of changed topics
         self._read: WeakKeyDictionary[Peer, dict[str, tuple[bytes, float]]] = WeakKeyDictionary()
         """By name, the id that a connection has asked for last, and from when it is served."""
 

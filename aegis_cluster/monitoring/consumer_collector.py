@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import structs
 
-from aegis_cluster.basics.concurrency.tasks import Tasks, together
+from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC, SCHEDULES_PREFIX
 from aegis_cluster.cdc.control_topic import STATUS, ControlTopics, newest_in
 from aegis_cluster.client.admin.status import take_status_snapshot
@@ -123,7 +123,7 @@ class ConsumerCollector:
             self._queues(snapshot, readers, rows),
             self._schedules(snapshot, rows),
             self._connectors(snapshot, rows),
-            together(
+            map_concurrently(
                 readers.of_offsets,
                 [row for subject, row in rows.items() if subject.kind in ("projection", "mirror")],
                 GROUPS_AT_ONCE,
@@ -170,7 +170,7 @@ class ConsumerCollector:
                 self._is_whole = False
                 silent.add(partition)
 
-        await together(ask, range(len(coordinator_partitions)))
+        await map_concurrently(ask, range(len(coordinator_partitions)))
         unlisted = [
             subject
             for subject, observed in self._last.items()
@@ -205,7 +205,7 @@ class ConsumerCollector:
                 subject, rows.get(subject), groups.by_name.get(subject.name)
             )
 
-        return await together(measure, subjects, GROUPS_AT_ONCE)
+        return await map_concurrently(measure, subjects, GROUPS_AT_ONCE)
 
     async def _queues(
         self, snapshot: StatusSnapshot, readers: LagMeter, rows: Rows
@@ -234,7 +234,7 @@ class ConsumerCollector:
             return await readers.of_queue(subject, rows.get(subject), state, dead, oldest_ms)
 
         subjects = [Subject("queue", queue.topic, queue.name) for queue in queues]
-        return [observed for observed in await together(measure, subjects) if observed]
+        return [observed for observed in await map_concurrently(measure, subjects) if observed]
 
     async def _dead(self, queue: Subject, topic: str) -> int | None:
         if not topic:
@@ -250,7 +250,9 @@ class ConsumerCollector:
             if name.startswith(SCHEDULES_PREFIX) and info.settings.holds_events
         ]
         stored = dict(
-            zip(stores, await together(partial(self._stored, snapshot), stores), strict=True)
+            zip(
+                stores, await map_concurrently(partial(self._stored, snapshot), stores), strict=True
+            )
         )
         subjects = {
             Subject("schedule", topic, name): schedule

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.coordinators import list_groups
 from aegis_cluster.client.read.lag import GroupLag, group_lag, share_progress
 from aegis_cluster.client.read.many_groups import describe_groups
@@ -111,7 +111,7 @@ class GroupCollector:
                 self._forget_if_old(name)
         deadline = self._session.cluster.deadline_in(GROUPS_S)
         names = list(self._members)
-        found = await together(
+        found = await map_concurrently(
             lambda n: self._figures(n, snapshot, deadline), names, GROUPS_AT_ONCE
         )
         return Groups(dict(zip(names, found, strict=True)), unknown)
@@ -160,7 +160,7 @@ class GroupCollector:
             except AegisError:
                 self._forget_if_old(group.name)
 
-        await together(ask, shares, GROUPS_AT_ONCE)
+        await map_concurrently(ask, shares, GROUPS_AT_ONCE)
 
     def _note(self, group: GroupDescription, queues: QueueProgress) -> None:
         self._groups.pop(group.name, None)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cdc import control_topic
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.errors import AegisError, Misuse, Unavailable, UnsupportedVersion
@@ -127,7 +127,7 @@ async def completed(
     """Add what the monitoring knows to the explanation of a group, a subscription or a topic. That
     stands by itself if collecting the consumers fails, or is late."""
     observed: list[ObservedConsumer] = []
-    async with meanwhile(taking) as (collector,):
+    async with background_tasks(taking) as (collector,):
         explained = await explaining
         with suppress(AegisError, TimeoutError):
             observed = (await asyncio.wait_for(collector, gather.ANSWER_S)).observed

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from aegis_cluster.basics.text.extras import install
+from aegis_cluster.basics.text.extras import install_command
 from aegis_cluster.config import HostPort
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import NodeId  # noqa: TC001 - msgspec reads the annotations
@@ -111,5 +111,5 @@ def require_http_libraries() -> None:
     for name in HTTP_LIBRARIES:
         if find_spec(name) is None:
             raise ConfigError(
-                f"HTTP needs the module {name}, which is missing: run `{install('http')}`."
+                f"HTTP needs the module {name}, which is missing: run `{install_command('http')}`."
             )

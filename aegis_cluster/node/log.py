@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final
 
 from aegis_cluster import limits
 from aegis_cluster.basics.text.json_log import json_line, stamp
-from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.host import owners
 
 if TYPE_CHECKING:
@@ -183,8 +183,8 @@ class NodeLog:
 
 
 def _as_text(at: str, source: str, text: str) -> str:
-    # `visible` escapes control characters.
-    return f"{at} {source}: {visible(text)}"
+    # `escape_controls` escapes control characters.
+    return f"{at} {source}: {escape_controls(text)}"
 
 
 def _readable(line: str) -> list[str]:

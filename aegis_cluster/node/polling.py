@@ -6,14 +6,14 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 
 POLLS: Final = Backoff(0.01, 0.05)
 
 
 def tries_until(deadline: float) -> Iterator[None]:
     """Yield at once, and then after each pause until this monotonic time has passed."""
-    pauses = Pauses(POLLS)
+    pauses = RetryDelays(POLLS)
     yield
     while time.monotonic() < deadline:
         time.sleep(pauses.next_s())

@@ -21,7 +21,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from aegis_cluster import limits
-from aegis_cluster.basics.concurrency.backoff import Backoff, Restarts
+from aegis_cluster.basics.concurrency.backoff import Backoff, RestartBackoff
 from aegis_cluster.basics.text.stuck import stuck_reason
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import ShardId
@@ -54,7 +54,7 @@ RESTARTS: Final = Backoff(
     limits.RESTART_BACKOFF_MS_MIN / 1_000, limits.RESTART_BACKOFF_MS_MAX / 1_000, jitter=0
 )
 # The backoff is reset once a process has run for `RESTART_CALM_MS`.
-new_restarts: Final = partial(Restarts, RESTARTS, limits.RESTART_CALM_MS / 1_000)
+new_restarts: Final = partial(RestartBackoff, RESTARTS, limits.RESTART_CALM_MS / 1_000)
 
 
 class Phase(Enum):
@@ -99,7 +99,7 @@ class _Shard:
     due_ms: int | None = 0
     """The time of the next start, or None if no start is planned."""
     starts: int = 0
-    restarts: Restarts = field(default_factory=new_restarts)
+    restarts: RestartBackoff = field(default_factory=new_restarts)
     config_failures: int = 0
     """The number of exits in a row with EXIT_CONFIG."""
     aside: bool = False

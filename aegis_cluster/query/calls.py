@@ -9,8 +9,8 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.text.extras import install
-from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.basics.text.extras import install_command
+from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.search import start_of
 from aegis_cluster.errors import ConfigError, Misuse
@@ -68,7 +68,7 @@ async def table_of(
     first = start_of(start)
     if columns is not None:
         hint = "give a list of names"
-        names = arguments.many(columns, "columns", hint)
+        names = arguments.iterable(columns, "columns", hint)
         columns = list(dict.fromkeys(arguments.instance(n, str, "A column", hint) for n in names))
     if first == Offset.LATEST:
         raise Misuse('A table has no messages after "latest"; give an earlier start.')
@@ -90,7 +90,7 @@ async def table_of(
 def with_remarks(table: Any, remarks: list[str]) -> Any:
     """Log the warnings about a result ("remarks"), and add them to the table's metadata."""
     for remark in remarks:
-        log.warning("%s", visible(remark))
+        log.warning("%s", escape_controls(remark))
     return table.replace_schema_metadata({"remarks": json.dumps(remarks)}) if remarks else table
 
 
@@ -105,4 +105,4 @@ def check_types(types: object) -> None:
 def require(*modules: str) -> None:
     for name in ("numpy", "pyarrow", *modules):
         if find_spec(name) is None:
-            raise ConfigError(f"Tables and SQL need {name}: {install('sql')}.")
+            raise ConfigError(f"Tables and SQL need {name}: {install_command('sql')}.")

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator
 from copy import copy
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.text.hints import listed
+from aegis_cluster.basics.text.hints import hint_with_choices
 from aegis_cluster.errors import Misuse
 from aegis_cluster.query.bounds import Bounds
 from aegis_cluster.schemas.declared import of_column
@@ -59,7 +59,7 @@ def check_tables(records: Records, names: Collection[str]) -> None:
             if not found:
                 there = (table.name for table in catalog.tables)
                 raise Misuse(
-                    f"Feed {records.info.name} has no table {name!r}; {listed(name, there)}"
+                    f"Feed {records.info.name} has no table {name!r}; {hint_with_choices(name, there)}"
                 )
             problem = (
                 found[0].obstacle or f"has its rows in partitions. {_advice(catalog, found[0])}"

@@ -17,7 +17,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from aegis_cluster.basics.text.hints import listed
+from aegis_cluster.basics.text.hints import hint_with_choices
 from aegis_cluster.errors import CorruptRecord, Misuse
 from aegis_cluster.query.bounds import Bounds
 from aegis_cluster.query.decoding import of_changes
@@ -96,7 +96,7 @@ def _table_in(catalog: Catalog, feed: str, name: str) -> CatalogTable:
         there = (
             candidate.full_name if "." in name else candidate.name for candidate in catalog.tables
         )
-        raise Misuse(f"Feed {feed} has no table {name!r}; {listed(name, there)}")
+        raise Misuse(f"Feed {feed} has no table {name!r}; {hint_with_choices(name, there)}")
     if len(found) > 1:
         raise Misuse(f"Write {feed}.{found[0].full_name} or {feed}.{found[1].full_name}.")
     for part in catalog.parts(found[0]):

@@ -16,7 +16,7 @@ from datetime import date, time, timedelta
 from decimal import Decimal
 from typing import Any, BinaryIO, Final
 
-from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.client.message_json import jsonable
 
 _FORMULA: Final = re.compile(r"\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r\n]")
@@ -115,7 +115,7 @@ def write_json_lines(result: Any, file: BinaryIO) -> int:
     count = 0
     for row in rows_of(result):
         line = json.dumps(dict(zip(names, row, strict=True)), ensure_ascii=False)
-        file.write(f"{visible(line)}\n".encode())
+        file.write(f"{escape_controls(line)}\n".encode())
         count += 1
     return count
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from aegis_cluster.basics.concurrency.backoff import Pauses
+from aegis_cluster.basics.concurrency.backoff import RetryDelays
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.errors import Unavailable, UnsupportedVersion
@@ -52,7 +52,7 @@ class ConsumerIndex:
         """List the consumers of a cluster. Raises `Unavailable` if some may be missing."""
         await engine.list_topics()
         deadline = engine.deadline(None)
-        pauses = Pauses(RESTART)
+        pauses = RetryDelays(RESTART)
         while (found := await lookup.take(engine)).unknown:
             if engine.cluster.now() >= deadline:
                 raise Unavailable(f"Nothing was changed. {found.unknown}")

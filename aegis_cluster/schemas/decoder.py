@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import msgspec
 
-from aegis_cluster.basics.text.extras import install
+from aegis_cluster.basics.text.extras import install_command
 from aegis_cluster.errors import Misuse
 from aegis_cluster.schemas.avro.codec import AvroCodec
 from aegis_cluster.schemas.json.codec import JsonCodec
@@ -186,7 +186,7 @@ def _prefix(schema_id: int) -> bytes:
 
 def _why(error: Exception) -> str:
     if isinstance(error, ImportError):
-        return f"it needs `{install('http')}`"
+        return f"it needs `{install_command('http')}`"
     return f"{error!s:.500}".rstrip(".") or type(error).__name__
 
 

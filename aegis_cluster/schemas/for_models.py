@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.errors import CorruptRecord, MessageTooLarge, UnsupportedPayload
 from aegis_cluster.schemas.avro.codec import AvroCodec
 from aegis_cluster.schemas.declared import BRANCH, Declared, inside
@@ -93,9 +93,9 @@ def _is_json(value: bytes) -> bool:
 
 
 def _mismatch(model: Model, error: Exception) -> CorruptRecord:
-    # `visible` escapes control characters.
+    # `escape_controls` escapes control characters.
     return CorruptRecord(
-        f"the payload does not fit {model.name}: {visible(str(error).rstrip('.'))}"
+        f"the payload does not fit {model.name}: {escape_controls(str(error).rstrip('.'))}"
     )
 
 

@@ -16,8 +16,8 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, unquote, urlsplit
 
-from aegis_cluster.basics.text.extras import install
-from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.basics.text.extras import install_command
+from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.errors import (
     AegisError,
@@ -66,7 +66,7 @@ async def register(
 async def _in_topic(session: Session, subject: str, text: str, deadline: float) -> int:
     if not all(map(importlib.util.find_spec, ("jsonschema", "grpc_tools"))):
         raise ConfigError(
-            f"Comparing schemas needs {install('http')}, or registry= with the"
+            f"Comparing schemas needs {install_command('http')}, or registry= with the"
             " address of a node that has it."
         )
     store = SchemaStore(session)
@@ -104,8 +104,8 @@ async def _by_http(address: str, subject: str, text: str, timeout: float) -> int
         case {"id": int(schema_id)} if status == 200:
             return schema_id
         case {"message": str(message)} if status >= 400:
-            # `visible` escapes control characters.
-            raise RegistryError(status, visible(message[:2000]))
+            # `escape_controls` escapes control characters.
+            raise RegistryError(status, escape_controls(message[:2000]))
     raise Refused(f"The server at registry= is no schema registry: it answers with {status}.")
 
 

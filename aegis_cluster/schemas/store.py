@@ -19,7 +19,7 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.client.publish.producer import ProducerConfig
 from aegis_cluster.client.publish.transaction import TransactionalProducer, TransactionOutcome
 from aegis_cluster.client.read.follower import TopicFollower
@@ -159,7 +159,9 @@ class SchemaStore(TopicFollower):
         now = self._session.cluster.now
         # By chance, so that gateways that were refused together do not take over together again.
         longest_wait = Backoff(2 * WAIT_FACTOR * attempt_s, math.inf, jitter=1 / 2)
-        polls = Pauses(Backoff(1.5 * attempt_s / WAIT_FACTOR, math.inf, factor=1, jitter=2 / 3))
+        polls = RetryDelays(
+            Backoff(1.5 * attempt_s / WAIT_FACTOR, math.inf, factor=1, jitter=2 / 3)
+        )
         until = min(deadline, now() + longest_wait.pause_s(0))
         while self._records == self._seen_as_owner and now() < until:
             await polls.wait()

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.config import host_of, is_loopback
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ class Handshakes:
         self._endpoint = endpoint
         self._keys = keys
         self._who = who
-        self._pauses = Pauses(BACKOFF)
+        self._pauses = RetryDelays(BACKOFF)
         self._next = 0
         self._refusals = 0
         """How often the other end has refused a pair since the last success; it selects the

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.basics.quantities import duration_ms, duration_text
-from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.stream.aggregates import Aggregator
 from aegis_cluster.stream.node_specs import (
     Branch,
@@ -56,7 +56,7 @@ def _text(topology: Topology) -> str:
         lines += [f"    {_line(topology, node, node in roots)}" for node in topology.steps(topic)]
         if topology.stateful(topic):
             lines.append(f"    state: {topology.changelog_topic(topic)}")
-    return "\n".join(map(visible, lines))
+    return "\n".join(map(escape_controls, lines))
 
 
 def _line(topology: Topology, node: Node, is_root: bool) -> str:
@@ -149,7 +149,7 @@ def _mermaid(topology: Topology) -> str:
             text = _output(topology.nodes[port.node], port.output).strip(" ()")
             arrow = f"-->|{text}|" if text else "-->"
             lines.append(f"    n{port.node} {arrow} n{node.number}")
-    return "\n".join(map(visible, lines))
+    return "\n".join(map(escape_controls, lines))
 
 
 def _brackets(node: Node) -> tuple[str, str]:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
-from aegis_cluster.basics.arguments import WHOLE_MAX
+from aegis_cluster.basics.arguments import INTEGER_MAX
 from aegis_cluster.basics.options import (
     ANY_SIZE,
     OptionKind,
@@ -114,10 +114,10 @@ class ProcessorSettings(Options):
     dead_letter: str | None = option(ANY)
     commit_interval: Seconds = option(span(1), timedelta(milliseconds=100))
     idle_timeout: Seconds = option(span(1), timedelta(seconds=5))
-    standby_replicas: int = option(integer(0, WHOLE_MAX), 0)
+    standby_replicas: int = option(integer(0, INTEGER_MAX), 0)
     state_dir: str | Path | None = option(ANY)
     max_ahead: Seconds | None = option(span(0), timedelta(hours=1))
-    revision: int = option(integer(0, WHOLE_MAX), 0)
+    revision: int = option(integer(0, INTEGER_MAX), 0)
     drop: tuple[str, ...] = option(STEPS, ())
     partial: tuple[str, ...] = option(STEPS, ())
     view_memory: int | str | None = option(ANY_SIZE)

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from aegis_cluster.basics.options import refusal
-from aegis_cluster.basics.quantities import SECONDS_ALLOWED, TwoReadings, duration_ms, is_number
+from aegis_cluster.basics.quantities import SECONDS_ALLOWED, AmbiguousValue, duration_ms, is_number
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.stream.event_time import moment_of
 
@@ -41,7 +41,7 @@ def span_ms(value: Seconds, name: str, *, least: int = 1) -> int:
     try:
         milliseconds = duration_ms(value)
     # The duration is ambiguous.
-    except TwoReadings as error:
+    except AmbiguousValue as error:
         raise ConfigError(f"{name}: {error}.", key=name) from error
     except ValueError as error:
         raise refusal(name, value, allowed) from error

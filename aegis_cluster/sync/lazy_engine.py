@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from weakref import WeakSet
 
 from aegis_cluster import engine
-from aegis_cluster.basics.concurrency.failure import end_block
+from aegis_cluster.basics.concurrency.failure import raise_unreported
 from aegis_cluster.client.portal import (
     NO_PORTAL,
     RENEWING,
@@ -88,7 +88,7 @@ class LazyEngine(StreamingEngine):
     def __exit__(self, *raised: Any) -> None:
         unseen = [] if self._present is NO_PORTAL else list(self._inner.session.failures)
         self.close(timeout=leaving_s(raised[0]))
-        end_block(raised[0], *unseen)
+        raise_unreported(raised[0], *unseen)
 
     def close(self, *, timeout: Timeout = None) -> None:
         """Close the connections or the directory, until the next call."""

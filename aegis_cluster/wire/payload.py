@@ -27,7 +27,7 @@ import msgspec
 
 from aegis_cluster import limits
 from aegis_cluster.basics.arguments import is_unicode
-from aegis_cluster.basics.text.suggestions import json_instead
+from aegis_cluster.basics.text.suggestions import json_hint
 from aegis_cluster.errors import CorruptRecord, MessageTooLarge, UnsupportedPayload
 from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.exact_json import (
@@ -576,7 +576,7 @@ def _fault_in(container: Any, nested: list[Any], derived: set[type[Any]]) -> tup
         elif kind is not bool and item is not None and not (type_of(item) or is_model(kind)):
             return (
                 item,
-                f"is of type {kind.__name__}, which JSON cannot hold; {json_instead(item)}.",
+                f"is of type {kind.__name__}, which JSON cannot hold; {json_hint(item)}.",
             )
     return None
 

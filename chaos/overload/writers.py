@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import AegisError, StreamingEngine
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -52,7 +52,7 @@ async def _write(
             await asyncio.sleep(pause_s)
 
     async with StreamingEngine.connect(bootstrap) as engine:
-        await together(call_again, range(calls))
+        await map_concurrently(call_again, range(calls))
     return written
 
 

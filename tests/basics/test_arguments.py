@@ -9,7 +9,7 @@ import pytest
 
 from aegis_cluster import TopicConfig
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.text.suggestions import many_instead
+from aegis_cluster.basics.text.suggestions import iterable_hint
 from aegis_cluster.errors import ConfigError, Misuse
 
 
@@ -32,7 +32,7 @@ class Row(NamedTuple):
 
 @pytest.mark.parametrize("value", [[1], (1,), {1}, iter([1]), (n for n in [1]), {"a": 1}.keys()])
 def test_collections_are_accepted_as_many_values(value: Any) -> None:
-    assert arguments.many(value, "messages", "give a list") is value
+    assert arguments.iterable(value, "messages", "give a list") is value
 
 
 @pytest.mark.parametrize(
@@ -42,12 +42,12 @@ def test_collections_are_accepted_as_many_values(value: Any) -> None:
         (5, "give a list"),
         ({"a": 1}, "give a list"),
         (Row(1), "give a list"),
-        (Frame(), many_instead(Frame())),
+        (Frame(), iterable_hint(Frame())),
     ],
 )
 def test_a_single_value_is_refused_where_many_are_needed(value: Any, hint: str) -> None:
     with pytest.raises(Misuse) as refused:
-        arguments.many(value, "messages", "give a list")
+        arguments.iterable(value, "messages", "give a list")
     assert str(refused.value).startswith("messages is ")
     assert str(refused.value).endswith(f"; {hint}.")
     assert "\n" not in str(refused.value)

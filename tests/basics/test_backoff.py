@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from aegis_cluster.basics.concurrency.backoff import ASKED_S_MAX, Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import ASKED_S_MAX, Backoff, RetryDelays
 from aegis_cluster.errors import Throttled
 from tests.places import run_simulated
 
@@ -57,7 +57,7 @@ def test_the_random_numbers_of_the_program_are_left_alone():
 def test_a_loop_begins_again_after_progress_and_sleeps_only_until_its_deadline():
     async def sleep():
         now = asyncio.get_running_loop().time
-        pauses, slept = Pauses(EXACT, now() + 8), []
+        pauses, slept = RetryDelays(EXACT, now() + 8), []
         for step in range(5):
             if step == 2:
                 pauses.reset()

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aegis_cluster.basics.text.printable import visible, visible_lines
+from aegis_cluster.basics.text.printable import escape_controls, escape_controls_in_lines
 
 
 @pytest.mark.parametrize(
@@ -24,15 +24,15 @@ from aegis_cluster.basics.text.printable import visible, visible_lines
     ],
 )
 def test_control_characters_are_escaped_and_others_are_kept(text: str, shown: str) -> None:
-    assert visible(text) == shown
+    assert escape_controls(text) == shown
 
 
 def test_line_ends_of_the_program_s_own_text_are_kept() -> None:
-    assert visible_lines("one\n\x1btwo") == "one\n\\u001btwo"
+    assert escape_controls_in_lines("one\n\x1btwo") == "one\n\\u001btwo"
 
 
 @given(st.text())
 def test_escaped_json_has_the_same_value_on_one_line(text: str) -> None:
-    shown = visible(json.dumps(text, ensure_ascii=False))
+    shown = escape_controls(json.dumps(text, ensure_ascii=False))
     assert json.loads(shown) == text
     assert len(shown.splitlines()) == 1

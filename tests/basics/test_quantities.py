@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from aegis_cluster import limits
 from aegis_cluster.basics.quantities import (
-    TwoReadings,
+    AmbiguousValue,
     duration_text,
     parse_duration,
     parse_size,
@@ -94,7 +94,7 @@ def test_the_default_message_size_is_one_megabyte() -> None:
 
 @pytest.mark.parametrize("value", ["6M", "1M", " 1.5 M "])
 def test_a_duration_with_a_capital_m_is_refused_as_ambiguous(value: str) -> None:
-    with pytest.raises(TwoReadings, match=r"may be minutes or months; write \"[0-9.]+min\""):
+    with pytest.raises(AmbiguousValue, match=r"may be minutes or months; write \"[0-9.]+min\""):
         parse_duration(value)
 
 

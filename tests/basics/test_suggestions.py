@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pytest
 
 from aegis_cluster import Message
-from aegis_cluster.basics.text.suggestions import is_series, json_instead, many_instead
+from aegis_cluster.basics.text.suggestions import is_series, iterable_hint, json_hint
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
@@ -103,7 +103,7 @@ def test_a_future_is_not_taken_for_a_collection() -> None:
     async def work() -> None:
         future = asyncio.get_running_loop().create_future()
         assert not is_series(future)
-        assert many_instead(future) == "await it first"
+        assert iterable_hint(future) == "await it first"
 
     asyncio.run(work())
 
@@ -128,4 +128,4 @@ def test_a_future_is_not_taken_for_a_collection() -> None:
     ids=lambda value: type(value).__name__,
 )
 def test_errors_propose_how_to_write_a_value_for_json(value: Any, said: str) -> None:
-    assert said in json_instead(value)
+    assert said in json_hint(value)

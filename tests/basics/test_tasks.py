@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from aegis_cluster.basics.concurrency.tasks import Alarm, Tasks, meanwhile
+from aegis_cluster.basics.concurrency.tasks import DeadlineTimer, Tasks, background_tasks
 from tests.places import run_simulated
 
 
@@ -109,7 +109,7 @@ def test_once_runs_one_task_for_a_key_and_keeps_one_that_begins_as_the_last_ends
 
 def test_work_beside_a_block_ends_with_it():
     async def main():
-        async with meanwhile(asyncio.Event().wait(), fail()) as (waiting, failing):
+        async with background_tasks(asyncio.Event().wait(), fail()) as (waiting, failing):
             await asyncio.sleep(1)
         assert waiting.cancelled()
         assert isinstance(failing.exception(), ValueError)
@@ -120,13 +120,13 @@ def test_work_beside_a_block_ends_with_it():
 def test_an_alarm_rings_once_at_the_earliest_deadline_unless_it_is_cancelled():
     async def main():
         loop, rung = asyncio.get_running_loop(), []
-        alarm, start = Alarm(loop, rung.append), loop.time()
+        alarm, start = DeadlineTimer(loop, rung.append), loop.time()
         for seconds in (3, 1, 2):
-            alarm.ring_by(start + seconds)
+            alarm.fire_by(start + seconds)
         await asyncio.sleep(4)
-        alarm.ring_by(start + 5)
+        alarm.fire_by(start + 5)
         await asyncio.sleep(2)
-        alarm.ring_by(start + 7)
+        alarm.fire_by(start + 7)
         alarm.cancel()
         await asyncio.sleep(4)
         assert [at - start for at in rung] == pytest.approx([1, 5], abs=0.01)

@@ -14,7 +14,7 @@ import pytest
 from aegis_cluster.broker.events.rows import StreamSettings
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.errors import PeerViolation
-from aegis_cluster.ids import INTERNAL_TOPICS, LATER_TOPIC
+from aegis_cluster.ids import DELAYED_TOPIC, INTERNAL_TOPICS
 from aegis_cluster.wire.batch import batch_header
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.descriptions import TopicSettings
@@ -54,7 +54,7 @@ class PopulatedNode:
         }
         client = Client(self.cluster, self.cluster.elect())
         for topic in INTERNAL_TOPICS:
-            if topic == LATER_TOPIC:
+            if topic == DELAYED_TOPIC:
                 continue  # it exists only after `finalize`
             assert client.ask(Api.INTERNAL_TOPIC, [topic]).code == 0
             for placed in client.host.alive.table.topics[topic].partitions:

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from aegis_cluster import Message, StreamingEngine, versions
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cli.topics.topic_report import is_behind
 from aegis_cluster.client.admin import moves
 from aegis_cluster.client.admin.status import client_for, cluster_status, finalize
@@ -93,7 +93,7 @@ def test_writes_have_no_gap_and_readers_go_on_while_all_their_nodes_leave():
                         if len(got) == 251:
                             return
 
-            async with meanwhile(write(), read()) as tasks:
+            async with background_tasks(write(), read()) as tasks:
                 await asyncio.sleep(2)
                 for name in ("node-1", "node-2"):
                     await operator.ask(ChangeNode(name, "decommission"))

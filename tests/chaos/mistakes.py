@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.basics.changes import Changes
+from aegis_cluster.basics.changes import ChangedKeys
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.maintenance.retention import Retention
 from aegis_cluster.broker.reconcile.members import MemberReconciler
@@ -526,8 +526,8 @@ def moves_are_not_noted(patch: pytest.MonkeyPatch) -> None:
 
 def dropped_changes_count_as_none(patch: pytest.MonkeyPatch) -> None:
     """A follower that is behind the changes which the table keeps does not look at everything."""
-    right = Changes.since
-    patch.setattr(Changes, "since", lambda self, version: right(self, version) or [])
+    right = ChangedKeys.since
+    patch.setattr(ChangedKeys, "since", lambda self, version: right(self, version) or [])
 
 
 def numbers_of_deleted_partitions_are_given_out_again(patch: pytest.MonkeyPatch) -> None:

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.admin.status import cluster_status, topics_status
 from aegis_cluster.http.metrics.collector import Collector
 from aegis_cluster.testing import simulated
@@ -29,7 +29,7 @@ def test_a_slower_replica_is_in_sync_and_one_that_stands_still_is_not():
         async with StreamingEngine.connect(world.bootstrap) as engine:
             await engine.create_topic("busy", partitions=1)
             await asyncio.sleep(3)
-            async with meanwhile(write(engine)):
+            async with background_tasks(write(engine)):
                 for _ in range(10):
                     assert await counts(engine) == [3, 3, 3]
             leader = (await Collector(engine.session).collect()).snapshot.topics["busy"][0].leader

@@ -10,7 +10,7 @@ from fnmatch import fnmatchcase
 
 import pytest
 
-from aegis_cluster.basics.changes import KEPT_MIN, Changes, Follower
+from aegis_cluster.basics.changes import KEPT_MIN, ChangeCursor, ChangedKeys
 from aegis_cluster.broker.groups.decisions import SubscribedTopic, Topics
 from aegis_cluster.broker.metadata.requests import to_list
 from aegis_cluster.client.connection.metadata import Metadata
@@ -97,7 +97,7 @@ def test_the_counts_of_the_table_are_those_of_its_topics(seed):
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_follower_hears_of_every_log_and_topic_that_has_changed(seed):
-    rng, logs, topics = random.Random(seed), Follower(), Follower()
+    rng, logs, topics = random.Random(seed), ChangeCursor(), ChangeCursor()
     seen_logs, seen_topics, reported = {}, {}, 0
     for table in tables(rng):
         if rng.random() < 0.4:
@@ -124,10 +124,10 @@ def reply_to(request, table, *, is_old=False):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_client_that_gets_changes_has_what_it_would_get_by_asking_for_everything(seed):
     rng, kinds = random.Random(seed), Counter()
-    metadata, follower, mirror = Metadata(), Follower(), {}
+    metadata, follower, mirror = Metadata(), ChangeCursor(), {}
     for table in tables(rng):
         if rng.random() < 0.03:
-            metadata, follower = Metadata(), Follower()
+            metadata, follower = Metadata(), ChangeCursor()
             first = wire.AskMetadata(0, None, False, None, rng.choice([0, 1_000]))
             assert metadata.merge(reply_to(first, table), None)
         if rng.random() < 0.1:
@@ -175,7 +175,7 @@ def test_the_matches_of_patterns_follow_the_topics():
 
 
 def test_no_more_changes_are_kept_than_the_table_has_entries():
-    changes = Changes()
+    changes = ChangedKeys()
     for version in range(1, 101):
         changes.version = version
         changes.note([version], 2 * KEPT_MIN)

@@ -7,7 +7,7 @@ import pickle
 import pytest
 
 from aegis_cluster import StreamingEngine, sync
-from aegis_cluster.basics.text.user_traceback import line_of
+from aegis_cluster.basics.text.user_traceback import user_code_location
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.event import EventStore
 from aegis_cluster.stream import StreamProcessor
@@ -51,4 +51,4 @@ def test_an_error_in_a_pool_keeps_the_line_of_the_users_function():
         {}["prise"]
     line = raised.tb.tb_lineno
     arrived = pickle.loads(pickle.dumps(pool._sendable(raised.value)))
-    assert f"test_first_sights.py, line {line}, in test_an_error" in line_of(arrived)
+    assert f"test_first_sights.py, line {line}, in test_an_error" in user_code_location(arrived)

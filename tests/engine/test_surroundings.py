@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from aegis_cluster.basics.text.extras import install
+from aegis_cluster.basics.text.extras import install_command
 from aegis_cluster.errors import Unavailable
 from aegis_cluster.network.other_protocols import other_protocol
 from aegis_cluster.sync import StreamingEngine
@@ -75,6 +75,6 @@ def test_a_port_of_http_is_named():
 
 def test_a_missing_extra_names_the_installer_of_a_tool(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
-    assert install("http") == "pip install 'aegis-cluster[http]'"
+    assert install_command("http") == "pip install 'aegis-cluster[http]'"
     (tmp_path / "uv-receipt.toml").touch()
-    assert install("http").startswith("uv tool install --force 'aegis-cluster[http]")
+    assert install_command("http").startswith("uv tool install --force 'aegis-cluster[http]")

@@ -26,7 +26,7 @@ from aegis_cluster import (
     TopicNotFound,
     Worker,
 )
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.broker.subscriptions import dispatcher
 from aegis_cluster.client.tasks import listing
 from aegis_cluster.client.tasks.calls import TaskClient
@@ -644,7 +644,9 @@ def test_a_task_is_listed_once_it_is_acknowledged(run, topic, monkeypatch, optio
     async def main(engine):
         hold_outbox_batches(monkeypatch, 5)
         tasks = [await engine.enqueue(topic, 1), await engine.enqueue(topic, 2, **options)]
-        async with meanwhile(*[Worker(topic, "w", echo).run(engine) for _ in range(starts_worker)]):
+        async with background_tasks(
+            *[Worker(topic, "w", echo).run(engine) for _ in range(starts_worker)]
+        ):
             await asyncio.sleep(2)  # the worker asks for the task table
             assert {listed_task.id for listed_task in await engine.list_tasks(topic)} == {
                 listed_task.id for listed_task in tasks

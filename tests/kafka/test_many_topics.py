@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import topics as messages
 from aegis_cluster.kafka.messages.groups import DeleteGroupsRequest, DescribeGroupsRequest
@@ -157,9 +157,9 @@ def test_work_that_is_done_together_is_bounded_keeps_its_order_and_ends_at_a_fai
             running.remove(number)
 
     async def main():
-        assert await together(work, [1, 2, 4, 8, 5], 3) == [1, 0.5, 0.25, 0.125, 0.2]
+        assert await map_concurrently(work, [1, 2, 4, 8, 5], 3) == [1, 0.5, 0.25, 0.125, 0.2]
         with pytest.raises(ZeroDivisionError):
-            await together(work, [0, -50])
+            await map_concurrently(work, [0, -50])
         assert (running, most) == (set(), [3])
 
     run_simulated(main())

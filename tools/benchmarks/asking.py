@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import psutil
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.bench.figures import WrongCount
 from tools.benchmarks.flights import file
 from tools.benchmarks.later import Figure
@@ -100,7 +100,7 @@ class Flights:
                 sizes.append(process.memory_info().rss)
                 await asyncio.sleep(0.005)
 
-        async with meanwhile(watch()):
+        async with background_tasks(watch()):
             await self.seconds(by_sql)
         return max(sizes) / 2**20
 

@@ -29,8 +29,8 @@ from aegis_cluster.background.scheduling.ticks import (
     advance,
 )
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
-from aegis_cluster.basics.concurrency.failure import Failure
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
+from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.basics.options import (
     Options,
     duration,
@@ -262,7 +262,7 @@ class Ticker(Work):
         return not is_due
 
     async def run(self) -> None:
-        reporting_failures = Failure(self.label, log).reporting()
+        reporting_failures = FirstError(self.label, log).reporting()
         reported = self._session.reporter.running(self._subject, self._look)
         with self._session.work.having(self), reporting_failures, reported:
             await self._run()
@@ -271,7 +271,7 @@ class Ticker(Work):
         return Report(writes=(self._schedule.topic,), due_ms=self.next_ms or None)
 
     async def _run(self) -> None:
-        pauses = Pauses(RETRY)
+        pauses = RetryDelays(RETRY)
         while True:
             try:
                 await _sleep_until(await self.publish_due(), self.now_ms)

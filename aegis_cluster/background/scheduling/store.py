@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from aegis_cluster.background.scheduling.ticks import ScheduleState
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.basics.topic_roles import SCHEDULES, SCHEDULES_PREFIX
 from aegis_cluster.client.message import from_ms, now_ms
@@ -113,7 +113,7 @@ class ScheduleStore:
     async def read_all(self) -> dict[str, StoredSchedule]:
         """Return all schedules that were ever stored; a deleted one has no state."""
         names = sorted({str(event.data) for event in await self._events.load(NAMES)})
-        return dict(zip(names, await together(self.read, names), strict=True))
+        return dict(zip(names, await map_concurrently(self.read, names), strict=True))
 
     async def describe(self) -> list[ScheduleDescription]:
         found = (await self.read_all()).items()

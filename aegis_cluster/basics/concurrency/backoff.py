@@ -44,10 +44,10 @@ class Backoff:
         """
         grown_s = min(self.first_s * self.factor ** min(failures, _RAISES_MAX), self.longest_s)
         share = self.jitter * _JITTER_SOURCE.random() if self.jitter else 0.0
-        return max(grown_s * (1 - share), asked_s(error) * (1 + share))
+        return max(grown_s * (1 - share), requested_delay_s(error) * (1 + share))
 
 
-def asked_s(error: BaseException | None) -> float:
+def requested_delay_s(error: BaseException | None) -> float:
     """The delay that a refusal asks for in its detail `retry_after_ms`; 0: none."""
     asked_ms = error.details.get("retry_after_ms") if isinstance(error, AegisError) else None
     if isinstance(asked_ms, int | float) and asked_ms > 0:
@@ -56,7 +56,7 @@ def asked_s(error: BaseException | None) -> float:
 
 
 @dataclass(slots=True)
-class Restarts:
+class RestartBackoff:
     """The backoff between restarts. A run of `calm_s` seconds without a failure resets it."""
 
     backoff: Backoff
@@ -69,7 +69,7 @@ class Restarts:
         return self.backoff.pause_s(self.failures - 1)
 
 
-class Pauses:
+class RetryDelays:
     """Counts the failures of one loop, and sleeps between its attempts.
 
     deadline: the event loop's time beyond which no pause lasts.

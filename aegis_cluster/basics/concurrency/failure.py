@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     import logging
 
 
-class Failure:
+class FirstError:
     """Holds the first error of one unit of work.
 
     reason: a sentence about it, or "".
@@ -26,12 +26,12 @@ class Failure:
     """
 
     def __init__(
-        self, name: str, log: logging.Logger, unseen: dict[Failure, None] | None = None
+        self, name: str, log: logging.Logger, unseen: dict[FirstError, None] | None = None
     ) -> None:
         self.name = name
         self.error: BaseException | None = None
         self.reason = ""
-        self.on_change: Callable[[Failure], object] = lambda _: None
+        self.on_change: Callable[[FirstError], object] = lambda _: None
         self.happened = asyncio.Event()
         self.logged: list[BaseException] = []
         """The errors that it has logged since the work began."""
@@ -90,7 +90,7 @@ class Failure:
         self.on_change(self)
 
 
-_LOGGING: Final[weakref.WeakKeyDictionary[Failure, None]] = weakref.WeakKeyDictionary()
+_LOGGING: Final[weakref.WeakKeyDictionary[FirstError, None]] = weakref.WeakKeyDictionary()
 """The failures that have logged an error."""
 
 
@@ -100,14 +100,14 @@ def _is_logged(error: BaseException) -> bool:
 
 
 def caused_by(crash: BaseException, error: AegisError) -> AegisError:
-    """Return the error that stands for a crash, whose traceback a `Failure` then logs."""
+    """Return the error that stands for a crash, whose traceback a `FirstError` then logs."""
     error.__cause__ = crash
     error.crash = crash
     return error
 
 
 @contextmanager
-def unlogged(log: logging.Logger) -> Iterator[None]:
+def suppress_failure_logs(log: logging.Logger) -> Iterator[None]:
     """Keep failures out of a log, for a command that ends with the error of its work."""
 
     def is_news(record: logging.LogRecord) -> bool:
@@ -120,7 +120,7 @@ def unlogged(log: logging.Logger) -> Iterator[None]:
         log.removeFilter(is_news)
 
 
-def end_block(raised: object, *failures: Failure) -> None:
+def raise_unreported(raised: object, *failures: FirstError) -> None:
     """Raise the first error that nobody has seen.
 
     raised: the block's own exception, which wins.

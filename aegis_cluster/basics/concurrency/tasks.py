@@ -107,7 +107,9 @@ class Tasks:
             await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def watch(work: asyncio.Future[Any], on_failure: Callable[[BaseException], None]) -> None:
+def report_failure_of(
+    work: asyncio.Future[Any], on_failure: Callable[[BaseException], None]
+) -> None:
     """Report the failure of work for which nobody waits."""
 
     def ended(_: object) -> None:
@@ -118,7 +120,7 @@ def watch(work: asyncio.Future[Any], on_failure: Callable[[BaseException], None]
 
 
 @asynccontextmanager
-async def meanwhile(
+async def background_tasks(
     *works: Coroutine[Any, Any, Any], on_failure: Callable[[BaseException], None] | None = None
 ) -> AsyncIterator[list[asyncio.Task[Any]]]:
     """Run these coroutines as tasks until the block ends. Their errors are ignored, unless the
@@ -126,7 +128,7 @@ async def meanwhile(
     tasks: list[asyncio.Task[Any]] = list(map(asyncio.create_task, works))
     if on_failure is not None:
         for task in tasks:
-            watch(task, on_failure)
+            report_failure_of(task, on_failure)
     try:
         yield tasks
     finally:
@@ -135,7 +137,7 @@ async def meanwhile(
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def together(
+async def map_concurrently(
     work: Callable[[Item], Awaitable[T]], items: Iterable[Item], at_once: int = AT_ONCE
 ) -> list[T]:
     """Work off a list with up to `at_once` items under way, and return the results in its order.
@@ -150,12 +152,12 @@ async def together(
         for number, item in left:
             results[number] = await work(item)
 
-    async with meanwhile(*(take_turns() for _ in listed[:at_once])) as tasks:
+    async with background_tasks(*(take_turns() for _ in listed[:at_once])) as tasks:
         await asyncio.gather(*tasks)
     return [results[number] for number in range(len(listed))]
 
 
-class Alarm:
+class DeadlineTimer:
     """One timer for many deadlines, because one for each would cost more than a request.
 
     ring: called with the time, when the earliest deadline has come. The alarm has forgotten all
@@ -168,7 +170,7 @@ class Alarm:
         self._timer: asyncio.TimerHandle | None = None
         self._at = math.inf
 
-    def ring_by(self, deadline: float) -> None:
+    def fire_by(self, deadline: float) -> None:
         """Ring at this time of the event loop, unless the alarm is set to an earlier one."""
         if deadline < self._at:
             self.cancel()

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, suppress
 
 
 @asynccontextmanager
-async def held(
+async def locked_by_deadline(
     lock: asyncio.Lock | asyncio.Semaphore, deadline: float, late: Exception
 ) -> AsyncIterator[None]:
     """Hold a lock. Raises `late` if others hold it until the deadline, in the event loop's time."""

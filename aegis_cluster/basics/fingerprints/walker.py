@@ -86,7 +86,7 @@ _DEPTH_MAX: Final = 60
 _ABSENT: Final[Any] = object()
 
 
-class Reach(IntEnum):
+class FingerprintScope(IntEnum):
     """How much of what a function uses its fingerprint covers."""
 
     OWN_CODE = 1
@@ -97,7 +97,7 @@ class Reach(IntEnum):
     """Also the functions of installed libraries."""
 
 
-def fingerprint(value: object, reach: Reach, holders: tuple[type, ...] = ()) -> str:
+def fingerprint(value: object, reach: FingerprintScope, holders: tuple[type, ...] = ()) -> str:
     """Return the fingerprint of a function, or of the functions in a list, tuple or dict.
 
     holders: classes of this package whose objects hold functions of the application.
@@ -110,7 +110,9 @@ def is_comparable(stored: str) -> bool:
     return stored.startswith(VERSION)
 
 
-def _digest(value: object, reach: Reach, holders: tuple[type, ...], package: str | None) -> str:
+def _digest(
+    value: object, reach: FingerprintScope, holders: tuple[type, ...], package: str | None
+) -> str:
     usage = _Usage()
     while True:  # a walk may learn late how an earlier value is used
         known = len(usage)
@@ -122,7 +124,7 @@ def _digest(value: object, reach: Reach, holders: tuple[type, ...], package: str
 @lru_cache(maxsize=1024)
 def _library_digest(function: FunctionType) -> str:
     """A library is large, and does not change while a program runs."""
-    return _digest(function, Reach.LIBRARIES, (), _NO_PACKAGE)
+    return _digest(function, FingerprintScope.LIBRARIES, (), _NO_PACKAGE)
 
 
 @dataclass
@@ -158,7 +160,7 @@ class _Walker:
     """
 
     def __init__(
-        self, reach: Reach, holders: tuple[type, ...], usage: _Usage, package: str | None
+        self, reach: FingerprintScope, holders: tuple[type, ...], usage: _Usage, package: str | None
     ) -> None:
         self._reach = reach
         self._holders = holders
@@ -214,12 +216,12 @@ class _Walker:
             return callable(value) or is_a(value, self._holders)
         if package_of(value) == self._package:
             return True
-        return self._reach is Reach.LIBRARIES and is_a(value, (FunctionType, ModuleType))
+        return self._reach is FingerprintScope.LIBRARIES and is_a(value, (FunctionType, ModuleType))
 
     def _is_library(self, function: FunctionType) -> bool:
         """Whether a followed function is a library's, and can hold nothing of the application."""
         return (
-            self._reach is Reach.LIBRARIES
+            self._reach is FingerprintScope.LIBRARIES
             and self._package not in (None, _NO_PACKAGE, package_of(function))
             and origin_of(function) is Origin.INSTALLED
             and function.__closure__ is None
@@ -238,7 +240,9 @@ class _Walker:
 
     def _items(self, container: Any) -> list[object]:
         is_mutable = is_a(container, _MUTABLE)
-        if is_mutable and (id(container) in self._usage.mutated or self._reach is Reach.OWN_CODE):
+        if is_mutable and (
+            id(container) in self._usage.mutated or self._reach is FingerprintScope.OWN_CODE
+        ):
             return []
         if is_a(container, (set, frozenset)):
             return [*sorted(self._all(list(container)))]
@@ -304,7 +308,7 @@ class _Walker:
         values = dict(zip(positional, reversed(function.__defaults__ or ()), strict=False))
         values |= {**(function.__kwdefaults__ or {}), **given}
         variables = {name: _Variable(function, name, value) for name, value in values.items()}
-        if self._reach > Reach.OWN_CODE:
+        if self._reach > FingerprintScope.OWN_CODE:
             contents = cells_of(function)
             for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
                 variables[name] = _Variable(cell, name, contents.get(name, _ABSENT))
@@ -313,7 +317,7 @@ class _Walker:
     def _global_variable(self, function: FunctionType, name: str) -> _Variable | None:
         if name in _INTROSPECTION:
             self._usage.attributes.add(name)
-        if self._reach is Reach.OWN_CODE or name in ("__name__", "__file__"):
+        if self._reach is FingerprintScope.OWN_CODE or name in ("__name__", "__file__"):
             return None
         return _Variable(function.__globals__, name, function.__globals__.get(name, _ABSENT))
 
@@ -339,7 +343,7 @@ class _Walker:
 
     def _attribute(self, owner: Any, name: str) -> _Variable | None:
         """Return an attribute, unless its value depends on the whole owner, as a method's does."""
-        if self._reach is Reach.OWN_CODE or owner is _ABSENT:
+        if self._reach is FingerprintScope.OWN_CODE or owner is _ABSENT:
             return None
         if not is_a(owner, SimpleNamespace) and not self._is_followed(owner):
             return None
@@ -375,7 +379,7 @@ class _Walker:
             return [*self._members(value, fields_of(value))]
         if not self._is_followed(value):
             return self._foreign(value)
-        if self._reach is Reach.OWN_CODE:
+        if self._reach is FingerprintScope.OWN_CODE:
             call = vars(type(value)).get("__call__")
             return [self.digest(call)] if is_a(call, FunctionType) else []
         if is_a(value, ModuleType):

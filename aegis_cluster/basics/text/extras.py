@@ -4,7 +4,7 @@ import os
 import sys
 
 
-def install(extra: str) -> str:
+def install_command(extra: str) -> str:
     """The command that adds an extra to this installation. Plain `pip` would miss the environment
     of a uv or pipx tool.
     """

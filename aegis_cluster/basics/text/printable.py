@@ -17,15 +17,15 @@ _UNSAFE_CHARACTERS: Final = re.compile(
 )
 
 
-def visible(text: str) -> str:
+def escape_controls(text: str) -> str:
     r"""Escape control characters as JSON does: `\n` for a new line, `\u001b` for an escape. The
     result is one line. JSON text keeps its meaning."""
     return text if text.isprintable() else _UNSAFE_CHARACTERS.sub(_escaped, text)
 
 
-def visible_lines(text: str) -> str:
-    """Call `visible` for each line of a text."""
-    return "\n".join(map(visible, text.split("\n")))
+def escape_controls_in_lines(text: str) -> str:
+    """Call `escape_controls` for each line of a text."""
+    return "\n".join(map(escape_controls, text.split("\n")))
 
 
 def _escaped(match: re.Match[str]) -> str:

@@ -53,7 +53,7 @@ def is_series(value: Any) -> bool:
     return hasattr(kind, "tolist") or _suggestion_for(value, _TABLES | _RECORDS) is None
 
 
-def many_instead(value: Any) -> str | None:
+def iterable_hint(value: Any) -> str | None:
     """Suggest how to turn a value into a series, for example "call it"."""
     if isinstance(value, Awaitable):
         return "await it first"
@@ -64,12 +64,12 @@ def many_instead(value: Any) -> str | None:
     return _suggestion_for(value, _TABLES | _NUMBERS)
 
 
-def json_instead(value: Any) -> str:
+def json_hint(value: Any) -> str:
     """Suggest how to replace a value that JSON does not support."""
     kind = type(value)
     advice = (
         _BY_NAME.get(kind.__name__)
-        or many_instead(value)
+        or iterable_hint(value)
         or _suggestion_for(value, _RECORDS | _OTHERS)
     )
     if advice is not None:

@@ -11,7 +11,7 @@ _KEPT: Final = "_aegis_line"
 _NOT_USERS: Final = frozenset({"aegis_cluster", *sys.stdlib_module_names})
 
 
-def line_of(error: BaseException) -> str:
+def user_code_location(error: BaseException) -> str:
     """Return a note such as " (shop.py, line 7, in price)" for the end of a message, or "".
 
     It is the innermost line of the user's own files, or else the call of an installed library.
@@ -32,6 +32,6 @@ def line_of(error: BaseException) -> str:
     return f" ({file}, line {line}, in {code.co_name})"
 
 
-def keep_line(error: BaseException, copy: BaseException) -> None:
+def copy_code_location(error: BaseException, copy: BaseException) -> None:
     """Store the place of an error in what is pickled for it, because that loses the traceback."""
-    vars(copy)[_KEPT] = line_of(error)
+    vars(copy)[_KEPT] = user_code_location(error)

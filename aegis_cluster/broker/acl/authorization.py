@@ -33,7 +33,7 @@ from aegis_cluster.broker.majority import not_caught_up
 from aegis_cluster.broker.network.clients import UNKNOWN
 from aegis_cluster.broker.network.exchange import refusal
 from aegis_cluster.errors import Forbidden, InvalidBatch, NotReady, PeerViolation, TopicExists
-from aegis_cluster.ids import LATER_TOPIC, LogId
+from aegis_cluster.ids import DELAYED_TOPIC, LogId
 from aegis_cluster.security.acl.authorizer import AccessResult, AuditEvent
 from aegis_cluster.security.acl.implied import decide_implied
 from aegis_cluster.security.acl.model import (
@@ -120,9 +120,9 @@ class Authorization:
             return
         self._index = table.index
         self._allowed.clear()
-        if LATER_TOPIC in table.topics:
+        if DELAYED_TOPIC in table.topics:
             self._delayed_logs = {
-                partition.log_id for partition in table.topics[LATER_TOPIC].partitions
+                partition.log_id for partition in table.topics[DELAYED_TOPIC].partitions
             }
         gateways = {info.gateway_key for info in table.nodes.values()} - {""}
         if (gateways, len(table.revoked_keys)) != (self._gateways, self._revoked):

@@ -25,7 +25,7 @@ from aegis_cluster.errors import (
     NotReady,
     TopicNotFound,
 )
-from aegis_cluster.ids import LATER_TOPIC
+from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.limits import RECORD_EXTRA_BYTES_MAX, TASK_VALUE_BYTES_MAX
 from aegis_cluster.wire.batch import check_row, decode_columns
 from aegis_cluster.wire.messages.delayed import SCHEDULE
@@ -46,7 +46,7 @@ def read_batch(batch: bytes) -> tuple[str, list[Schedule]]:
         return (topic or b"").decode(), [SCHEDULE.decode(value or b"") for value in records.values]
     except (CorruptRecord, ValueError) as error:
         raise InvalidBatch(
-            f"{LATER_TOPIC} belongs to the cluster itself. Give publish() a delay to write to it."
+            f"{DELAYED_TOPIC} belongs to the cluster itself. Give publish() a delay to write to it."
         ) from error
 
 
@@ -59,7 +59,10 @@ def admit(env: Environment, partition: Partition, batch: bytes) -> Note:
         )
     name, schedules = read_batch(batch)
     table = env.table
-    if partition_for(name.encode(), len(table.topics[LATER_TOPIC].partitions)) != partition.name[1]:
+    if (
+        partition_for(name.encode(), len(table.topics[DELAYED_TOPIC].partitions))
+        != partition.name[1]
+    ):
         raise InvalidBatch(f"The messages for {name!r:.300} do not belong into {partition.name}.")
     if max(schedule.log for schedule in schedules) >= table.next_log_id:
         raise NotReady("This node does not know the newest topics yet; ask again.")

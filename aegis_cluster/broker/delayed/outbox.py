@@ -16,7 +16,7 @@ from msgspec import UNSET
 
 from aegis_cluster import versions
 from aegis_cluster.errors import AegisError, Refused
-from aegis_cluster.ids import LATER_TOPIC
+from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.wire.messages.delayed import Ship
 from aegis_cluster.wire.messages.records import HaveInternalTopic
 from aegis_cluster.wire.partitioner import partition_for
@@ -47,7 +47,7 @@ class OutboxSender:
         env.parts.register(jobs=[(EVERY_MS, self._look)])
 
     def _look(self) -> None:
-        later = self._env.table.topics.get(LATER_TOPIC)
+        later = self._env.table.topics.get(DELAYED_TOPIC)
         for coordinator in list(self._subscriptions):
             if not coordinator.is_current:
                 continue
@@ -63,13 +63,13 @@ class OutboxSender:
         # A feature may be written only once the cluster has irreversibly upgraded to its release.
         if env.now_ms >= self._create_ms and versions.may_write(versions.LATER, env.table.release):
             self._create_ms = env.now_ms + CREATE_MS
-            env.call_controller(HaveInternalTopic(LATER_TOPIC), lambda _: None, wait_ms=CREATE_MS)
+            env.call_controller(HaveInternalTopic(DELAYED_TOPIC), lambda _: None, wait_ms=CREATE_MS)
 
     def send(self, coordinator: SubscriptionCoordinator) -> None:
         """Send the oldest batch, and only then the next: their numbers have to arrive in order."""
         source = coordinator.partition
         outbox = coordinator.state_machine.table.outbox
-        later = self._env.table.topics.get(LATER_TOPIC)
+        later = self._env.table.topics.get(DELAYED_TOPIC)
         if not outbox or later is None or source.log_id in self._under_way:
             return
         # `target` is the topic of a batch of tasks; None for spilled messages.

@@ -30,7 +30,7 @@ from aegis_cluster.broker.delayed.timetable import Timetable
 from aegis_cluster.broker.index_file import IndexUnavailable
 from aegis_cluster.broker.subscriptions.commands import CODEC
 from aegis_cluster.errors import AegisError, DiskFull, NotReady
-from aegis_cluster.ids import LATER_TOPIC, SUBSCRIPTIONS_TOPIC
+from aegis_cluster.ids import DELAYED_TOPIC, SUBSCRIPTIONS_TOPIC
 from aegis_cluster.limits import KIB
 from aegis_cluster.wire.batch import batch_header, decode_columns
 from aegis_cluster.wire.messages import delayed as messages
@@ -57,7 +57,7 @@ class DelayRequests(Coordinators[Scheduler]):
     def __init__(
         self, env: Environment, machine: MachineClock, subscriptions: SubscriptionRequests
     ) -> None:
-        super().__init__(env, LATER_TOPIC)
+        super().__init__(env, DELAYED_TOPIC)
         self._machine = machine
         self._subscriptions = subscriptions
         self._batch_forwarder = BatchForwarder(env)
@@ -131,7 +131,7 @@ class DelayRequests(Coordinators[Scheduler]):
         batch = bytes(take_part(exchange.parts, 0, "batch"))
 
         def append(note: Note) -> tuple[LogIndex, int]:
-            if partition.name.topic == LATER_TOPIC:
+            if partition.name.topic == DELAYED_TOPIC:
                 topic, target = ship.target or (SUBSCRIPTIONS_TOPIC, ship.source)
                 scheduler = self.leading(partition)
                 note = replace(note, target=target, topic=topic)

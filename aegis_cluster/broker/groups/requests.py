@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec import DecodeError
 
 from aegis_cluster import versions
-from aegis_cluster.basics.changes import Follower
+from aegis_cluster.basics.changes import ChangeCursor
 from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.groups.commands import NO_NOTE, Configure
@@ -54,7 +54,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         super().__init__(env, GROUPS_TOPIC)
         self._topics = Topics({}, LogId(0), self._may_read)
         self._acl_version = 0
-        self._follower = Follower()  # a cursor in the metadata's list of changes
+        self._follower = ChangeCursor()  # a cursor in the metadata's list of changes
         ReportRequests(env, self)
         env.parts.register(
             handlers={

@@ -318,7 +318,7 @@ class Compaction:
         if log_.resetting or log_.damage is not None or is_empty:
             return None
         topic = self._env.topic_of(partition.log_id)
-        if topic is None or topic.role.keeps_records:
+        if topic is None or topic.role.forbids_removal:
             return None
         is_wanted = topic.settings.compacts or hides_events(partition.state.of(EventStateMachine))
         return topic.settings if is_wanted else None

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.topic_roles import (
     AUDIT_TOPIC,
+    DELAYED_TOPIC,
     GROUPS_TOPIC,
-    LATER_TOPIC,
     PROCESSOR,
     SUBSCRIPTIONS_TOPIC,
     USER,
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
 
 _FOR_INTERNAL: Final = {
-    LATER_TOPIC: "It holds delayed messages, which `aegis later list` shows; `aegis topic delete"
+    DELAYED_TOPIC: "It holds delayed messages, which `aegis later list` shows; `aegis topic delete"
     " NAME` drops those of a topic, and `aegis later cancel ID` one.",
     GROUPS_TOPIC: "It holds consumer groups; remove some with `aegis group delete NAME`.",
     SUBSCRIPTIONS_TOPIC: "It holds queues; remove some with `aegis queue delete`.",
@@ -37,7 +37,7 @@ def advice_for(env: Environment) -> str:
     for partition in env.partitions.values():
         size = partition.snapshot.size_bytes + sum(each.end for each in partition.log.segments)
         # Delayed messages are stored again in their SQLite index.
-        sizes[partition.name.topic] += size * (2 if partition.name.topic == LATER_TOPIC else 1)
+        sizes[partition.name.topic] += size * (2 if partition.name.topic == DELAYED_TOPIC else 1)
     for name, size in sizes.most_common():
         topic = env.table.topics.get(name)
         if size >= MIB and topic is not None and (how := _how_to_shrink(topic)):

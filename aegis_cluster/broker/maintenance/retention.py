@@ -28,7 +28,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.changes import Follower
+from aegis_cluster.basics.changes import ChangeCursor
 from aegis_cluster.broker.maintenance import compaction, scavenging
 from aegis_cluster.broker.maintenance.holds import HoldChecker
 from aegis_cluster.broker.replica.ages import all_older, untouched_for
@@ -67,7 +67,7 @@ class Retention:
         self._env = env
         # Spreads a periodic check over time, a share of the replicas in each run.
         self._rotation = CheckRotation(env.partitions)
-        self._follower = Follower()  # a cursor in the metadata's list of changes
+        self._follower = ChangeCursor()  # a cursor in the metadata's list of changes
         self._starts = 0
         """On a full disk, the number of such starts."""
         self._snapshot_at_ms = 0
@@ -150,8 +150,8 @@ class Retention:
     def prepare(self, partition: Partition) -> None:
         """Set the segment limits of a replica that was opened, before its first append."""
         topic = self._env.topic_of(partition.log_id)
-        # `keeps_records`: nothing may be removed, as in the schema registry's topic.
-        if topic is not None and not partition.is_internal and not topic.role.keeps_records:
+        # `forbids_removal`: nothing may be removed, as in the schema registry's topic.
+        if topic is not None and not partition.is_internal and not topic.role.forbids_removal:
             _set_rolls(partition, topic.settings)
 
     def _look_at(self, partition: Partition) -> None:
@@ -162,7 +162,7 @@ class Retention:
             # `serving`: the replica leads, and has applied an entry of its own term.
             elif partition.serving:
                 self._cut_to_snapshot(partition)
-        elif topic is not None and not topic.role.keeps_records:
+        elif topic is not None and not topic.role.forbids_removal:
             settings = topic.settings
             _set_rolls(partition, settings)
             if partition.serving and settings.deletes:

@@ -26,7 +26,7 @@ from aegis_cluster.errors import (
     StorageFailed,
     Throttled,
 )
-from aegis_cluster.ids import LATER_TOPIC, is_internal_topic
+from aegis_cluster.ids import DELAYED_TOPIC, is_internal_topic
 from aegis_cluster.limits import REQUESTS_WAITING_MAX, TOPIC_PARTITIONS_MAX
 from aegis_cluster.security.acl.model import BACK_UP, Kind, Need, Operation
 from aegis_cluster.wire.descriptions import (
@@ -146,9 +146,9 @@ class MetadataRequests:
         is_limited = not caller.is_trusted
         listed, wanted = to_list(table, request, table.acls.version if is_limited else 0)
         hidden = []
-        # `LATER_TOPIC` is the internal topic of delayed messages.
+        # `DELAYED_TOPIC` is the internal topic of delayed messages.
         if exchange.client.release < versions.LATER.since:  # it would take it for a user's topic
-            wanted = [name for name in wanted if name != LATER_TOPIC]
+            wanted = [name for name in wanted if name != DELAYED_TOPIC]
         if is_limited:
             wanted = [name for name in wanted if authorizer.sees_topic(caller, name)]
             hidden = [name for name in request.topics or () if not self._describes(caller, name)]

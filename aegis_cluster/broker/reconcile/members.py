@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.changes import Follower
+from aegis_cluster.basics.changes import ChangeCursor
 from aegis_cluster.broker.replica.check_rotation import CheckRotation
 from aegis_cluster.cluster.internal_logs import is_left_out, metadata_members
 from aegis_cluster.errors import Refused
@@ -132,7 +132,7 @@ class MemberReconciler:
         self._rotation = CheckRotation(env.partitions)
         self._look_at_ms = env.now_ms
         self._seen_index = LogIndex(0)
-        self._follower = Follower()  # a cursor in the metadata's list of changes
+        self._follower = ChangeCursor()  # a cursor in the metadata's list of changes
         self._moving: set[LogId] = set()
         """Partitions whose members are being changed."""
         self._unregistered_ms = 0

@@ -17,7 +17,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.changes import Follower
+from aegis_cluster.basics.changes import ChangeCursor
 from aegis_cluster.broker.reconcile.members import has_left, is_elsewhere, prefers_us
 from aegis_cluster.broker.replica.check_rotation import CheckRotation
 from aegis_cluster.cluster.controller import register_node
@@ -54,7 +54,7 @@ class ReplicaReconciler:
         self._rotation = CheckRotation(env.partitions)
         self._replicas = replicas
         self._copies = copies
-        self._follower = Follower()  # a cursor in the metadata's list of changes
+        self._follower = ChangeCursor()  # a cursor in the metadata's list of changes
         self._newest_index = LogIndex(0)
         self.to_remove: OrderedDict[LogId, None] = OrderedDict()
         self._to_open: OrderedDict[LogId, None] = OrderedDict()

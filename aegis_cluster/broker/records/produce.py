@@ -28,7 +28,7 @@ from aegis_cluster.errors import (
     PeerViolation,
     UnknownProducer,
 )
-from aegis_cluster.ids import LATER_TOPIC, is_internal_topic
+from aegis_cluster.ids import DELAYED_TOPIC, is_internal_topic
 from aegis_cluster.limits import RECORD_EXTRA_BYTES_MAX
 from aegis_cluster.wire.batch import (
     BATCH_HEADER_BYTES,
@@ -243,8 +243,8 @@ class Produce:
 
     def _settings(self, partition: Partition) -> TopicSettings:
         """Return the topic's settings. Raises `InvalidTopic` if clients can't publish to it."""
-        # `LATER_TOPIC` holds delayed messages.
-        if partition.is_internal and partition.name.topic != LATER_TOPIC:
+        # `DELAYED_TOPIC` holds delayed messages.
+        if partition.is_internal and partition.name.topic != DELAYED_TOPIC:
             raise _belongs_to_cluster(partition.name.topic)
         settings = self._env.settings_of(partition.log_id)
         _check_kind(settings)

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import replace
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cdc.bad_changes import Skips, bad_record, how_to_skip, send_dead_letter
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Delete, Insert, Position, Truncate, Update
@@ -186,7 +186,7 @@ class Mirror(FeedFollower):
                 await self.stopped()
                 raise Misuse("This mirror has ended.")
             self._moved.clear()
-            async with meanwhile(self._moved.wait()) as (moved,):
+            async with background_tasks(self._moved.wait()) as (moved,):
                 await asyncio.wait([moved, self._running], return_when=asyncio.FIRST_COMPLETED)
 
     async def _may_lack_changes(self) -> bool:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from aegis_cluster.basics.text.extras import install
+from aegis_cluster.basics.text.extras import install_command
 from aegis_cluster.cdc.mysql.binlog import (
     FORMAT,
     HEARTBEAT,
@@ -119,7 +119,7 @@ def library() -> Any:
         import pymysql
         import pymysql.cursors
     except ImportError as error:
-        raise SourceError(f"MySQL needs PyMySQL: {install('mysql')}.") from error
+        raise SourceError(f"MySQL needs PyMySQL: {install_command('mysql')}.") from error
     return pymysql
 
 
@@ -132,7 +132,7 @@ def connect(address: Address) -> Any:
             read_timeout=SILENT_S, write_timeout=SILENT_S, **options,
         )  # fmt: skip
     except RuntimeError as error:  # MySQL 8's authentication needs one more library
-        raise SourceError(f"{error}: {install('mysql')}.") from error
+        raise SourceError(f"{error}: {install_command('mysql')}.") from error
     # `LENIENT` is a UTF-8 codec that keeps invalid bytes.
     connection.encoding = LENIENT
     ask(connection, SESSION)

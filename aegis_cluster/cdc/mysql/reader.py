@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.cdc import consistency
 from aegis_cluster.cdc.mysql import binlog
 from aegis_cluster.cdc.mysql.connection import (
@@ -146,7 +146,7 @@ class MySQLReader:
         """Whether the server had sent more at the end of the last transaction."""
         self._changed_at = self._later = 0.0
         self._watched_at = self._looked_at = system.monotonic()
-        self._pauses = Pauses(LATER)
+        self._pauses = RetryDelays(LATER)
         self._waited_s = 0.0
         """The wait for heartbeats since `_stuck`. Those that were there already may be older."""
         self._stuck: LogPosition | None = None

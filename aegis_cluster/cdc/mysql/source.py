@@ -125,7 +125,7 @@ class MySQLSource(LogSource[MySQLReader]):
 
 def _names_of(address: Address, databases: Sequence[str]) -> list[str]:
     """Return the names in the argument `databases`. Raises `Misuse` and `ConfigError`."""
-    given = arguments.many(databases, "databases", "give a list of names")
+    given = arguments.iterable(databases, "databases", "give a list of names")
     names = [arguments.name(name, "database") for name in given]
     for name in (address.database, *names):
         if "." in name:

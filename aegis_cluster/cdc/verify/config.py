@@ -33,8 +33,8 @@ class VerifyConfig(Options):
     """
 
     repair: bool = option(BOOLEAN, False)
-    rows_per_second: int = option(integer(1, arguments.WHOLE_MAX), 50_000)
-    keys_max: int = option(integer(0, arguments.WHOLE_MAX), 100)
+    rows_per_second: int = option(integer(1, arguments.INTEGER_MAX), 50_000)
+    keys_max: int = option(integer(0, arguments.INTEGER_MAX), 100)
     wait: Seconds = option(duration(1, _YEAR_MS), "10m")
     every: Seconds = option(duration(1, _YEAR_MS), "24h")
 

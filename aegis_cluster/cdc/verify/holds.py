@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cdc.consistency import COMPLETE
 from aegis_cluster.cdc.postgres.snapshot import XidSnapshot
 from aegis_cluster.cdc.source import SourceBatch
@@ -101,8 +101,8 @@ class Holds:
         hold.is_exact &= not (cutoff.snapshot and any(self._are_later(self._sent, cutoff)))
         hold.news.set()
         # Without a later commit, only a checkpoint shows that nothing else is to come.
-        # `meanwhile` runs coroutines as background tasks until the block ends.
-        async with meanwhile(self._reach(hold)):
+        # `background_tasks` runs coroutines as background tasks until the block ends.
+        async with background_tasks(self._reach(hold)):
             await _wait(hold.reached, hold.until)
 
     async def _reach(self, hold: _FeedHold) -> None:

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.cdc.source import CHUNK_ROWS_MAX
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import system
@@ -97,7 +97,7 @@ class ProbeThread:
         """Yield the chunks that the thread reads, with pauses that keep to a rate. Raises
         `Unreadable` if it gets only None for too long."""
         await self.run(self.opened.callback, chunks.close)
-        pauses = Pauses(_AGAIN)
+        pauses = RetryDelays(_AGAIN)
         read_at = system.monotonic()
         while (chunk := await self.run(next, chunks, _END)) is not _END:
             if chunk is None:
@@ -169,7 +169,7 @@ class LiveTables:
 
         insist: also try again for `BLOCKED_S`.
         """
-        pauses = Pauses(_AGAIN)
+        pauses = RetryDelays(_AGAIN)
         until = system.monotonic() + BLOCKED_S
         while not await self._worker.run(lambda: self._probe.sees(table, given, insist=insist)):
             if not insist or system.monotonic() > until:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.cdc.control_topic import POLL_S, known_topic_of, make_topic
 from aegis_cluster.cdc.verify.checkpoints import VerifyCheckpoint
@@ -151,7 +151,7 @@ class ConnectorLink:
 
     async def ask(self, request: Request) -> Any:
         """Return the result of a request. Raises the errors of `checkpoint`."""
-        pauses = Pauses(_AGAIN)
+        pauses = RetryDelays(_AGAIN)
         connector = self._connector
         self._is_silent = False
         until = system.monotonic() + SILENT_S
@@ -222,7 +222,7 @@ class Responder:
 
     async def run(self) -> None:
         """Answer until cancelled, and retry after failures."""
-        pauses = Pauses(_AGAIN)
+        pauses = RetryDelays(_AGAIN)
         try:
             while True:
                 try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.client.admin.status import SHARD_S, take_status_snapshot
 from aegis_cluster.client.read.lag import ask_lag, group_lag
@@ -26,7 +26,7 @@ async def group_lags(engine: StreamingEngine, groups: Sequence[GroupDescription]
     await cluster.look_up(topics, engine.deadline(None))
     bounds = (await take_status_snapshot(cluster, cluster.deadline_in(SHARD_S), topics)).bounds
     deadline = cluster.deadline_in(min(LAG_S, engine.request_timeout))
-    return await together(lambda group: ask_lag(cluster, group, bounds, deadline), groups)
+    return await map_concurrently(lambda group: ask_lag(cluster, group, bounds, deadline), groups)
 
 
 def note_unknown(reasons: Mapping[str, str | None]) -> None:

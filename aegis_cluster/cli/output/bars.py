@@ -6,7 +6,7 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any, Self
 
-from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.cli.output.terminal import note, overwrite, terminal_width
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ class Bars:
         """Set the bar of this name."""
         if self._progress is not None:
             if name not in self._tasks:
-                self._tasks[name] = self._progress.add_task(visible(name))
+                self._tasks[name] = self._progress.add_task(escape_controls(name))
             self._progress.update(self._tasks[name], completed=done, total=total)
 
     def clear(self) -> None:
@@ -74,7 +74,7 @@ class Meter:
     """
 
     def __init__(self, doing: str, unit: str) -> None:
-        self._doing = visible(doing)
+        self._doing = escape_controls(doing)
         self._unit = unit
         self._is_terminal = sys.stderr.isatty()
         self._due = time.monotonic() + (1 if self._is_terminal else 10)

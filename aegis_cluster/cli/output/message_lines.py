@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.client.message_json import jsonable, message_to_json, readable
 from aegis_cluster.wire import exact_json
 
@@ -45,4 +45,4 @@ def _text(value: Any) -> str:
 
 def as_json(message: ReceivedMessage, *, is_exact: bool = True) -> str:
     """See `message_to_json`."""
-    return visible(exact_json.text_of(message_to_json(message, is_exact=is_exact)))
+    return escape_controls(exact_json.text_of(message_to_json(message, is_exact=is_exact)))

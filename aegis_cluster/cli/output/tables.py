@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from itertools import zip_longest
 from typing import Final
 
-from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.cli.output.terminal import (
     note,
     say,
@@ -52,7 +52,7 @@ def _text(cell: object) -> str:
     """A cell as it is shown. Something unknown, or a tuple without items, is a dash."""
     if isinstance(cell, tuple):
         cell = ", ".join(map(str, cell)) or None
-    text = visible("-" if cell is None else str(cell))
+    text = escape_controls("-" if cell is None else str(cell))
     return AlertCell(text) if isinstance(cell, AlertCell) else text
 
 

@@ -1,7 +1,7 @@
 """The only way in which commands print.
 
 The rule it protects: text of users cannot control the terminal or begin a line. Each argument is
-one line, in which `visible` escapes control characters. On a terminal, sentences are broken between
+one line, in which `escape_controls` escapes control characters. On a terminal, sentences are broken between
 words; in a pipe or a file they stay whole, so that `grep` finds them.
 """
 
@@ -20,7 +20,7 @@ from typing import Any, Final
 import click
 
 from aegis_cluster.basics.text.json_log import json_line
-from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.basics.text.printable import escape_controls
 
 _COLUMNS: Final = 80
 """The width of a terminal that does not report its own."""
@@ -62,7 +62,7 @@ def say(*lines: str, colour: str | None = None, err: bool = False, level: str = 
         return
     columns = terminal_width(err=err)
     for line in lines:
-        for part in wrapped(visible(line), columns):
+        for part in wrapped(escape_controls(line), columns):
             click.echo(coloured(part, colour), err=err)
 
 
@@ -76,7 +76,11 @@ def write(*records: str | tuple[str, ...], err: bool = False) -> None:
     tabs separate."""
     stream = sys.stderr if err else sys.stdout
     for record in records:
-        line = visible(record) if isinstance(record, str) else "\t".join(map(visible, record))
+        line = (
+            escape_controls(record)
+            if isinstance(record, str)
+            else "\t".join(map(escape_controls, record))
+        )
         stream.write(f"{line}\n")
     stream.flush()
 
@@ -91,24 +95,26 @@ def write_data(lines: Iterable[str]) -> None:
 
 def overwrite(line: str) -> None:
     """Show a line on standard error, which the next one replaces."""
-    click.echo(f"{visible(line)}\r", nl=False, err=True)
+    click.echo(f"{escape_controls(line)}\r", nl=False, err=True)
 
 
 def write_json(value: object, *, err: bool = False, **options: Any) -> None:
     """Print a value as JSON."""
-    click.echo(visible(json.dumps(value, **options)), err=err)
+    click.echo(escape_controls(json.dumps(value, **options)), err=err)
 
 
 def write_exactly(value: object, *, before: str = "", end: str = "\n") -> None:
     """Print users' data as JSON, or an element of a list between `before` and `end`."""
     from aegis_cluster.wire.exact_json import text_of
 
-    click.echo(visible(before + text_of(value)) + end, nl=False)
+    click.echo(escape_controls(before + text_of(value)) + end, nl=False)
 
 
 def write_row(cells: list[tuple[str, str | None]]) -> None:
     """Print a line of a table, from fragments of text with their colours."""
-    click.echo("".join(coloured(visible(text), colour) for text, colour in cells).rstrip(" "))
+    click.echo(
+        "".join(coloured(escape_controls(text), colour) for text, colour in cells).rstrip(" ")
+    )
 
 
 def coloured(text: str, colour: str | None) -> str:

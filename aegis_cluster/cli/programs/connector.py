@@ -14,8 +14,8 @@ from functools import partial
 from signal import SIGINT
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.concurrency.failure import unlogged
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cdc.bad_changes import skip_command
 from aegis_cluster.cdc.configuration import load_connector
 from aegis_cluster.cdc.engine import CDCEngine, log
@@ -64,7 +64,7 @@ class ConnectorProgram(Program):
             skip=[*config.skip, *self._skip],
             verify=config.verify,
         )
-        with unlogged(log):
+        with suppress_failure_logs(log):
             followers = [
                 Follower(capture, name, make, self.name)
                 for name, make in _followers(capture, config, self._skip)
@@ -111,7 +111,7 @@ class ShownCapture(Service):
 
     async def start(self, engine: StreamingEngine) -> None:
         await self.block.enter_async_context(self._capture)
-        await self.block.enter_async_context(meanwhile(self._report(), self._check_names()))
+        await self.block.enter_async_context(background_tasks(self._report(), self._check_names()))
 
     async def wait(self) -> None:
         await self._capture.stopped()

@@ -1,7 +1,7 @@
 """The program of `aegis stream run`.
 
 The `Host` is the process that runs the processor, and `Running` is the processor's handle.
-`guarded_descendants` kills its subprocesses with it, and `unlogged` keeps a failure that the
+`guarded_descendants` kills its subprocesses with it, and `suppress_failure_logs` keeps a failure that the
 command prints out of the log.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from aegis_cluster.basics.concurrency.failure import unlogged
+from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
 from aegis_cluster.cli.output.bars import Bars
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.runner.program import Program
@@ -46,7 +46,7 @@ class ProcessorProgram(Program):
         self._make = self._load(self.name)
 
     async def run(self, engine: StreamingEngine, host: Host) -> None:
-        with guarded_descendants(), unlogged(LOG):
+        with guarded_descendants(), suppress_failure_logs(LOG):
             processor = self._make(engine)
             service = ShownProcessor(processor, self._until_end, self._closes_windows)
             await host.serve(engine, [service])

@@ -1,6 +1,6 @@
 """The program of `aegis event project`, which builds tables from an event store by projections.
 
-The `Host` is the process that runs them. `unlogged` keeps a failure that the command prints out of
+The `Host` is the process that runs them. `suppress_failure_logs` keeps a failure that the command prints out of
 the log.
 """
 
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from aegis_cluster.basics.concurrency.failure import unlogged
+from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
 from aegis_cluster.cli.connection import print_output
 from aegis_cluster.cli.loading import load_variable, users_code
 from aegis_cluster.cli.output.bars import Bars
@@ -78,7 +78,7 @@ class ProjectionsProgram(Program):
         options = self._options
         store = await self._store(engine)
         where = f"{self.name} on {options.path or 'PostgreSQL'}"
-        with users_code(where), Bars("events") as bars, unlogged(log):
+        with users_code(where), Bars("events") as bars, suppress_failure_logs(log):
             for projection in self._projections:
                 runner = self._runner(store, projection)
                 if options.store is None:

@@ -15,8 +15,8 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from aegis_cluster.basics.concurrency.failure import unlogged
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cdc import engine as capturing
 from aegis_cluster.cdc.configuration import ConnectorConfig, source_at
 from aegis_cluster.cdc.source import NEW_FEED
@@ -123,7 +123,7 @@ class ViewsProgram(Program):
 
         views = ShownViews(self._processor, capture, after_start)
         try:
-            with unlogged(capturing.log), unlogged(membership.LOG):
+            with suppress_failure_logs(capturing.log), suppress_failure_logs(membership.LOG):
                 await host.serve(engine, [ShownCapture(capture, config), views])
         except AegisError as error:
             if capture.first_start is not None and views.is_rejected:
@@ -193,7 +193,7 @@ class ShownViews(ShownProcessor):
             self.is_rejected = not error.retriable
             raise
         work = self._show_load(engine), self._drop_removed_views(), self._after_start()
-        await self.block.enter_async_context(meanwhile(*work))
+        await self.block.enter_async_context(background_tasks(*work))
 
     async def _drop_removed_views(self) -> None:
         """Wait for a task, which a worker with the earlier views has to give up first."""

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster import versions
 from aegis_cluster.cluster.metadata import NodeState
 from aegis_cluster.ids import (
+    DELAYED_TOPIC,
     GROUPS_TOPIC,
-    LATER_TOPIC,
     SUBSCRIPTIONS_TOPIC,
     TRANSACTIONS_TOPIC,
     is_internal_topic,
@@ -30,7 +30,7 @@ LINES_MAX: Final = 40
 _OF_COORDINATORS: Final = {
     GROUPS_TOPIC: "Groups may go back to earlier offsets, and get messages again.",
     SUBSCRIPTIONS_TOPIC: "Subscriptions may deliver settled messages again.",
-    LATER_TOPIC: "Delayed messages, and retries with long delays, may be lost or arrive twice.",
+    DELAYED_TOPIC: "Delayed messages, and retries with long delays, may be lost or arrive twice.",
     TRANSACTIONS_TOPIC: "Transactional producers are fenced, and their open transactions aborted.",
 }
 _LEFT: Final = {

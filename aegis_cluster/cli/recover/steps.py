@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.client.connection.failures import is_undecided
 from aegis_cluster.cluster.metadata_table import TableLoader
 from aegis_cluster.cluster.recovery_plan import RecoveryOptions, RecoveryPlan, Survivors, make_plan
@@ -242,7 +242,7 @@ class Recovering:
             await cluster.ask_controller(request, deadline)
             return
         endpoint = cluster.metadata.routes.control(plan.survivors.nodes[plan.source])
-        pauses = Pauses(LOOKS, deadline)
+        pauses = RetryDelays(LOOKS, deadline)
         while True:
             try:
                 await cluster.ask(endpoint, request, deadline)
@@ -256,7 +256,7 @@ class Recovering:
                 return
 
     async def _served(self, plan: RecoveryPlan, deadline: float) -> None:
-        pauses = Pauses(LOOKS, deadline)
+        pauses = RetryDelays(LOOKS, deadline)
         endpoints = list(self._alive)
         waiting: dict[LogId, tuple[str, int]] = {
             step.choice.log: (str(step.name), step.choice.term) for step in plan.steps

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.errors import AegisError
 
@@ -21,7 +21,7 @@ log = logging.getLogger("aegis_cluster.worker")
 async def wait_for_cluster(connect: Callable[[], StreamingEngine]) -> bool:
     """Return once the cluster answers, and whether it was unavailable before. Raises errors that
     waiting cannot resolve, such as wrong keys."""
-    pauses = Pauses(RETRY)
+    pauses = RetryDelays(RETRY)
     reason = ""
     while True:
         try:

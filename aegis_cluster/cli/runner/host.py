@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.background import supervisor
 from aegis_cluster.background.group import ServiceGroup
-from aegis_cluster.basics.concurrency.failure import unlogged
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cli.app import FAILED
 from aegis_cluster.cli.connection import BOOTSTRAP_VARIABLE, cluster_meant
 from aegis_cluster.cli.runner.log import prepared_logging
@@ -76,7 +76,7 @@ class ProgramHost:
     async def run(self, engine: StreamingEngine) -> None:
         """Run the program on an open engine."""
         self.reporter.keep_beating()
-        async with meanwhile(self.reporter.keep_reporting_health()):
+        async with background_tasks(self.reporter.keep_reporting_health()):
             await self._program.run(engine, self)
 
     async def run_and_exit(self, engine: StreamingEngine) -> None:
@@ -99,14 +99,14 @@ class ProgramHost:
         async with AsyncExitStack() as stack:
             # The command's last sentence is the failure of a part that does not restart.
             stack.enter_context(
-                nullcontext() if self._program.restarts else unlogged(supervisor.log)
+                nullcontext() if self._program.restarts else suppress_failure_logs(supervisor.log)
             )
             for private_engine in _own_engines(parts):
                 if not private_engine.session.is_open:
                     await stack.enter_async_context(private_engine)
             group = await stack.enter_async_context(ServiceGroup(engine, GRACE_S))
             reporter.starts(group.healthy)
-            async with meanwhile(self._work(engine, group, parts, helpers)) as (working,):
+            async with background_tasks(self._work(engine, group, parts, helpers)) as (working,):
                 await until(lambda: reporter.is_stopped, working)
                 if working.done():
                     working.result()

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from aegis_cluster.basics.text.json_log import json_line
-from aegis_cluster.basics.text.printable import visible, visible_lines
+from aegis_cluster.basics.text.printable import escape_controls, escape_controls_in_lines
 from aegis_cluster.client.subscriptions.hooks import add_job_hook
 from aegis_cluster.client.subscriptions.job import JOB
 from aegis_cluster.host import python_internals
@@ -25,10 +25,12 @@ class LineFormatter(logging.Formatter):
         moment = datetime.fromtimestamp(record.created, UTC).astimezone()
         where = f"{record.process} {getattr(record, 'aegis_job', '')}".strip()
         stamp = moment.isoformat(timespec="milliseconds")
-        return visible(f"{stamp} {record.levelname} [{where}] {record.name}: {record.message}")
+        return escape_controls(
+            f"{stamp} {record.levelname} [{where}] {record.name}: {record.message}"
+        )
 
     def format(self, record: logging.LogRecord) -> str:
-        return visible_lines(super().format(record))
+        return escape_controls_in_lines(super().format(record))
 
 
 class JsonFormatter(logging.Formatter):

@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 from msgspec.structs import replace
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Restarts
-from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
+from aegis_cluster.basics.concurrency.backoff import Backoff, RestartBackoff
+from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
 from aegis_cluster.cli.app import FAILED, WRONG_USAGE, CommandFailed
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.runner.processes import OVERLAP, Child, OwnProcess, Process
@@ -86,7 +86,7 @@ class Parent:
     async def run(self) -> int:
         """Return the exit code, when all processes have ended."""
         with self._signals.heeded():
-            async with meanwhile(*self._background_work()):
+            async with background_tasks(*self._background_work()):
                 try:
                     if await self._serve_until_signal():
                         return 0
@@ -142,7 +142,7 @@ class Parent:
 
     async def _serve_until_signal(self) -> bool:
         """Run the program until a signal comes. Returns whether the program has ended by itself."""
-        async with meanwhile(self._serve()) as (serving,):
+        async with background_tasks(self._serve()) as (serving,):
             await until(lambda: self._signals.stops, serving)
             if serving.done():
                 serving.result()
@@ -161,7 +161,7 @@ class Parent:
             processes = "1 process" if self._count == 1 else f"{self._count} processes"
             note(f"{self._program.name} is running in {processes}; Ctrl-C stops it.")
         others = (self._keep_one(None) for _ in range(self._count - 1))
-        async with meanwhile(self._keep_one(first), *others) as keeping:
+        async with background_tasks(self._keep_one(first), *others) as keeping:
             await asyncio.gather(*keeping)
 
     async def _start_first(self) -> Child:
@@ -190,7 +190,7 @@ class Parent:
         is_together = self._count > 1 and not self._program.restarts
         return first.status.is_ready or (is_together and first.status.is_loaded)
 
-    async def _start_after(self, predecessor: Child | None, restarts: Restarts) -> Child:
+    async def _start_after(self, predecessor: Child | None, restarts: RestartBackoff) -> Child:
         """Start a child, which loads the program and then waits for `let_start`."""
         while True:
             if len(self._children) >= OVERLAP * self._count:
@@ -216,7 +216,7 @@ class Parent:
 
     async def _keep_one(self, child: Child | None) -> None:
         """Keep one process at work, beginning with this child."""
-        restarts = Restarts(RESTARTS, CALM_S)
+        restarts = RestartBackoff(RESTARTS, CALM_S)
         while True:
             if child is not None:
                 child = await self._through_restarts(child, restarts)
@@ -225,7 +225,7 @@ class Parent:
             child = await self._start_after(child, restarts)
             child.let_start()
 
-    async def _through_restarts(self, child: Child, restarts: Restarts) -> Child:
+    async def _through_restarts(self, child: Child, restarts: RestartBackoff) -> Child:
         """Replace a child at each restart, and return the one that leaves or ends by itself."""
 
         while True:
@@ -238,7 +238,7 @@ class Parent:
     def _is_due(self, child: Child) -> bool:
         return child.status.is_leaving or child.generation < self._generation
 
-    async def _replace(self, old: Child, restarts: Restarts) -> Child:
+    async def _replace(self, old: Child, restarts: RestartBackoff) -> Child:
         """Return the process that works from now on."""
         await self._settler.start()
         new = await self._start_after(old, restarts)
@@ -258,7 +258,7 @@ class Parent:
         new.let_start()
         return new
 
-    async def _needs_successor(self, child: Child, restarts: Restarts) -> bool:
+    async def _needs_successor(self, child: Child, restarts: RestartBackoff) -> bool:
         """Wait until a successor is due. Raises the failure of a program that does not restart."""
         if child.status.is_leaving:
             restarts.failures = 0

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 import psutil
 
 from aegis_cluster.basics.quantities import size_text
-from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.cli.runner.log import finish_logging
 from aegis_cluster.cli.runner.scoreboard import BEAT_S, QueueTerms
 from aegis_cluster.client.session import FUNCTION
@@ -103,7 +103,7 @@ class Reporter:
         while self.settings.is_probed:
             if self.status.is_ready:
                 reasons = " ".join(await self._problems())
-                self.status.problem = visible(reasons[:PROBLEM_CHARS_MAX])
+                self.status.problem = escape_controls(reasons[:PROBLEM_CHARS_MAX])
                 self._board.write_status()
             await asyncio.sleep(HEALTH_EVERY_S if self.status.is_ready else BEAT_S)
 

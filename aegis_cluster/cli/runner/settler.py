@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.delays import check_delay
 from aegis_cluster.client.subscriptions.failures import class_of, in_one_line
@@ -61,12 +61,12 @@ class Settler:
                 locks = sorted(job.lock for job in jobs if job.queue == queue)
                 await settle_as_nobody(calls, queue.token, EXTEND, locks, EXTEND_S)
 
-        await together(of_queue, {job.queue for job in jobs})
+        await map_concurrently(of_queue, {job.queue for job in jobs})
 
     async def fail(self, jobs: list[RunningJob], tracebacks: Mapping[str, str]) -> None:
         """Store that jobs have exceeded their time limit. All their work must have ended."""
         try:
-            await together(lambda job: self._fail(job, tracebacks.get(str(job), "")), jobs)
+            await map_concurrently(lambda job: self._fail(job, tracebacks.get(str(job), "")), jobs)
         except AegisError as error:
             log.warning("Jobs that have timed out wait for their ack_timeout. %s", error)
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics.concurrency.failure import unlogged
+from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
 from aegis_cluster.cli.connection import on_cluster
 from aegis_cluster.cli.output.message_lines import as_fields, as_json, format_options
 from aegis_cluster.cli.output.terminal import note, write
@@ -115,7 +115,10 @@ async def consume(
         shown = [each for each in shown if await is_match(conditions, payloads, each.stored, each)]
         return [each if decode else each.stored for each in shown]
 
-    with both_readings(start), unlogged(logging.getLogger("aegis_cluster.client.read.subscriber")):
+    with (
+        both_readings(start),
+        suppress_failure_logs(logging.getLogger("aegis_cluster.client.read.subscriber")),
+    ):
         async with engine.subscribe(topic, config) as subscriber:
             if partition is not None:
                 await subscriber.seek(partition, start)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from aegis_cluster.basics.quantities import is_number, number_from_text
-from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.cli.connection import Output, none_seen, on_cluster, status_now
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.topics.topic_report import (
@@ -206,7 +206,7 @@ async def alter(engine: StreamingEngine, name: str, **settings: Any) -> Output:
 
 def _confirm(context: click.Context, _option: click.Parameter, yes: bool) -> None:
     if not yes and sys.stdin.isatty() and not context.resilient_parsing:
-        name = visible(context.params["name"])
+        name = escape_controls(context.params["name"])
         click.confirm(f"Delete {name} and all of its messages?", abort=True)
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster import versions
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.admin.acls import change_rules, read_acls, read_grants, record_grants
 from aegis_cluster.client.admin.quotas import list_quotas, set_quotas
 from aegis_cluster.client.admin.tokens import tokens_of
@@ -59,8 +59,8 @@ async def list_keys(
     has_keys = cluster.has_keys or cluster.metadata.user
     nodes = [node for _, node in sorted(cluster.metadata.nodes.items()) if has_keys]
     holders: dict[tuple[Any, ...], list[str]] = {}
-    # `together` calls the function for all items concurrently.
-    for node, keys in zip(nodes, await together(ask, nodes), strict=True):
+    # `map_concurrently` calls the function for all items concurrently.
+    for node, keys in zip(nodes, await map_concurrently(ask, nodes), strict=True):
         for key in keys:
             holders.setdefault(tuple(key), []).append(node.name)
     return sorted(ClusterKey._make((*key, (*at,))) for key, at in holders.items()), sorted(unknown)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.errors import (
     AegisError,
     OutcomeUnknown,
@@ -76,8 +76,8 @@ class Bundles:
             await asyncio.sleep(0)
             del self._gathering[endpoint]
             kind = OutcomeUnknown
-            # `together` calls the function for all items concurrently.
-            await together(lambda bundle: self._send(endpoint, bundle), _bundled(changes))
+            # `map_concurrently` calls the function for all items concurrently.
+            await map_concurrently(lambda bundle: self._send(endpoint, bundle), _bundled(changes))
         finally:  # if this caller is cancelled, the others try again
             if kind is Unavailable:
                 del self._gathering[endpoint]
@@ -95,7 +95,9 @@ class Bundles:
             results = (await self._ask(endpoint, ChangeTopics(rows), deadline)).results
         except AegisError as error:
             if isinstance(error, UnsupportedVersion) and len(bundle) > 1:  # release 0.2
-                await together(lambda change: self._send(endpoint, [change]), bundle, len(bundle))
+                await map_concurrently(
+                    lambda change: self._send(endpoint, [change]), bundle, len(bundle)
+                )
             for change in bundle:
                 _settle(change, error)
             return

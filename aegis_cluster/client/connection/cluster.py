@@ -22,7 +22,7 @@ from msgspec import UNSET
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.concurrency.backoff import Pauses
+from aegis_cluster.basics.concurrency.backoff import RetryDelays
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.basics.topic_roles import USER, Role
 from aegis_cluster.client.connection.bundles import Bundles
@@ -627,7 +627,7 @@ class ClusterClient:
         """
 
         async def has_applied(endpoint: str) -> None:
-            pauses = Pauses(RETRY, deadline)
+            pauses = RetryDelays(RETRY, deadline)
             reported = -1
             with contextlib.suppress(AegisError):
                 while reported < release and self.now() < deadline:
@@ -702,7 +702,7 @@ class ClusterClient:
         Raises `UnsupportedVersion`; `NotReady` with the reason, if it is not possible in time;
         `RequestTimeout`, `OutcomeUnknown`.
         """
-        pauses = Pauses(RETRY, deadline)
+        pauses = RetryDelays(RETRY, deadline)
         while True:
             try:
                 reply = await self.ask_controller(

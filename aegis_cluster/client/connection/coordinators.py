@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from msgspec import UNSET
 
 from aegis_cluster import versions
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.errors import AegisError, GroupNotFound, OutcomeUnknown
 from aegis_cluster.ids import GROUPS_TOPIC, LogId, TopicPartition
@@ -124,8 +124,8 @@ async def ask_all(
     if not await exists(cluster, deadline, home):
         return []
     numbers = range(len(cluster.metadata.topic(home).partitions))
-    # `together` calls the function for all items concurrently.
-    return await together(lambda n: ask_coordinator(cluster, request(n), deadline), numbers)
+    # `map_concurrently` calls the function for all items concurrently.
+    return await map_concurrently(lambda n: ask_coordinator(cluster, request(n), deadline), numbers)
 
 
 @contextlib.contextmanager

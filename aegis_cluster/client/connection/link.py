@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from aegis_cluster.basics.concurrency.tasks import Alarm
+from aegis_cluster.basics.concurrency.tasks import DeadlineTimer
 from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.client.connection.delays import Delays
 from aegis_cluster.client.connection.plain_socket import PlainSocket
@@ -134,7 +134,7 @@ class Link:
         self._pending: dict[int, Done] = {}
         self._deadlines: dict[int, float] = {}
         """The deadlines of the pending requests that `begin` has sent."""
-        self._alarm = Alarm(self._loop, self._expire)
+        self._alarm = DeadlineTimer(self._loop, self._expire)
         self._is_greeted = False
         """Whether this connection is ready or refused."""
         self._proves_liveness = False
@@ -283,7 +283,7 @@ class Link:
         """Send a request as `send` does, and call `done` at the deadline at the latest."""
         number = self.send(api, fields, parts, deadline=deadline, done=done)
         self._deadlines[number] = deadline
-        self._alarm.ring_by(deadline)
+        self._alarm.fire_by(deadline)
         return number
 
     def _expire(self, now: float) -> None:
@@ -291,7 +291,7 @@ class Link:
         late = [number for number, deadline in self._deadlines.items() if deadline <= now]
         for number in late:
             del self._deadlines[number]
-        self._alarm.ring_by(min(self._deadlines.values(), default=math.inf))
+        self._alarm.fire_by(min(self._deadlines.values(), default=math.inf))
         for done in [self._pending.pop(number) for number in late]:
             done(self._too_late())
 

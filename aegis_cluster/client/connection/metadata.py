@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
 from aegis_cluster import versions
-from aegis_cluster.basics.changes import Changes
+from aegis_cluster.basics.changes import ChangedKeys
 from aegis_cluster.config import base_address_of, control_endpoint, data_endpoint
 from aegis_cluster.errors import Forbidden, TopicNotFound
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, NodeId, TopicPartition
@@ -136,7 +136,7 @@ class Metadata:
     current_at: LogIndex = NO_INDEX
     is_complete: bool = False
     """Whether all topics that existed at `current_at` are known."""
-    changes: Changes[str] = field(default_factory=Changes)
+    changes: ChangedKeys[str] = field(default_factory=ChangedKeys)
     """The topics whose descriptions have come, gone or changed here."""
     deletions: int = 0
     """Rises whenever a topic turns out to be deleted."""

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.client.connection.failures import better, is_transient
 from aegis_cluster.client.connection.in_flight import IN_FLIGHT
 from aegis_cluster.errors import AegisError, OutcomeUnknown, StreamHeld
@@ -60,8 +60,8 @@ async def ask_until(
     """
     now = asyncio.get_running_loop().time
     failures = Failures()
-    pauses = Pauses(RETRY, deadline)
-    held_pauses = Pauses(RETRY_HELD, deadline)
+    pauses = RetryDelays(RETRY, deadline)
+    held_pauses = RetryDelays(RETRY_HELD, deadline)
     # Count the request, so that a test can wait for it.
     with IN_FLIGHT.get():
         while now() < deadline:

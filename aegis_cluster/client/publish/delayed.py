@@ -23,7 +23,7 @@ from aegis_cluster.client.message import EPOCH, Message, Receipt, from_ms, from_
 from aegis_cluster.client.publish.columns import check_message, row_bytes
 from aegis_cluster.client.publish.pending import Pending
 from aegis_cluster.errors import AegisError, CorruptRecord, KeyRequired, MessageTooLarge, Misuse
-from aegis_cluster.ids import LATER_TOPIC
+from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.limits import LATER_DELAY_MS_MAX, LATER_LIST_MAX
 from aegis_cluster.wire.batch import check_row
 from aegis_cluster.wire.messages.delayed import (
@@ -191,7 +191,7 @@ async def add_schedule(
     deadline: float,
 ) -> tuple[BatchOutcome, int]:
     """Add a record for `__later+`, and return its batch and its index there."""
-    later = cluster.metadata.topics.get(LATER_TOPIC) or await _create(cluster, deadline)
+    later = cluster.metadata.topics.get(DELAYED_TOPIC) or await _create(cluster, deadline)
     name = topic.encode()
     number = partition_for(name, len(later.partitions))
     record: Row = (0, name, SCHEDULE.encode(schedule), ())
@@ -219,7 +219,7 @@ async def _create(cluster: ClusterClient, deadline: float) -> TopicInfo:
         await cluster.refresh([], deadline)
     if not await cluster.may_write(versions.LATER, deadline):
         raise versions.not_finalized("Delayed messages", cluster.metadata.release)
-    return await coordinators.internal_topic(cluster, deadline, LATER_TOPIC)
+    return await coordinators.internal_topic(cluster, deadline, DELAYED_TOPIC)
 
 
 async def cancel(cluster: ClusterClient, message_id: str, deadline: float) -> bool:
@@ -288,11 +288,11 @@ async def list_waiting(
     cluster: ClusterClient, topic: str, limit: int, deadline: float
 ) -> list[WaitingMessage]:
     """Return the next messages to arrive in a topic. Raises `TopicNotFound`."""
-    await cluster.find([topic, LATER_TOPIC], deadline)
+    await cluster.find([topic, DELAYED_TOPIC], deadline)
     cluster.metadata.topic(topic)
     listed: list[WaitingMessage] = []
     after = None
-    while len(listed) < limit and LATER_TOPIC in cluster.metadata.topics:
+    while len(listed) < limit and DELAYED_TOPIC in cluster.metadata.topics:
         request = ListLater(topic, min(limit - len(listed), LATER_LIST_MAX), after)
         page = await coordinators.ask_coordinator(cluster, request, deadline)
         if not page.messages:

@@ -140,12 +140,12 @@ class Publication:
     async def add(self, messages: Iterable[Any], keys: Iterable[Any] | None) -> None:
         """Add all inputs to batches, which are sent meanwhile."""
         hint = "give a list, or anything else to step through; publish() takes one message"
-        messages = arguments.many(messages, "messages", hint)
+        messages = arguments.iterable(messages, "messages", hint)
         if keys is not None:
             hint = "give a list with a key for each message"
             if isinstance(keys, set | frozenset):
                 raise Misuse(f"keys is a set, whose order says nothing of the messages; {hint}.")
-            keys = arguments.many(keys, "keys", hint)
+            keys = arguments.iterable(keys, "keys", hint)
         for start, chunk, names in self._without_their_time(_chunks(messages, keys)):
             await self._add_chunk(start, chunk, names)
             if self._turn_bytes >= TURN_BYTES:

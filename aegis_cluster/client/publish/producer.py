@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Self, TypedDict
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.options import (
     BOOLEAN,
@@ -315,8 +315,8 @@ class Producer(LoopPosting, LegacyMethods):
                 left = max(0.0, begun + timeout - self._cluster.now())
         # With `acks="none"` a batch has its outcome when it is sent, and its reply comes later.
         replies = [accumulator.emptied()] if self._options.acks is Acks.NONE else []
-        # `meanwhile` runs the coroutines as tasks until the block ends.
-        async with meanwhile(*replies) as answered:
+        # `background_tasks` runs the coroutines as tasks until the block ends.
+        async with background_tasks(*replies) as answered:
             waiting = accumulator.waiters().union(answered)
             if waiting and (late := (await asyncio.wait(waiting, timeout=left))[1]):
                 raise OutcomeUnknown(f"{len(late)} batches are still under way after {timeout} s.")

@@ -8,7 +8,7 @@ import socket
 import uuid
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.waiting import held
+from aegis_cluster.basics.concurrency.waiting import locked_by_deadline
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.errors import (
     ProducerFenced,
@@ -72,8 +72,8 @@ class ProducerIdentity:
         # One request at a time: the coordinator would think that a second one is from another
         # producer.
         late = RequestTimeout(f"The coordinator of {self.name!r} did not answer in time.")
-        # `held` takes the lock, or raises `late` at the deadline.
-        async with held(self._asking, deadline, late):
+        # `locked_by_deadline` takes the lock, or raises `late` at the deadline.
+        async with locked_by_deadline(self._asking, deadline, late):
             await self._take(deadline)
 
     async def _take(self, deadline: float) -> None:

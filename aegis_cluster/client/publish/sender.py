@@ -20,9 +20,9 @@ from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, asked_s
-from aegis_cluster.basics.concurrency.tasks import Alarm, Tasks
-from aegis_cluster.basics.concurrency.waiting import held
+from aegis_cluster.basics.concurrency.backoff import Backoff, requested_delay_s
+from aegis_cluster.basics.concurrency.tasks import DeadlineTimer, Tasks
+from aegis_cluster.basics.concurrency.waiting import locked_by_deadline
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.publish.batches import PartitionBuffer
 from aegis_cluster.client.publish.buffer import Buffer
@@ -146,7 +146,7 @@ class Sender:
         """The number of requests that were sent."""
         self._is_woken = False
         """Whether `_turn` is called in the next turn of the event loop."""
-        self._alarm = Alarm(self.loop, lambda _: self.wake())
+        self._alarm = DeadlineTimer(self.loop, lambda _: self.wake())
         self._turned_at = self._excused_at = self.loop.time()
         """The last call of `_turn`, and the time up to which deadlines were moved."""
         self._streamed_at = -math.inf
@@ -170,7 +170,7 @@ class Sender:
         """Get a producer id with one request, even if many callers need it at the same time."""
         late = Unavailable("No producer id was given in time.")
         try:
-            async with held(self._taking_id, deadline, late):
+            async with locked_by_deadline(self._taking_id, deadline, late):
                 if self.producer_id is None:
                     self.producer_id = await self.cluster.new_producer_id(deadline)
         except Unavailable as error:
@@ -237,7 +237,7 @@ class Sender:
         if pause <= 0:
             self.wake()
         else:
-            self._alarm.ring_by(self.loop.time() + pause)
+            self._alarm.fire_by(self.loop.time() + pause)
 
     def allow_for_stall(self, now: float) -> None:
         """Move all deadlines by the time for which the event loop has been blocked, or a quota has
@@ -482,7 +482,7 @@ class Sender:
         backoff = QUICK_RETRY if target.failures < QUICK_RETRIES else RETRY
         pause_s = backoff.pause_s(target.failures, error)
         target.failures += 1
-        target.not_before = max(target.not_before, now + asked_s(error))
+        target.not_before = max(target.not_before, now + requested_delay_s(error))
         target.queue.note(error)
         target.queue.retry(batch, unanswered=unanswered, at=now + pause_s)
         self._locate(target)

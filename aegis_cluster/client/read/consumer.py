@@ -23,7 +23,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.concurrency.failure import Failure, end_block
+from aegis_cluster.basics.concurrency.failure import FirstError, raise_unreported
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.acl_advice import advising
 from aegis_cluster.client.connection.failures import is_transient
@@ -124,7 +124,7 @@ class TopicConsumer:
         """Whether the log already has a warning that the group's position does not move."""
         self._warning = RepeatedWarning(log)
         group = f" in group {config.group_id}" if config.group_id else ""
-        self.failure = Failure(self.label + group, log, session.failures)
+        self.failure = FirstError(self.label + group, log, session.failures)
         self._subject = Subject("group", "", config.group_id or "")
         self.outputs: Outputs | None = None
         self.has_runs = False
@@ -163,7 +163,7 @@ class TopicConsumer:
         self._report(error or self.failure.error)
         await self._end(has_begun=True, is_well=error is None)
         # Raise a failure that nobody has seen, unless the block raises an error of its own.
-        end_block(error, self.failure)
+        raise_unreported(error, self.failure)
 
     def _report(self, error: BaseException | None) -> None:
         """Report to the monitoring how a member of a group ends."""
@@ -411,7 +411,7 @@ class TopicConsumer:
         if partitions is None:
             return [*reader.positions, *coming]
         hint = "give a list of partitions"
-        listed = arguments.many(partitions, "partitions", hint)
+        listed = arguments.iterable(partitions, "partitions", hint)
         chosen = [self.named(partition) for partition in listed]
         missing = [p for p in chosen if p not in coming and not reader.reads(p)]
         if missing:
@@ -421,7 +421,7 @@ class TopicConsumer:
     def named(self, partition: int | TopicPartition) -> TopicPartition:
         if isinstance(partition, tuple):
             return TopicPartition(*partition)
-        partition = arguments.whole(partition, "partition", least=0)
+        partition = arguments.integer(partition, "partition", least=0)
         if self.topics.only is None:
             raise Misuse(
                 f"This subscription has several topics; name TopicPartition(topic, {partition})."

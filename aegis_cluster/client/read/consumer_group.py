@@ -115,7 +115,7 @@ class ConsumerGroup:
         to = Offset.of(to)
         if topics is not None and not isinstance(topics, str):
             hint = "give a topic's name or a list of names"
-            topics = [arguments.name(name) for name in arguments.many(topics, "topics", hint)]
+            topics = [arguments.name(name) for name in arguments.iterable(topics, "topics", hint)]
         cluster = self._session.cluster
         deadline = self._session.deadline(timeout)
         description = await self.describe(timeout=timeout)

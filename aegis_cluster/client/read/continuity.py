@@ -15,7 +15,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster import limits
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.leaders import ask_leader, same_topic
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.offsets import TRY_S
@@ -91,8 +91,8 @@ async def check(
         )
 
     numbers = sorted({*checkpoint.points, *also})
-    # `together` calls the function for all items concurrently.
-    results = dict(zip(numbers, await together(classified, numbers), strict=True))
+    # `map_concurrently` calls the function for all items concurrently.
+    results = dict(zip(numbers, await map_concurrently(classified, numbers), strict=True))
     points = {number: point for number, (_, point) in results.items() if point}
     following = Checkpoint(points) if len(points) == len(results) else None
     for worst in (Continuity.DIVERGED, Continuity.HOLE):

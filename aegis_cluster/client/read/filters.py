@@ -39,7 +39,7 @@ class EventFilter:
 
     def __post_init__(self) -> None:
         if self.keys is not None:
-            keys = arguments.many(self.keys, "keys", "give a set of keys; key_prefix takes one")
+            keys = arguments.iterable(self.keys, "keys", "give a set of keys; key_prefix takes one")
             object.__setattr__(self, "keys", frozenset(keys))
         if self.key_prefix is not None:
             arguments.instance(self.key_prefix, str, "key_prefix", "give text")

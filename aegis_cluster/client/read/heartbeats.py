@@ -20,7 +20,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.concurrency.failure import caused_by
-from aegis_cluster.basics.concurrency.tasks import meanwhile, watch
+from aegis_cluster.basics.concurrency.tasks import background_tasks, report_failure_of
 from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.coordinators import ask_coordinator
@@ -135,7 +135,7 @@ class GroupSession:
         self._version = 0
         self._owned = frozenset()
         self._running = self._background.spawn(self._run(self._session))
-        watch(self._running, partial(self._broke_down, self._session))
+        report_failure_of(self._running, partial(self._broke_down, self._session))
 
     def reads(self, partitions: frozenset[TopicPartition], version: int) -> None:
         """Report at once which partitions the member reads or will read. The other partitions are
@@ -201,8 +201,8 @@ class GroupSession:
         self, session: str, changed: asyncio.Event
     ) -> Assignment | AegisError | None:
         """Send one heartbeat and return its reply; None if it was cancelled or has no reply."""
-        # `meanwhile` runs the coroutines as tasks until the block ends.
-        async with meanwhile(self._beat(session), changed.wait()) as (beat, change):
+        # `background_tasks` runs the coroutines as tasks until the block ends.
+        async with background_tasks(self._beat(session), changed.wait()) as (beat, change):
             await asyncio.wait({beat, change}, return_when=asyncio.FIRST_COMPLETED)
             if not beat.done():
                 return None

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.coordinators import ask_coordinator, list_groups
 from aegis_cluster.client.read.consumer_group import ConsumerGroup, description_of
 from aegis_cluster.errors import AegisError, GroupNotFound, UnsupportedVersion
@@ -61,8 +61,8 @@ async def describe_groups(
         except AegisError as error:
             result.failed |= dict.fromkeys(left, error)
 
-    # `together` calls the function for all items concurrently.
-    await together(ask, sorted(by_partition))
+    # `map_concurrently` calls the function for all items concurrently.
+    await map_concurrently(ask, sorted(by_partition))
     return result
 
 

@@ -13,7 +13,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.waiting import held, is_set_within
+from aegis_cluster.basics.concurrency.waiting import is_set_within, locked_by_deadline
 from aegis_cluster.client.connection.coordinators import commit_positions
 from aegis_cluster.client.read.offsets import offsets_of
 from aegis_cluster.client.read.progress import Handled
@@ -102,7 +102,7 @@ class MemberCommits:
         """Wait for earlier commits, because only one may run at a time. Raises `RequestTimeout`."""
         late = RequestTimeout(f"An earlier commit of group {self._config.group} has no reply yet.")
         # `held` takes the lock, or raises `late` at the deadline.
-        return held(self._committing, deadline, late)
+        return locked_by_deadline(self._committing, deadline, late)
 
     async def beyond_the_end(
         self, positions: Mapping[TopicPartition, int], deadline: float

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.basics.concurrency.failure import caused_by
-from aegis_cluster.basics.concurrency.tasks import Tasks, together
+from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently
 from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.client.connection.coordinators import positions_of
 from aegis_cluster.client.message import Offset, offset_in
@@ -400,8 +400,8 @@ class Membership:
         starts = {}
         skipped: Counter[str] = Counter()
         topics = sorted({partition.topic for partition in partitions})
-        # `together` calls the function for all items concurrently.
-        answers = await together(
+        # `map_concurrently` calls the function for all items concurrently.
+        answers = await map_concurrently(
             lambda topic: offsets_at(self._cluster, topic, deadline, time_ms=start.time_ms), topics
         )
         ends = dict(zip(topics, answers, strict=True))

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import UNSET
 
-from aegis_cluster.basics.concurrency.backoff import Pauses, asked_s
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.backoff import RetryDelays, requested_delay_s
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.admin.status_snapshot import Bounds
 from aegis_cluster.client.connection.failures import better, is_transient
 from aegis_cluster.client.connection.leaders import why_no_leader
@@ -67,7 +67,7 @@ async def settled_offsets(
     one of them may be the caller's own."""
     first = offsets = await list_offsets(cluster, topic, deadline, time_ms=time_ms)
     until = cluster.now() + min(SETTLE_S, (deadline - cluster.now()) / 4)
-    pauses = Pauses(RETRY, until)
+    pauses = RetryDelays(RETRY, until)
     while cluster.now() < until and any(
         offsets[n].last_stable_offset < first[n].high_watermark for n in first.keys() & offsets
     ):
@@ -98,11 +98,11 @@ async def _of_known_topics(
     offsets: dict[TopicPartition, FoundOffsets] = {}
     failures: dict[TopicPartition, AegisError] = {}
     is_cluster_there = False
-    pauses = Pauses(RETRY, deadline)
+    pauses = RetryDelays(RETRY, deadline)
     while True:
         asks = _by_leader(cluster.metadata, missing).items()
-        # `together` calls the function for all items concurrently.
-        for answer in await together(
+        # `map_concurrently` calls the function for all items concurrently.
+        for answer in await map_concurrently(
             lambda ask: _ask(cluster, *ask, time_ms, deadline, failures), asks
         ):
             offsets |= answer
@@ -113,7 +113,7 @@ async def _of_known_topics(
                 for topic, count in counts.items()
             }
         # Wait at least for the longest retry delay that a node has asked for.
-        await pauses.wait(max(map(failures.get, missing), key=asked_s))
+        await pauses.wait(max(map(failures.get, missing), key=requested_delay_s))
         if cluster.now() >= deadline:
             break
         waiting = sorted({partition.topic for partition in missing})

@@ -123,7 +123,7 @@ def search_of(
     """The search with a program's arguments. Raises `Misuse`."""
 
     def number(value: int | None, what: str, least: int) -> int | None:
-        return None if value is None else arguments.whole(value, what, least=least)
+        return None if value is None else arguments.integer(value, what, least=least)
 
     return Search(
         arguments.name(topic),

@@ -109,7 +109,7 @@ class SubscribeConfig(Options):
     delivery_mode: DeliveryMode = option(member(DeliveryMode), DeliveryMode.AT_LEAST_ONCE)
     ack_mode: AckMode | None = option(member(AckMode))
     isolation: str = option(one_of("read_committed", "read_uncommitted"), "read_committed")
-    max_poll_records: int | None = option(integer(1, arguments.WHOLE_MAX))
+    max_poll_records: int | None = option(integer(1, arguments.INTEGER_MAX))
     session_timeout: Seconds | None = option(
         duration(SESSION_TIMEOUT_MS_MIN, SESSION_TIMEOUT_MS_MAX)
     )

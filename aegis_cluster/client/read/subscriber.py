@@ -165,7 +165,7 @@ class Subscriber(LegacyMethods, Generic[ModelT]):
         """
         consumer = self.consumer
         limit = consumer.max_poll_records if max_records is None else max_records
-        arguments.whole(limit, "max_records", least=1)
+        arguments.integer(limit, "max_records", least=1)
         return await consumer.poll(self, limit, timeout)
 
     def batches(self) -> AsyncIterator[MessageBatch[ModelT]]:

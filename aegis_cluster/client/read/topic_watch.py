@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.changes import Follower
-from aegis_cluster.basics.concurrency.tasks import Tasks, together, watch
+from aegis_cluster.basics.changes import ChangeCursor
+from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently, report_failure_of
 from aegis_cluster.client.message import Offset, offset_in
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
@@ -55,7 +55,7 @@ class TopicWatch:
         self._config = config
         self._timeout = timeout
         self._tasks = Tasks()
-        self._follower = Follower()  # a cursor in the list of changed topics
+        self._follower = ChangeCursor()  # a cursor in the list of changed topics
         self._matched: set[str] = set()
         self._denied: set[str] = set()
         """The matching topics that ACLs leave out."""
@@ -69,8 +69,10 @@ class TopicWatch:
         if self._patterns:
             await cluster.refresh(None, deadline)
         infos = (named | self._matching()).values()
-        # `together` calls the function for all items concurrently.
-        starts = await together(lambda info: self._positions_of(info, start, deadline), infos)
+        # `map_concurrently` calls the function for all items concurrently.
+        starts = await map_concurrently(
+            lambda info: self._positions_of(info, start, deadline), infos
+        )
         fetcher = Fetcher(cluster, required=self.names, isolation=self._config.sees)
         for info, positions in zip(infos, starts, strict=True):
             fetcher.add(info, positions, skip_before_ms=start.time_ms)
@@ -85,7 +87,7 @@ class TopicWatch:
             self._matching()
             looking = self._tasks.start(self._discover(fetcher))
             if fetcher is not None:
-                watch(looking, fetcher.broke_down)
+                report_failure_of(looking, fetcher.broke_down)
 
     async def close(self) -> None:
         await self._tasks.close()

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, Unpack
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.concurrency.failure import Failure, end_block
+from aegis_cluster.basics.concurrency.failure import FirstError, raise_unreported
 from aegis_cluster.basics.options import check_names, parse_options, refusal, text
 from aegis_cluster.basics.payload_types import ModelT, PayloadT
 from aegis_cluster.client.connection.acl_advice import advising
@@ -287,7 +287,7 @@ class PersistentSubscription(Generic[ModelT]):
         self._is_stopped_early = False
         self._ended = ""
         """Why the last `run` has ended."""
-        self.failure = Failure(f"Worker {name} of {topic}", log, engine.failures)
+        self.failure = FirstError(f"Worker {name} of {topic}", log, engine.failures)
         self._subject = Subject("queue", topic, name)
         self._outputs: Outputs | None = None
         self.delivery: Delivery[LeasedMessage] = Delivery()
@@ -309,7 +309,7 @@ class PersistentSubscription(Generic[ModelT]):
         self._report(error or self.failure.error, is_fatal=True)
         await self.close()
         # Raise a failure that nobody has seen, unless the block raises an error of its own.
-        end_block(kind, self.failure)
+        raise_unreported(kind, self.failure)
 
     def _report(self, error: object, *, is_fatal: bool = False) -> None:
         if isinstance(error, Exception | str) and error != "":

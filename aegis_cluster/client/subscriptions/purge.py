@@ -1,6 +1,6 @@
 """Drops the messages that wait in a subscription, and the delayed messages of its topic.
 
-Delayed messages wait in the internal topic `LATER_TOPIC`. One queue of a topic is *bound* to its
+Delayed messages wait in the internal topic `DELAYED_TOPIC`. One queue of a topic is *bound* to its
 tasks, which means that it keeps their states. Opening with "look" checks that a queue exists.
 """
 
@@ -10,14 +10,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.coordinators import ask_coordinator, exists
 from aegis_cluster.client.subscriptions.descriptions import listed
 from aegis_cluster.client.tasks import delayed
 from aegis_cluster.client.tasks.calls import TaskClient, has_tasks
 from aegis_cluster.client.tasks.cancelling import BulkCancellation
 from aegis_cluster.client.tasks.topic_scan import TopicScan
-from aegis_cluster.ids import LATER_TOPIC
+from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.wire.messages.delayed import ListLater
 from aegis_cluster.wire.messages.subscription_admin import PurgeSubscription
 from aegis_cluster.wire.messages.subscriptions import Start
@@ -32,7 +32,7 @@ async def bound_tasks(calls: SubscriptionCalls, deadline: float) -> TaskClient |
     """Return the calls about the topic's tasks, if this queue runs them. A queue that has not met
     a task yet takes them over now, so that their states follow what is done to the queue."""
     cluster = calls.cluster
-    if not await has_tasks(cluster, deadline) or not await exists(cluster, deadline, LATER_TOPIC):
+    if not await has_tasks(cluster, deadline) or not await exists(cluster, deadline, DELAYED_TOPIC):
         return None
     await calls.open("look", deadline)
     tasks = TaskClient(cluster, await cluster.topic(calls.topic, deadline))
@@ -55,7 +55,7 @@ async def purge(
         cancellation = BulkCancellation(tasks, deadline_of)
         await cancellation.delayed(lambda task: with_delayed or task.is_due)
         count += cancellation.count
-    if with_delayed and await exists(cluster, deadline_of(), LATER_TOPIC):
+    if with_delayed and await exists(cluster, deadline_of(), DELAYED_TOPIC):
         queues = await listed(cluster, calls.topic, deadline_of())
         if len(queues) == 1:
             count += await _cancel_plain_messages(topic_calls, deadline_of)
@@ -77,6 +77,6 @@ async def _cancel_plain_messages(calls: TaskClient, deadline_of: Callable[[], fl
             return count
         plain = [message for message in messages if delayed.task_in(message) is None]
         count += sum(
-            await together(partial(delayed.withdraw, calls, deadline=deadline_of()), plain)
+            await map_concurrently(partial(delayed.withdraw, calls, deadline=deadline_of()), plain)
         )
         after = (messages[-1].due_ms, messages[-1].offset)

@@ -23,7 +23,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.basics.concurrency.backoff import Backoff
-from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile, watch
+from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks, report_failure_of
 from aegis_cluster.basics.options import plain_value
 from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
@@ -179,7 +179,7 @@ class Runner:
         keeping = background.spawn(
             keep_locks(background, consumer, self._locks_at, self._lock_wakeup)
         )
-        watch(keeping, self.break_down)
+        report_failure_of(keeping, self.break_down)
         try:
             with self._isolation.joined(self):
                 await self._until_stopped()
@@ -192,8 +192,8 @@ class Runner:
                 keeping.cancel()
 
     async def _until_stopped(self) -> None:
-        # `meanwhile` runs the coroutines as tasks until the block ends.
-        async with meanwhile(
+        # `background_tasks` runs the coroutines as tasks until the block ends.
+        async with background_tasks(
             self._stopping.wait(), self._feed(), on_failure=self.break_down
         ) as tasks:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -232,7 +232,7 @@ class Runner:
             if stuck := self._stuck_locks():
                 await self._consumer.abandon(stuck)
             if self._held:  # in a cancelled task, Python 3.11.2's `timeout` raises no TimeoutError
-                async with meanwhile(self._until_idle()) as idle:
+                async with background_tasks(self._until_idle()) as idle:
                     await asyncio.wait(idle, timeout=GRACE_S)
         finally:
             self._let_go()

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from aegis_cluster.basics.concurrency.tasks import Alarm
+from aegis_cluster.basics.concurrency.tasks import DeadlineTimer
 from aegis_cluster.errors import (
     AegisError,
     Forbidden,
@@ -149,7 +149,7 @@ class Settling:
         self._news = asyncio.Event()
         self._failure: AegisError | None = None
         """The error that prevents further requests."""
-        self._alarm = Alarm(self._loop, self._expire)
+        self._alarm = DeadlineTimer(self._loop, self._expire)
 
     # ---- for callers
 
@@ -172,7 +172,7 @@ class Settling:
         self._gathered.append(
             PendingSettlement(decision, locks, deadline, future, is_automatic, results)
         )
-        self._alarm.ring_by(deadline)
+        self._alarm.fire_by(deadline)
         self._news.set()
         return future
 
@@ -308,7 +308,7 @@ class Settling:
             if wanted.deadline <= now:
                 why = f"The subscription's coordinator did not answer in time.{self._calls.absent}"
                 wanted.future.set_exception(OutcomeUnknown(why))
-        self._alarm.ring_by(min((wanted.deadline for wanted in self.pending), default=math.inf))
+        self._alarm.fire_by(min((wanted.deadline for wanted in self.pending), default=math.inf))
 
 
 async def settle_as_nobody(

@@ -18,12 +18,12 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.coordinators import exists
 from aegis_cluster.client.tasks.calls import TaskClient
 from aegis_cluster.client.tasks.ids import id_at, id_named
 from aegis_cluster.errors import AegisError, SubscriptionNotFound
-from aegis_cluster.ids import LATER_TOPIC
+from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.wire.task_header import TaskHeader, header_in
 
 if TYPE_CHECKING:
@@ -76,8 +76,8 @@ async def cancelled_offsets(
     from aegis_cluster.client.tasks.task import Task
 
     runs = {record.offset: run for record in records if (run := TaskRun.of(topic, log, record))}
-    # `together` calls the function for all items concurrently.
-    statuses = await together(lambda run: Task(session, run.id).status(), runs.values())
+    # `map_concurrently` calls the function for all items concurrently.
+    statuses = await map_concurrently(lambda run: Task(session, run.id).status(), runs.values())
     return {at for at, status in zip(runs, statuses, strict=True) if status.state == "cancelled"}
 
 
@@ -98,8 +98,8 @@ async def succeed_if_renamed(calls: SubscriptionCalls, deadline: float) -> None:
     # `may_write` says whether the cluster has finalized its upgrade to the feature's release.
     if not (calls.handler and versions.may_write(versions.SUCCESSIONS, cluster.metadata.release)):
         return
-    # `LATER_TOPIC` is the internal topic of delayed messages, which exists once tasks are used.
-    if not await exists(cluster, deadline, LATER_TOPIC):
+    # `DELAYED_TOPIC` is the internal topic of delayed messages, which exists once tasks are used.
+    if not await exists(cluster, deadline, DELAYED_TOPIC):
         return
     try:
         # The mode "look" reads the subscription without creating it.

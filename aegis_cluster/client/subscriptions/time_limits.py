@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from aegis_cluster.basics.concurrency.tasks import Alarm
+from aegis_cluster.basics.concurrency.tasks import DeadlineTimer
 from aegis_cluster.client.subscriptions.job import JOB, Job
 from aegis_cluster.client.subscriptions.leftovers import frames_of, kill_awaited_programs
 
@@ -46,14 +46,14 @@ class TimeLimits:
         self._on_stuck = on_stuck
         self._on_restart = on_restart
         self._loop = asyncio.get_running_loop()
-        self._alarm = Alarm(self._loop, self._enforce_limits)
+        self._alarm = DeadlineTimer(self._loop, self._enforce_limits)
 
     def start(self, job: Job, limit_s: float) -> None:
         """Let the time limit of a job begin now."""
         job.restart_limit = self._restart_limit_soon
         job.begun = self._loop.time()
         job.due = job.begun + limit_s
-        self._alarm.ring_by(job.due)
+        self._alarm.fire_by(job.due)
 
     def interrupt_early(self, job: Job) -> None:
         """Interrupt a job now. It counts as stuck only after its time limit and `grace_s`."""
@@ -75,7 +75,7 @@ class TimeLimits:
             return
         limit_s = self._terms(job).time_limit_s + calls * self._engine.request_timeout
         job.due = self._loop.time() + limit_s
-        self._alarm.ring_by(job.due)
+        self._alarm.fire_by(job.due)
         if self._on_restart is not None:
             self._on_restart(job, limit_s)
 
@@ -88,7 +88,7 @@ class TimeLimits:
                 job.is_late = True
                 job.due = now + self._grace_s
                 interrupt(job)
-        self._alarm.ring_by(min((job.due for job in self._running), default=math.inf))
+        self._alarm.fire_by(min((job.due for job in self._running), default=math.inf))
 
 
 def interrupt_thread(job: Job) -> None:

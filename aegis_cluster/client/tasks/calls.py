@@ -2,7 +2,7 @@
 
 The table is held by the queue that runs the tasks, and also stores values under IDs that programs
 choose. A named task is identified by a name, not by its offset, and travels as a schedule: an
-encoded delayed message in the internal topic `LATER_TOPIC`.
+encoded delayed message in the internal topic `DELAYED_TOPIC`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from aegis_cluster import versions
-from aegis_cluster.basics.concurrency.backoff import Pauses
+from aegis_cluster.basics.concurrency.backoff import RetryDelays
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.connection.retries import RETRY
@@ -27,7 +27,7 @@ from aegis_cluster.errors import (
     SubscriptionNotFound,
     TopicNotFound,
 )
-from aegis_cluster.ids import LATER_TOPIC
+from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.wire.messages.base import Message
 from aegis_cluster.wire.messages.tasks import (
     AskTasks,
@@ -131,7 +131,7 @@ class TaskClient:
     ) -> str:
         """Give the task table to a queue, unless another has it. Returns its holder."""
         if creates:
-            await coordinators.internal_topic(self.cluster, deadline, LATER_TOPIC)
+            await coordinators.internal_topic(self.cluster, deadline, DELAYED_TOPIC)
         return (await self.ask(BindTasks, queue, creates, handler, is_new, deadline=deadline)).name
 
     async def view(self, key: str, deadline: float) -> TaskView:
@@ -148,7 +148,7 @@ class TaskClient:
     async def until_sent(self, deadline: float) -> None:
         """Wait until all tasks that were enqueued before are delayed messages, or in the topic.
         Those with a name pass through their coordinator's outbox. Raises `RequestTimeout`."""
-        pauses = Pauses(RETRY, deadline)
+        pauses = RetryDelays(RETRY, deadline)
         unsent = set((await self.ask(AskTasks, (), deadline=deadline)).unsent)
         while unsent:
             await pauses.wait()
@@ -167,7 +167,7 @@ class TaskClient:
 
     async def _use(self, callers: list[None], deadline: float) -> list[None]:
         await require_tasks(self.cluster, deadline)
-        await coordinators.internal_topic(self.cluster, deadline, LATER_TOPIC)
+        await coordinators.internal_topic(self.cluster, deadline, DELAYED_TOPIC)
         if not self.is_used:
             await self.ask(UseTasks, deadline=deadline)
         self.is_used = True

@@ -14,14 +14,14 @@ from contextlib import aclosing
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.coordinators import exists
 from aegis_cluster.client.tasks import delayed
 from aegis_cluster.client.tasks.calls import task_client_for_reading
 from aegis_cluster.client.tasks.status import place_of
 from aegis_cluster.client.tasks.topic_scan import TopicScan
 from aegis_cluster.errors import Misuse, OutcomeUnknown
-from aegis_cluster.ids import LATER_TOPIC
+from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.wire.messages.tasks import (
     UNFINISHED,
     CancelTasks,
@@ -98,8 +98,8 @@ class BulkCancellation:
     async def by_key(self, key: bytes) -> None:
         """Cancel the unfinished tasks with a key. A task that changes its state meanwhile is
         found, because the search goes by the offsets that are unsettled."""
-        # `LATER_TOPIC` is the internal topic of delayed messages, which exists once tasks are used.
-        if not await exists(self._calls.cluster, self._deadline_of(), LATER_TOPIC):
+        # `DELAYED_TOPIC` is the internal topic of delayed messages, which exists once tasks are used.
+        if not await exists(self._calls.cluster, self._deadline_of(), DELAYED_TOPIC):
             return
         await self.delayed(lambda task: task.key == key)
         scan = TopicScan(self._calls, UNFINISHED, 0, self._deadline_of())
@@ -126,15 +126,17 @@ class BulkCancellation:
             # The names come first, so that a message which is arriving is skipped.
             self.count += await self._cancel([key_named(task.name) for task in tasks])
             withdraw = partial(delayed.withdraw, calls, deadline=self._deadline_of())
-            # `together` calls the function for all items concurrently.
-            await together(withdraw, [task.message for task in tasks])
+            # `map_concurrently` calls the function for all items concurrently.
+            await map_concurrently(withdraw, [task.message for task in tasks])
             after = page.last
 
     async def confirm(self) -> None:
         """Wait until no worker may begin any of the cancelled tasks. Raises `OutcomeUnknown`."""
         what = f"A task of {self._calls.topic}"
         deadline = self._deadline_of()
-        await together(lambda key: cancel(self._calls, key, what, deadline), [*self._unconfirmed])
+        await map_concurrently(
+            lambda key: cancel(self._calls, key, what, deadline), [*self._unconfirmed]
+        )
 
     async def _cancel_in_topic(self, found: Sequence[Found]) -> None:
         """Cancel tasks by their positions, and those with names also by these: either may be the

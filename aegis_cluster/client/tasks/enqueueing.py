@@ -97,11 +97,11 @@ class Naming(NamedTuple):
 
 def paired(messages: Iterable[Any], keys: Iterable[Key] | None) -> list[tuple[Any, Key]]:
     """Return each message with its key. Raises `Misuse`."""
-    messages = arguments.many(messages, "messages", "give a list; enqueue() takes one")
+    messages = arguments.iterable(messages, "messages", "give a list; enqueue() takes one")
     if keys is None:
         return [(message, None) for message in messages]
     # `in_step` reads both iterables alternately into two lists.
-    messages, keys = in_step(messages, arguments.many(keys, "keys", "give a list"))
+    messages, keys = in_step(messages, arguments.iterable(keys, "keys", "give a list"))
     if len(keys) != len(messages):
         raise Misuse(f"There are {len(messages)} messages and {len(keys)} keys; give one for each.")
     return list(zip(messages, keys, strict=True))

@@ -37,7 +37,7 @@ from aegis_cluster.client.tasks.status import (
 )
 from aegis_cluster.client.tasks.topic_scan import TopicCursor, TopicScan, id_of
 from aegis_cluster.errors import RequestTimeout, TaskNotFound, UnsupportedVersion
-from aegis_cluster.ids import LATER_TOPIC
+from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.wire.messages.tasks import ListRemoved, State, name_in, position_in
 from aegis_cluster.wire.task_records import TaskRecords
 
@@ -86,8 +86,8 @@ async def list_tasks(
     await session.cluster.look_again(topic, deadline)
     await session.cluster.topic(topic, deadline)
     calls = await task_client_for_reading(session, topic, deadline)
-    # `LATER_TOPIC` is the internal topic of delayed messages, which exists once tasks are used.
-    if calls is None or not await exists(session.cluster, deadline, LATER_TOPIC):
+    # `DELAYED_TOPIC` is the internal topic of delayed messages, which exists once tasks are used.
+    if calls is None or not await exists(session.cluster, deadline, DELAYED_TOPIC):
         return []
     return await Listing(session, calls, state, deadline).page(before, limit)
 

@@ -11,7 +11,7 @@ import msgspec
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.options import parse_options
 from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.message import now_ms, to_row
@@ -201,7 +201,7 @@ class ExpectedTask(Task):
     async def _wait_until_stored(self, timeout: Timeout) -> float | None:
         """Return what is left of the timeout. Raises `ResultTimeout`."""
         deadline = None if timeout is None else self._session.deadline(timeout)
-        pauses = Pauses(ARRIVAL)
+        pauses = RetryDelays(ARRIVAL)
         try:
             async with asyncio.timeout_at(deadline):
                 while (

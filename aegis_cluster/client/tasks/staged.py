@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.outputs import note_output
 from aegis_cluster.client.publish import delayed
 from aegis_cluster.client.session import caller
@@ -87,4 +87,4 @@ class StagedTasks:
             await calls.enqueue(named, schedule, deadline)
 
         with suppress(AegisError):
-            await together(forward, staged, TASKS_AT_ONCE_MAX)
+            await map_concurrently(forward, staged, TASKS_AT_ONCE_MAX)

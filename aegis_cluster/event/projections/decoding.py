@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from aegis_cluster.basics.fingerprints import legacy
-from aegis_cluster.basics.fingerprints.walker import Reach, fingerprint, is_comparable
+from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint, is_comparable
 
 if TYPE_CHECKING:
     from aegis_cluster.event.log import EventLog
@@ -61,7 +61,8 @@ class Decoding(msgspec.Struct, frozen=True):
         for kind, upcaster in store.upcasters.items():
             upcasters[kind] = legacy.projection_digest(upcaster)
             fingerprints[kind] = Fingerprints(
-                fingerprint(upcaster, Reach.OWN_CODE), fingerprint(upcaster, Reach.APPLICATION)
+                fingerprint(upcaster, FingerprintScope.OWN_CODE),
+                fingerprint(upcaster, FingerprintScope.APPLICATION),
             )
         if store.subject_keys is not None:
             upcasters |= {_KEYS: ""}
@@ -136,7 +137,7 @@ def _code_of(projection: object) -> str:
     functions = [getattr(projection, n, None) for n in ("create", "apply", "key", "begin", "fold")]
     streams = getattr(projection, "streams", "*")
     types = getattr(projection, "event_types", None) or ()
-    return fingerprint([*functions, streams, *sorted(types)], Reach.APPLICATION)
+    return fingerprint([*functions, streams, *sorted(types)], FingerprintScope.APPLICATION)
 
 
 def types_in(events: Iterable[Event], decoding: Decoding) -> frozenset[str]:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import msgspec
 from starlette.responses import Response
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.client.read.continuity import check
 from aegis_cluster.errors import AegisError, Misuse, OffsetOutOfRange, Throttled
@@ -149,7 +149,7 @@ class Following(Response):
         lift_time_limit(scope)
         with self._opened:
             await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
-            async with meanwhile(self._send_all(send), until_gone(receive)) as tasks:
+            async with background_tasks(self._send_all(send), until_gone(receive)) as tasks:
                 ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
                 for task in ended:
                     task.result()

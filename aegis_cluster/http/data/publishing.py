@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.leaders import ask_leader, same_topic
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.message_json import read_message, row_of
@@ -120,7 +120,7 @@ class Publishing:
                     return error
                 return done.offset
 
-            outcomes = await together(outcome_in, batches)
+            outcomes = await map_concurrently(outcome_in, batches)
         receipts: list[Receipt | None] = [None] * len(messages)
         failures = []
         for partition, outcome in zip(batches, outcomes, strict=True):

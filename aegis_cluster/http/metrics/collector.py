@@ -4,7 +4,7 @@ What it costs is limited: one status request for each shard (a worker process of
 what `monitoring.groups` asks. `Cached` sees to it that collecting takes only a small part of the
 time, however often somebody asks.
 
-`LATER_TOPIC` holds the delayed messages.
+`DELAYED_TOPIC` holds the delayed messages.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.client.publish import delayed
 from aegis_cluster.errors import AegisError, Unavailable
 from aegis_cluster.http.metrics.cluster import ClusterFigures
-from aegis_cluster.ids import LATER_TOPIC
+from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.monitoring.groups import GroupCollector
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class Collector:
         snapshot = await take_status_snapshot(cluster, cluster.deadline_in(SHARDS_S))
         groups = await self.groups.groups_at(snapshot)
         waiting = None
-        if LATER_TOPIC in cluster.metadata.topics:
+        if DELAYED_TOPIC in cluster.metadata.topics:
             with suppress(AegisError):
                 waiting = (
                     *await delayed.count(cluster, cluster.deadline_in(SHARDS_S)),

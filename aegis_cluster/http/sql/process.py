@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import psutil
 from msgspec import msgpack
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.errors import ConfigError, Misuse, QueryFailed, Throttled, TopicNotFound
 from aegis_cluster.host import children
 from aegis_cluster.http.sql import protocol
@@ -36,7 +36,7 @@ async def result_of(job: protocol.QueryJob, reading: QueryReader) -> protocol.Do
     """Run a query. Raises `QueryFailed`, `Misuse`, `TopicNotFound`, and the errors of reading."""
     worker = await _started()
     try:
-        async with meanwhile(
+        async with background_tasks(
             _serve(worker, job, reading), _watch(worker.pid, job.memory_bytes)
         ) as tasks:
             ended, _ = await asyncio.wait(

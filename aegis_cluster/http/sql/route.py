@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.errors import Throttled
 from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.data.following import until_gone
@@ -73,7 +73,7 @@ class Queries:
         await call.written(Query)
         memory_bytes = int(protocol.MEMORY_BYTES_MAX * self._share)
         running = self._run(call, QueryJob(body.removeprefix(BOM_UTF8), kind, memory_bytes))
-        async with meanwhile(running, until_gone(call.request.receive)) as tasks:
+        async with background_tasks(running, until_gone(call.request.receive)) as tasks:
             ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if (result := ended.pop().result()) is None:
                 raise ClientDisconnect

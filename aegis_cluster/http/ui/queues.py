@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.client.message import ReceivedMessage, from_ms
 from aegis_cluster.client.read.search import Conditions
@@ -68,7 +68,7 @@ async def listed(watch: Watch, call: HttpCall) -> queue_shapes.Queues:
     if topic := call.request.query_params.get("topic"):
         rows = [row for row in rows if row.topic == topic]
     return queue_shapes.Queues(
-        len(rows), await together(partial(_with_letters, watch, call), page(call, rows))
+        len(rows), await map_concurrently(partial(_with_letters, watch, call), page(call, rows))
     )
 
 
@@ -100,7 +100,7 @@ async def _queues(watch: Watch) -> list[queue_shapes.QueueRow]:
         known = listing.topic, listing.name, listing.consumers, listing.parked
         return queue_shapes.QueueRow(*known, unknown="The queue or its topic does not answer.")
 
-    return await together(row, listings, AT_ONCE)
+    return await map_concurrently(row, listings, AT_ONCE)
 
 
 def _row(queue: SubscriptionDescription) -> queue_shapes.QueueRow:

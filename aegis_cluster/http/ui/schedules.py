@@ -15,7 +15,7 @@ from aegis_cluster.background.scheduling.store import (
     ScheduleStore,
     scheduled_topics,
 )
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.basics.topic_roles import SCHEDULES_PREFIX
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.ui import queue_shapes
@@ -50,4 +50,4 @@ async def _by_topic(watch: Watch) -> list[tuple[str, list[ScheduleDescription] |
                 return topic, await ScheduleStore(watch.engine, topic).describe()
         return topic, None
 
-    return await together(of, await scheduled_topics(watch.engine))
+    return await map_concurrently(of, await scheduled_topics(watch.engine))

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read import comparisons
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
@@ -128,10 +128,10 @@ class _UserSearcher(Searcher):
 
         now = asyncio.get_running_loop().time
         report_at = now() + PROGRESS_S
-        async with meanwhile(search()) as (searching,):
+        async with background_tasks(search()) as (searching,):
             while not (searching.done() and hits.empty()):
                 if hits.empty():
-                    async with meanwhile(hits.get()) as (getting,):
+                    async with background_tasks(hits.get()) as (getting,):
                         both = searching, getting
                         await asyncio.wait(both, timeout=PROGRESS_S, return_when="FIRST_COMPLETED")
                     if not getting.cancelled():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.responses import in_path
 from aegis_cluster.http.ui import shapes
@@ -21,7 +21,9 @@ if TYPE_CHECKING:
 async def listed(_watch: Watch, call: HttpCall) -> shapes.SqlViews:
     # The engine is the user's client of the cluster, and `wanted` returns the search text.
     names = [name for name in await view_names(call.engine) if wanted(call) in name.casefold()]
-    return shapes.SqlViews(len(names), await together(partial(_listed, call), page(call, names)))
+    return shapes.SqlViews(
+        len(names), await map_concurrently(partial(_listed, call), page(call, names))
+    )
 
 
 async def _listed(call: HttpCall, name: str) -> shapes.SqlViewRow:

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from aegis_cluster.basics.concurrency.tasks import Tasks, together
+from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently
 from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.message import now_ms
@@ -94,7 +94,9 @@ class Watch:
             await cluster.catch_up(None, self.engine.deadline(None))
         control = cluster.metadata.routes.control
         nodes = cluster.metadata.nodes.values()
-        await together(self._dial, [control(node, n) for node in nodes for n in range(node.shards)])
+        await map_concurrently(
+            self._dial, [control(node, n) for node in nodes for n in range(node.shards)]
+        )
         pulse = await take_status_snapshot(
             cluster, cluster.deadline_in(ANSWER_S), (), lambda _, at: not cluster.link(at).is_ready
         )
@@ -204,7 +206,7 @@ class Watch:
             self.history.note_queues(None)
         else:
             keys = [(row.topic, row.name) for row in listed]
-            lengths = await together(length, keys, GROUPS_AT_ONCE)
+            lengths = await map_concurrently(length, keys, GROUPS_AT_ONCE)
             self.history.note_queues(dict(zip(keys, lengths, strict=True)))
 
     def start_recording(self) -> None:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, NamedTuple
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.integrations.celery.results import name_of
 from aegis_cluster.limits import TASKS_AT_ONCE_MAX
 
@@ -65,7 +65,7 @@ class Chord:
         number = await values.plain.count(self._name("returned"), member, ttl=ttl)
         if number != await self._size():
             return None
-        header, *returned = await together(
+        header, *returned = await map_concurrently(
             values.load, map(self._name, ["header", *range(1, number + 1)]), TASKS_AT_ONCE_MAX
         )
         if None in returned and await self._size() is None:  # its other run has finished the chord
@@ -86,4 +86,4 @@ class Chord:
         async def delete(part: tuple[object, bytes | None]) -> None:
             await self._values.delete(self._name(part[0]), part[1] or b"")
 
-        await together(delete, parts, TASKS_AT_ONCE_MAX)
+        await map_concurrently(delete, parts, TASKS_AT_ONCE_MAX)

@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.tasks.values import Values
 from aegis_cluster.errors import MessageTooLarge
 from aegis_cluster.integrations.celery.envelope import REFERENCE_MARK
@@ -124,16 +124,16 @@ class LargeValues:
             start = chunk[0] * CHUNK_BYTES
             await store(chunk[1], data[start : start + CHUNK_BYTES])
 
-        await together(store_chunk, enumerate(_chunk_ids(reference)), CHUNKS_AT_ONCE)
+        await map_concurrently(store_chunk, enumerate(_chunk_ids(reference)), CHUNKS_AT_ONCE)
         return reference
 
     async def join(self, stored: bytes) -> bytes | None:
         """Return the data of a reference, or None if it is gone. Other data is returned as is."""
         if not (ids := _chunk_ids(stored)):
             return stored
-        chunks = await together(self.plain.load, ids, CHUNKS_AT_ONCE)
+        chunks = await map_concurrently(self.plain.load, ids, CHUNKS_AT_ONCE)
         return None if None in chunks else b"".join(filter(None, chunks))
 
     async def discard(self, stored: bytes) -> None:
         """Remove the chunks of a reference, if this is one."""
-        await together(self.plain.delete, _chunk_ids(stored), CHUNKS_AT_ONCE)
+        await map_concurrently(self.plain.delete, _chunk_ids(stored), CHUNKS_AT_ONCE)

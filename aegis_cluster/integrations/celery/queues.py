@@ -19,7 +19,7 @@ from functools import cached_property
 from itertools import compress
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile, together
+from aegis_cluster.basics.concurrency.tasks import background_tasks, map_concurrently
 from aegis_cluster.client.message import from_ms, now_ms, to_ms
 from aegis_cluster.client.subscriptions.providing import provide_queue
 from aegis_cluster.errors import (
@@ -237,7 +237,7 @@ class TopicQueue:
         """Return up to `count` messages; none only if none wait, however slow the cluster is.
         Raises `RequestTimeout`."""
         deadline = self._engine.deadline(None)
-        async with meanwhile(subscription.poll(count, None)) as (polling,):
+        async with background_tasks(subscription.poll(count, None)) as (polling,):
             while not (await asyncio.wait({polling}, timeout=ARRIVAL_S))[0]:
                 if not await self.has_more_for(subscription) and not polling.done():
                     return []
@@ -267,7 +267,7 @@ class TopicQueue:
             await calls.until_sent(deadline)
         cancelled = 0
         while waiting := await engine.list_waiting(self.topic, AT_ONCE):
-            answers = await together(engine.cancel, [message.id for message in waiting])
+            answers = await map_concurrently(engine.cancel, [message.id for message in waiting])
             await self.discard_bodies(delayed.message for delayed in compress(waiting, answers))
             if not (done := sum(answers)):  # they are arriving
                 break

@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, Literal
 
-from aegis_cluster.basics.concurrency.tasks import Tasks, together
+from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import retry_transient
@@ -155,7 +155,7 @@ class QueueConsumer:
         self._held.update(zip(map(id, messages), messages, strict=True))
         self._unfetched_rank = min([NORMAL, *map(_rank_of, messages[-1:])])
         self._is_opening = True
-        await together(self._open, filter(self._queue.needs_opening, messages))
+        await map_concurrently(self._open, filter(self._queue.needs_opening, messages))
         self._is_opening = False
         self._ready_at = self._loop.time()
         self._ready.extend(message for message in messages if id(message) in self._held)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.integrations.topics import provide_topic
 from aegis_cluster.limits import TASKS_AT_ONCE_MAX
@@ -61,7 +61,9 @@ class Results:
         await (await self.values()).delete(name_of(key))
 
     async def get_many(self, keys: Collection[str]) -> list[bytes | None]:
-        return await together((await self.values()).load, map(name_of, keys), TASKS_AT_ONCE_MAX)
+        return await map_concurrently(
+            (await self.values()).load, map(name_of, keys), TASKS_AT_ONCE_MAX
+        )
 
     async def watch(
         self, keys: Collection[str], on_value: Callable[[str, bytes], None], *, each_change: bool
@@ -79,4 +81,4 @@ class Results:
                 )
             on_value(key, await retry_transient(partial(values.wait, name)))
 
-        await together(watch_one, keys, len(keys))
+        await map_concurrently(watch_one, keys, len(keys))

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from kombu.utils import json
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.errors import Forbidden, UnsupportedVersion
 from aegis_cluster.integrations.celery.results import Results
@@ -40,7 +40,7 @@ class Revocations:
         """Store the tasks that a remote control command revokes, if any."""
         stamp = b"%d" % now_ms()
         try:
-            await together(
+            await map_concurrently(
                 lambda task_id: self._times.set(task_id, stamp, KEPT_S), _revoked_by(command)
             )
         except (Forbidden, UnsupportedVersion) as error:

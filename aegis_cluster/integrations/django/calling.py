@@ -15,7 +15,7 @@ from asgiref.sync import async_to_sync
 from django import db
 from django.tasks import TaskContext, TaskResult
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.subscriptions.job import JOB, restart_time_limit
 from aegis_cluster.client.user_functions import as_outcome, resolve
 from aegis_cluster.databases.errors import is_unavailable
@@ -62,7 +62,7 @@ def _call(result: TaskResult) -> object:
         limit.reschedule(0)
 
     async def awaited() -> object:
-        async with asyncio.timeout(None) as limit, meanwhile(interrupt(limit)):
+        async with asyncio.timeout(None) as limit, background_tasks(interrupt(limit)):
             return as_outcome(await resolve(value), task.func)
 
     return async_to_sync(awaited)()  # the ORM then uses this thread, and so its connections

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster import limits
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.config import HostPort
 from aegis_cluster.errors import AegisError, ConfigError, Forbidden
 from aegis_cluster.kafka.admin.config_values import (
@@ -112,7 +112,7 @@ async def describe_configs(
                 ]
         return DescribeConfigsResult(ErrorCode.NONE, None, *which, wanted)
 
-    return DescribeConfigsResponse(results=await together(describe, request.resources))
+    return DescribeConfigsResponse(results=await map_concurrently(describe, request.resources))
 
 
 def _documentation(config: DescribeConfigsResourceResult) -> str:

@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, refusal_of
 from aegis_cluster.kafka.leaders import Leaders
@@ -110,7 +110,7 @@ async def _elect(
 
     outcomes: dict[LogId, Outcome] = {log: _NOT_NEEDED for log in partitions if is_preferred(log)}
     deadline = gateway.cluster.deadline_in(ELECTION_S)
-    pauses = Pauses(LOOKS, deadline)
+    pauses = RetryDelays(LOOKS, deadline)
     with contextlib.suppress(AegisError):
         while len(outcomes) < len(partitions) and gateway.cluster.now() < deadline:
             due = {log: leads[log] for log in partitions if log in leads and log not in outcomes}

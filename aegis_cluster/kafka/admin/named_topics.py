@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster import limits
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.read.offsets import offsets_of_topics
 from aegis_cluster.errors import AegisError, TopicNotFound
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
@@ -102,7 +102,7 @@ class NamedTopics:
         if len(items) > 1 and self._failure is None:
             with contextlib.suppress(AegisError):  # or each change would look for it
                 await self._cluster.controller_endpoint(self.deadline)
-        results = await together(work, items, CHANGES_AT_ONCE)
+        results = await map_concurrently(work, items, CHANGES_AT_ONCE)
         await self._confirm()
         return results
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.errors import AegisError, GroupNotEmpty, MemberFenced, OutcomeUnknown
 from aegis_cluster.ids import TopicPartition
@@ -369,7 +369,7 @@ async def offset_fetch(
     access = access_of(gateway, caller, request)
     if caller.version >= 8:
         each = {group.group_id: group for group in request.groups}.values()
-        groups = await together(
+        groups = await map_concurrently(
             lambda group: _fetch(gateway, access, group, deadline, stable=stable), each
         )
         return OffsetFetchResponse(groups=groups)

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import NodeId
@@ -127,7 +127,9 @@ async def describe_groups(
             group.authorized_operations = access.operations(Kind.GROUP, name)
         return group
 
-    return DescribeGroupsResponse(groups=await together(describe, dict.fromkeys(request.groups)))
+    return DescribeGroupsResponse(
+        groups=await map_concurrently(describe, dict.fromkeys(request.groups))
+    )
 
 
 def _hide_topics(member: DescribedGroupMember, sees: Callable[[str], bool]) -> None:
@@ -209,7 +211,7 @@ async def consumer_group_describe(
             group.authorized_operations = access.operations(Kind.GROUP, name)
         return group
 
-    groups = await together(describe, dict.fromkeys(request.group_ids))
+    groups = await map_concurrently(describe, dict.fromkeys(request.group_ids))
     return ConsumerGroupDescribeResponse(groups=groups)
 
 
@@ -280,7 +282,7 @@ async def delete_groups(
             access.record(Kind.GROUP, name)
         return DeletableGroupResult(name, code)
 
-    results = await together(delete, dict.fromkeys(request.groups_names))
+    results = await map_concurrently(delete, dict.fromkeys(request.groups_names))
     return DeleteGroupsResponse(results=results)
 
 

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.changes import Follower
+from aegis_cluster.basics.changes import ChangeCursor
 from aegis_cluster.kafka.offsets_topic import visible_changes
 from aegis_cluster.kafka.topic_ids import topic_id
 
@@ -35,7 +35,7 @@ class Topics:
         self._cluster = gateway.cluster
         # The index in the metadata log at which the topics were loaded.
         self._index = -1
-        self._follower = Follower()  # a cursor in the list of changed topics
+        self._follower = ChangeCursor()  # a cursor in the list of changed topics
         self._fresh_until = 0.0
         self._loading = asyncio.Lock()
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec import UNSET
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.errors import AegisError, CorruptRecord
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.kafka.errors import ErrorCode, fetch_code_of
@@ -201,7 +201,7 @@ async def list_offsets(
             code = fetch_code_of(error)
         return ListOffsetsPartitionResponse(asked.partition_index, code, *record)
 
-    in_order = iter(await together(answer, range(len(rows))))
+    in_order = iter(await map_concurrently(answer, range(len(rows))))
     return ListOffsetsResponse(
         topics=[
             ListOffsetsTopicResponse(topic.name, [next(in_order) for _ in topic.partitions])

@@ -12,8 +12,8 @@ import contextlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.changes import Follower
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.changes import ChangeCursor
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.admin.topic_settings import write_rules
 from aegis_cluster.kafka.leaders import Leaders
@@ -37,7 +37,7 @@ class TopicRules:
         self._metadata = gateway.cluster.metadata
         # The index in the metadata log up to which changes were applied to the cache.
         self._index = -1
-        self._follower = Follower()  # a cursor in the list of changed topics
+        self._follower = ChangeCursor()  # a cursor in the list of changed topics
         self._rules: dict[str, WriteRules] = {}
 
     def are_current(self, partitions: Sequence[tuple[str, int]]) -> bool:
@@ -76,7 +76,7 @@ class TopicRules:
         metadata = self._metadata
         brokers = self._gateway.brokers
         brokers.watch()  # it learns of a new release, which a node notes without a new index
-        pauses = Pauses(AGAIN)
+        pauses = RetryDelays(AGAIN)
         while True:
             request = metadata.request([], leaders=False)
             deadline = cluster.now() + WATCH_S

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.admin.quotas import list_quotas, set_quotas
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
@@ -120,7 +120,7 @@ async def alter_quotas(
 
     times = Counter(map(key_of, request.entries))
     each = {key_of(entry): entry for entry in request.entries}.values()
-    return messages.AlterClientQuotasResponse(entries=await together(alter, each))
+    return messages.AlterClientQuotasResponse(entries=await map_concurrently(alter, each))
 
 
 def _changes(entry: messages.AlterEntryData) -> list[QuotaChange]:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.messages import security as messages
@@ -94,7 +94,7 @@ async def alter_users(
     except (AegisError, Refusal) as error:
         refusals = [result(name, *refusal_of(error)) for name in sorted(steps)]
         return messages.AlterUserScramCredentialsResponse(results=refusals)
-    return messages.AlterUserScramCredentialsResponse(results=await together(alter, steps))
+    return messages.AlterUserScramCredentialsResponse(results=await map_concurrently(alter, steps))
 
 
 def _after(name: str, user: User | None, steps: Sequence[Step]) -> list[Credential]:

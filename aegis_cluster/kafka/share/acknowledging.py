@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.errors import AegisError, SubscriptionNotFound, TopicNotFound
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.share import queues
@@ -86,7 +86,7 @@ async def acknowledge(
             code = ErrorCode.REQUEST_TIMED_OUT
         codes.update({(topic, at): code if at in failed else ErrorCode.NONE for at in rows})
 
-    await together(of_topic, by_topic)
+    await map_concurrently(of_topic, by_topic)
     return {partition: codes[partition] for partition in batches}
 
 

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.errors import ConfigError, SubscriptionNotFound, TopicNotFound
 from aegis_cluster.kafka.admin.config_values import checked
 from aegis_cluster.kafka.admin.topics import FROM_DEFAULT
@@ -70,7 +70,7 @@ async def alter(
         with contextlib.suppress(SubscriptionNotFound, TopicNotFound):
             await queues.configured(gateway, topic, group, rules)
 
-    await together(apply, topics)
+    await map_concurrently(apply, topics)
 
 
 def _checked(name: str, text: str | None) -> str | None:

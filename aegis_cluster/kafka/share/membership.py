@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of, refusal_of
 from aegis_cluster.kafka.groups.consumer import JOINS, LEAVES, ConsumerMember
@@ -97,7 +97,7 @@ async def describe(
             group.authorized_operations = access.operations(Kind.GROUP, name)
         return group
 
-    groups = await together(of_group, dict.fromkeys(request.group_ids))
+    groups = await map_concurrently(of_group, dict.fromkeys(request.group_ids))
     return ShareGroupDescribeResponse(groups=groups)
 
 

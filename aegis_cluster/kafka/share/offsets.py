@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import AegisError, SubscriptionInUse, SubscriptionNotFound, TopicNotFound
@@ -81,7 +81,9 @@ async def describe(
             code = coordinator_code_of(error)
             return ShareOffsetsOfGroup(asked.group_id, (), code, refusal_of(error)[1])
 
-    return DescribeShareGroupOffsetsResponse(groups=await together(of_group, request.groups))
+    return DescribeShareGroupOffsetsResponse(
+        groups=await map_concurrently(of_group, request.groups)
+    )
 
 
 async def _described(
@@ -100,7 +102,7 @@ async def _described(
         else [(row.topic_name, row.partitions) for row in asked.topics]
     )
     names = sorted({name for name, _ in wanted if name in group_topics and name in infos})
-    rows = await together(lambda name: _offsets(gateway, name, group), names)
+    rows = await map_concurrently(lambda name: _offsets(gateway, name, group), names)
     offsets = dict(zip(names, rows, strict=True))
     for name, numbers in (row for row in wanted if row[0] in refused):
         offsets[name] = {at: ShareOffset(at, error_code=_REFUSED) for at in numbers}

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from aegis_cluster import versions
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.read.time_lookup import offsets_at
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
@@ -175,8 +175,8 @@ async def delete(gateway: Gateway, access: Access, topics: Sequence[str], group:
         with contextlib.suppress(SubscriptionNotFound), coordinators.deletion(SubscriptionNotFound):
             await ask(gateway, DeleteSubscription(topic, group))
 
-    await together(check, topics)
-    await together(drop, topics)
+    await map_concurrently(check, topics)
+    await map_concurrently(drop, topics)
 
 
 async def delete_queues_of(gateway: Gateway, access: Access, group: str) -> None:

@@ -9,7 +9,7 @@ import contextlib
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.errors import AegisError, InvalidTopic, RequestTimeout, TopicNotFound
 from aegis_cluster.ids import TopicPartition
@@ -90,7 +90,7 @@ async def describe_producers(
     asked = [
         TopicPartition(topic.name, at) for topic in request.topics for at in topic.partition_indexes
     ]
-    in_order = iter(await together(describe, asked))
+    in_order = iter(await map_concurrently(describe, asked))
     topics = [
         TopicResponse(name=topic.name, partitions=[next(in_order) for _ in topic.partition_indexes])
         for topic in request.topics
@@ -135,7 +135,7 @@ async def delete_records(
         )
 
     rows = [(topic.name, row) for topic in request.topics for row in topic.partitions]
-    in_order = iter(await together(lambda row: delete(*row), rows))
+    in_order = iter(await map_concurrently(lambda row: delete(*row), rows))
     topics = [
         DeleteRecordsTopicResult(
             name=topic.name, partitions=[next(in_order) for _ in topic.partitions]

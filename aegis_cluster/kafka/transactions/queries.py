@@ -9,7 +9,7 @@ import time
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.errors import AegisError, NoOpenTransaction
 from aegis_cluster.kafka.errors import ErrorCode, coordinator_code_of
@@ -51,7 +51,7 @@ async def describe_transactions(
     cluster = gateway.cluster
     access = access_of(gateway, caller, request)
     deadline = cluster.now() + TRANSACTION_STEP_S
-    states = await together(
+    states = await map_concurrently(
         lambda name: _describe(cluster, access, name, deadline), request.transactional_ids
     )
     return DescribeTransactionsResponse(transaction_states=states)

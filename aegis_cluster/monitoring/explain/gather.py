@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.read.lag import ask_lag, group_lag
 from aegis_cluster.client.read.many_groups import describe_all
 from aegis_cluster.client.topics import TopicConfig
@@ -264,7 +264,7 @@ async def _share_group(
     names = group.share_topics
     lag = await ask_lag(engine.cluster, group, bounds, engine.deadline(ANSWER_S))
     try:
-        parts = await together(
+        parts = await map_concurrently(
             lambda t: subscription(engine, look, f"{t}/{group.name}", watch), names
         )
     except (Forbidden, SubscriptionNotFound, TopicNotFound) as error:

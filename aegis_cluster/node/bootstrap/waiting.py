@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.config import control_endpoint
@@ -100,7 +100,7 @@ async def _wait(config: NodeConfig, notify: Callable[[str], None]) -> bool:
             stack.callback((await serve_probes(empty_node, config, address)).close)
         work = stop.wait(), seeker.seek(), wait_for_restore(), _listen(empty_node, sockets)
         # Run them as concurrent tasks, until the first one ends.
-        async with meanwhile(*work) as tasks:
+        async with background_tasks(*work) as tasks:
             ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in ended:
                 task.result()

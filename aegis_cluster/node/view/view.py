@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 import zmq
 
 from aegis_cluster import limits
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.text.wall_clock import clock_problem
 from aegis_cluster.errors import AegisError, ConfigError, NotReady, OutcomeUnknown, Throttled
 from aegis_cluster.node.view.leases import REFUSED, LeaseResult
@@ -86,7 +86,7 @@ class View:
         """The reason why there is no replica; empty while there is one."""
         self._build_at = 0.0
         self._built_at = 0.0
-        self._pauses = Pauses(REBUILDS)
+        self._pauses = RetryDelays(REBUILDS)
         self._waiting: list[_PendingCommand] = []
         self._announced_at = 0.0
         self._epoch_proposed_at = 0.0

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
-from aegis_cluster.basics.changes import Changes
+from aegis_cluster.basics.changes import ChangedKeys
 from aegis_cluster.security.acl.model import Mode
 from aegis_cluster.security.acl.rules import RuleSet
 
@@ -25,7 +25,7 @@ class Acls:
     def __init__(self, mode: Mode = Mode.OFF, rules: Iterable[Rule] = (), version: int = 0) -> None:
         self.mode = mode
         self.rules = RuleSet(rules)
-        self.changes: Changes[Rule] = Changes(version)
+        self.changes: ChangedKeys[Rule] = ChangedKeys(version)
 
     @property
     def version(self) -> int:

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.errors import AegisError, Misuse
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ async def listen(
 ) -> None:
     """Give `use` a subscriber of the new messages, and another one after each failure, until this
     is cancelled or the engine is closed."""
-    pauses = Pauses(BACKOFF)
+    pauses = RetryDelays(BACKOFF)
     while True:
         try:
             async with engine.subscribe(topic, start="latest") as subscriber:

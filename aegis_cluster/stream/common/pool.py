@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.options import refusal
-from aegis_cluster.basics.text.user_traceback import keep_line
+from aegis_cluster.basics.text.user_traceback import copy_code_location
 from aegis_cluster.client.user_functions import as_value, begin, call
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import children, python_internals, system
@@ -154,7 +154,7 @@ def _sendable(error: Exception) -> Exception:
     else:
         sent = error
     # Pickling loses the traceback, so keep the line at which the error was raised.
-    keep_line(error, sent)
+    copy_code_location(error, sent)
     return sent
 
 

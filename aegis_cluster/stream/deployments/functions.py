@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from aegis_cluster.basics.fingerprints import legacy
-from aegis_cluster.basics.fingerprints.walker import Reach, fingerprint, is_comparable
+from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint, is_comparable
 from aegis_cluster.stream.aggregates import Aggregator
 
 if TYPE_CHECKING:
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 def digest_of(spec: TableSpec) -> str:
     # The hash also covers closures, and the application's code that the functions name.
-    return fingerprint(_functions(spec), Reach.APPLICATION, holders=(Aggregator,))
+    return fingerprint(_functions(spec), FingerprintScope.APPLICATION, holders=(Aggregator,))
 
 
 def is_edited(spec: TableSpec, stored: str) -> bool:

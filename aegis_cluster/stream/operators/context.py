@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from aegis_cluster.basics.text.user_traceback import line_of
+from aegis_cluster.basics.text.user_traceback import user_code_location
 from aegis_cluster.errors import AegisError
 from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.common.failure_ids import how_to_skip, record_id, result_id
@@ -273,4 +273,4 @@ class Context:
 
 def _described(error: Exception) -> str:
     text = str(error) if isinstance(error, AegisError) else f"{type(error).__name__}: {error}"
-    return text.rstrip(": .") + line_of(error)
+    return text.rstrip(": .") + user_code_location(error)

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
-from aegis_cluster.basics.concurrency.failure import Failure
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
+from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.config import ConsumerSettings
 from aegis_cluster.errors import (
     AegisError,
@@ -75,11 +75,11 @@ class Membership:
         self.is_stopping = False
         self.broken: AegisError | None = None
         """An error that makes everything since the last commit void. The worker raises it."""
-        self.failure = Failure(self._group, LOG, self._engine.session.failures)
+        self.failure = FirstError(self._group, LOG, self._engine.session.failures)
 
     async def run(self, work: Callable[[Subscriber], Awaitable[None]]) -> None:
         """Call `work` whenever the group was joined."""
-        pauses = Pauses(BACKOFF)
+        pauses = RetryDelays(BACKOFF)
         while not self.is_stopping:
             commits = self._committer.count
             try:
@@ -143,7 +143,7 @@ class Membership:
             delivery_mode="exactly_once",
             session_timeout=self._session_timeout(),
         )
-        subscriber.consumer.failure = Failure(
+        subscriber.consumer.failure = FirstError(
             f"The consumer of {self._group}", LOG
         )  # `run` handles it
         subscriber.consumer.buffer.fields = needed_fields(topology)
@@ -221,7 +221,7 @@ class Membership:
 
     async def _keep_starting(self, partition: TopicPartition) -> None:
         """Start a task, and retry until it runs: the group assigns a partition only once."""
-        pauses = Pauses(START_BACKOFF)
+        pauses = RetryDelays(START_BACKOFF)
         while not self.is_stopping and partition not in self._tasks:
             try:
                 if self.subscriber is None:

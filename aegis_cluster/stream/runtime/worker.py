@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import caused_by
-from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
+from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
 from aegis_cluster.client.health import Health
 from aegis_cluster.client.read.idle import is_caught_up
 from aegis_cluster.client.running_code import running_code
@@ -320,7 +320,7 @@ class StreamWorker(Work):
             self._tasks.files.folder.close()
 
     async def _work(self, subscriber: Subscriber) -> None:
-        async with meanwhile(*self._other_work(subscriber), on_failure=self._member.fail):
+        async with background_tasks(*self._other_work(subscriber), on_failure=self._member.fail):
             await self._loop(subscriber)
             async with self._tasks.lock:
                 if self._member.failure.error is None and self._member.broken is None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.databases.errors import described
 
@@ -18,7 +18,7 @@ class Outage:
 
     def __init__(self, application_id: str) -> None:
         self._application = application_id
-        self._pauses = Pauses(BACKOFF)
+        self._pauses = RetryDelays(BACKOFF)
         self._warning = RepeatedWarning(LOG)
         self.why = ""
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.basics.text.hints import listed
+from aegis_cluster.basics.text.hints import hint_with_choices
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.schemas.catalog import POSTGRES, SQLITE, Column
 from aegis_cluster.stream.aggregates import Avg, Count, Max, Min, Sum, Together
@@ -139,7 +139,7 @@ class Shapes:
             if not (found := catalog.named(name)):
                 there = (table.full_name if "." in name else table.name for table in catalog.tables)
                 self.warnings.append(
-                    f"Feed {reader.topic} has no table {name!r}; {listed(name, there)}"
+                    f"Feed {reader.topic} has no table {name!r}; {hint_with_choices(name, there)}"
                 )
             elif obstacle := found[0].obstacle:
                 self.warnings.append(f"Table {name} of feed {reader.topic} {obstacle}.")
@@ -160,7 +160,7 @@ class Shapes:
                 candidate.full_name if "." in name else candidate.name
                 for candidate in catalog.tables
             )
-            text = f"Feed {feed} has no table {name!r}; {listed(name, there)}"
+            text = f"Feed {feed} has no table {name!r}; {hint_with_choices(name, there)}"
             if not views:
                 text += " If a later migration creates it, read it with table(…, missing_ok=True)."
             if not may_lack:
@@ -216,7 +216,7 @@ class Shapes:
         }
         fields |= shape.fields
         if by not in fields and shape.is_whole:
-            text = f"{node.name} reads {by!r}, which its rows do not have; {listed(by, fields)}"
+            text = f"{node.name} reads {by!r}, which its rows do not have; {hint_with_choices(by, fields)}"
             self.refusals.append(Refusal(text, self._feeds[node.number]))
         return fields.get(by, Field(Column(by)))
 

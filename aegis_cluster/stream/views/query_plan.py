@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import duckdb
 import msgspec
 
-from aegis_cluster.basics.text.hints import listed
+from aegis_cluster.basics.text.hints import hint_with_choices
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.query.trees import nodes_in, sentence_of
 from aegis_cluster.stream.tables.specs import ROW
@@ -104,7 +104,7 @@ class QueryPlan:
         names = [column.name for column in self.results]
         for name in self.view.key:
             if name not in names:
-                others = listed(name, names).removesuffix(".")
+                others = hint_with_choices(name, names).removesuffix(".")
                 raise ViewError(f"It has no column {name!r} for its key; {others}")
         # `ROW` names the generated key of a view that has none.
         if not self.view.key and ROW in names:

@@ -13,7 +13,7 @@ import asyncio
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
 from aegis_cluster.client.topics import TopicConfig
@@ -64,7 +64,7 @@ class Seeking(Workload):
         paused: set[int] = set()
         async with (
             engine.subscribe(TOPIC, config) as pages,
-            meanwhile(self._move_about(pages, next_of, paused)),
+            background_tasks(self._move_about(pages, next_of, paused)),
         ):
             while not self._stored <= self._read or not self.is_calm:
                 for message in await pages.poll(self.rng.choice((1, 7, 100)), timeout=0.2):

@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.admin.readiness import not_ready
 from aegis_cluster.client.admin.status import SHARD_S, take_status_snapshot
 from aegis_cluster.errors import AegisError, NotReady, Unavailable
@@ -167,7 +167,9 @@ class ChaosRun:
         self._workload.take_pauses()
         self._report.faults += 1
         self._add(fault.kind, listed(nodes) + role, nodes=nodes, partitions=led)
-        async with meanwhile(self._injector.inject(fault.kind, nodes, fault.seconds)) as (task,):
+        async with background_tasks(self._injector.inject(fault.kind, nodes, fault.seconds)) as (
+            task,
+        ):
             while not task.done():
                 await self._observe(down=nodes)
             task.result()

@@ -18,7 +18,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.background.scheduling.schedule import Ticker
-from aegis_cluster.basics.concurrency.backoff import Backoff, Pauses
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.errors import AegisError, Misuse, RequestTimeout
 from aegis_cluster.testing.sandbox import engine_state, node_state
@@ -92,7 +92,7 @@ class Driver:
 
     async def _until_idle(self) -> node_state.NodeState:
         """Repeat rounds until one finds nothing to do."""
-        pauses = Pauses(LOOKS)
+        pauses = RetryDelays(LOOKS)
         while True:
             before = await self._in_node(node_state.state_of)
             try:

@@ -10,7 +10,7 @@ from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import astuple
 
 from aegis_cluster import versions
-from aegis_cluster.ids import LATER_TOPIC
+from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.limits import LATER_DELAY_MS_MAX, LATER_LIST_MAX
 from aegis_cluster.wire.commands import Command, CommandCodec
 from aegis_cluster.wire.messages.base import (
@@ -67,7 +67,7 @@ SCHEDULE: Final = CommandCodec(Schedule, versions.LATER_COMMANDS)
 class AboutLater(ToCoordinator[R]):
     """A request about the messages that wait for one topic."""
 
-    home: ClassVar = LATER_TOPIC
+    home: ClassVar = DELAYED_TOPIC
     topic: TopicName
 
     @property
@@ -153,7 +153,7 @@ class Counts(Message):
 
 class CountLater(ListRequest[Counts]):
     api = Api.LATER_COUNT
-    home = LATER_TOPIC
+    home = DELAYED_TOPIC
 
 
 class Shipped(Message):

@@ -18,7 +18,7 @@ from functools import cached_property, lru_cache, partial
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.text.printable import visible
+from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.errors import CorruptRecord, Misuse
 from aegis_cluster.wire import exact_json
 from aegis_cluster.wire.models.checking import differences
@@ -91,7 +91,7 @@ class Model:
                 return self._json(value, headers)
             return self._text(value) if IS_TEXT in headers else self._unmarked(value)
         except Exception as error:
-            why = visible(f"{Mismatch.of(error)!s:.600}")
+            why = escape_controls(f"{Mismatch.of(error)!s:.600}")
             raise CorruptRecord(f"the payload does not fit {self.name}: {why}") from error
 
     def plain_reader(self, headers: Sequence[Header]) -> Callable[[bytes], Any] | None:

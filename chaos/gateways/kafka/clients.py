@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, errors
 from aiokafka.producer.message_accumulator import MessageBatch
 
-from aegis_cluster.basics.concurrency.tasks import Tasks, meanwhile
+from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
 from aegis_cluster.errors import AegisError
 from aegis_cluster.testing.simulator.gateways import kafka_of
 from chaos.gateways.workload import GatewayWorkload
@@ -83,7 +83,7 @@ class KafkaWorkload(GatewayWorkload):
             await client.start()
         except errors.KafkaError as error:  # aiokafka wraps what keeps it from its coordinator
             raise (error.__cause__ if type(error) is errors.KafkaError else None) or error from None
-        async with meanwhile(self._end_if_stranded(client, asyncio.current_task())):
+        async with background_tasks(self._end_if_stranded(client, asyncio.current_task())):
             try:
                 yield client
             except asyncio.CancelledError:

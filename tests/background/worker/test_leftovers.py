@@ -33,7 +33,7 @@ def reach_the_limit(jobs):
     """Let the limit of the running job end now, so that no other job depends on speed."""
     (job,) = jobs.runner._running
     job.due = 0
-    jobs.runner._time_limits._alarm.ring_by(0)
+    jobs.runner._time_limits._alarm.fire_by(0)
 
 
 async def in_pool(write):

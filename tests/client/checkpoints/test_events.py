@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event import (
     AggregateRoot,
@@ -138,7 +138,7 @@ def test_markers_and_events_of_other_streams_that_it_has_passed_are_no_hole(plac
         await engine.create_topic("mails")
         async with (
             ProjectionRunner(store_of(engine), Seen(), "views") as runner,
-            meanwhile(runner.run()),
+            background_tasks(runner.run()),
         ):
             await append(engine, 1)
             await asyncio.sleep(2)  # simulated time

@@ -10,7 +10,7 @@ from aegis_cluster.broker.groups.table import GroupStateMachine
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.coordinators import ask_coordinator, commit_positions
 from aegis_cluster.errors import Forbidden, ProducerFenced
-from aegis_cluster.ids import GROUPS_TOPIC, LATER_TOPIC, TopicPartition
+from aegis_cluster.ids import DELAYED_TOPIC, GROUPS_TOPIC, TopicPartition
 from aegis_cluster.wire.messages.subscription_admin import ReplayLetters, WrittenLetter
 from aegis_cluster.wire.messages.subscriptions import SettleDeadLetters
 from aegis_cluster.wire.partitioner import partition_for
@@ -126,7 +126,7 @@ def test_two_users_with_one_producer_id_keep_their_messages_for_later(monkeypatc
     with keyed(nodes=1) as cluster:
         cluster.topics("ann", partitions=1)
         cluster.run("admin", lambda engine: engine.publish("ann", "x", delay="1h"))
-        other = neighbour(cluster, LATER_TOPIC, "ann")
+        other = neighbour(cluster, DELAYED_TOPIC, "ann")
         cluster.topics(other, partitions=1)
         cluster.enforce(RULES)
         monkeypatch.setattr(ClusterClient, "new_producer_id", the_same)

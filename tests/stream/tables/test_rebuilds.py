@@ -9,7 +9,7 @@ from contextlib import contextmanager, nullcontext
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.basics.concurrency.tasks import together
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.cdc import CDCConfig, CDCEngine, SQLiteSource
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import (
@@ -414,7 +414,7 @@ def test_rows_that_a_renamed_key_moves_to_a_quicker_worker_stay(shop, command):
     run(f"sqlite:{shop.directory}/shop.db", rename, "UPDATE orders SET total = 11")
     with connector(shop):
         shop.sleep(5)
-        shop.run(together(lambda worker: worker.finish(), (quick, slow)))
+        shop.run(map_concurrently(lambda worker: worker.finish(), (quick, slow)))
     assert shown(shop) == {str(n): 11 for n in range(30)}
 
 

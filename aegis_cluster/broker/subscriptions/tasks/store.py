@@ -22,7 +22,7 @@ from aegis_cluster.broker.subscriptions.commands import Flushed
 from aegis_cluster.broker.subscriptions.tasks.table import in_pages
 from aegis_cluster.broker.transactions.leaders import Leaders
 from aegis_cluster.errors import AegisError, NotReady, Refused, StorageFailed
-from aegis_cluster.ids import LATER_TOPIC
+from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.limits import KIB, MIB, TASK_KEPT_MS_MAX
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages.base import read
@@ -85,7 +85,7 @@ class RowStore:
 
     def log_for(self, topic: str) -> LogId | None:
         """Return the log that has a topic's rows; None if there is none yet."""
-        later = self._env.table.topics.get(LATER_TOPIC)
+        later = self._env.table.topics.get(DELAYED_TOPIC)
         if later is None:
             return None
         return later.partitions[partition_for(topic.encode(), len(later.partitions))].log_id
@@ -159,7 +159,7 @@ class RowStore:
                 otherwise(error)
 
         if log is None and manager.is_written:
-            raise NotReady(f"This node does not know {LATER_TOPIC} yet.")
+            raise NotReady(f"This node does not know {DELAYED_TOPIC} yet.")
         confirmed = partial(answered, None)
         if log is not None and keys:
             request = FindRows(log, manager.table.ownership.log, tuple(keys), size)

@@ -15,7 +15,7 @@ from hashlib import blake2b
 from textwrap import dedent
 from typing import Final
 
-from aegis_cluster.basics.text.hints import listed
+from aegis_cluster.basics.text.hints import hint_with_choices
 from aegis_cluster.cdc.configuration import source_at
 from aegis_cluster.errors import ConfigError, SourceError
 from aegis_cluster.stream.tables.specs import NO_TABLE, ROW, View, ViewSource
@@ -126,7 +126,9 @@ def _check_names(view: str, names: Sequence[str], key: Sequence[str]) -> None:
     if twice := [name for name in names if names.count(name) > 1]:
         problem = f"has two columns called {twice[0]}; rename one with AS."
     elif missing := [name for name in key if name not in names]:
-        problem = f"has no column {missing[0]!r} for its key; {listed(missing[0], names)}"
+        problem = (
+            f"has no column {missing[0]!r} for its key; {hint_with_choices(missing[0], names)}"
+        )
     # `ROW` names the generated key of a view that has none.
     elif not names or (not key and ROW in names):
         problem = f"needs a column, and none that is called {ROW}."

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cdc.engine import running_connector
 from aegis_cluster.cdc.verify.holds import HOLD_S, HoldReport
 from aegis_cluster.cdc.verify.probe import ProbeThread
@@ -225,7 +225,9 @@ class ViewVerification:
         async with AsyncExitStack() as running:
             try:
                 cutoff = await source.call("begin_at_cutoff", view.tables)
-                (answering,) = await running.enter_async_context(meanwhile(_answer(source, view)))
+                (answering,) = await running.enter_async_context(
+                    background_tasks(_answer(source, view))
+                )
                 await link.ask(AdvanceHold(hold, cutoff))
                 is_computed = await self._caught_up(shown)
                 await stored.catch_up()

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.concurrency.tasks import meanwhile
+from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import cluster, records
 from aegis_cluster.kafka.messages.transactions import InitProducerIdRequest
@@ -180,7 +180,7 @@ class PipeliningProducer:
             requests: deque[list[Batch]] = deque()
             with suppress(*BROKEN), closing(await dial(host)) as line:
                 sent = asyncio.Semaphore(0)
-                async with meanwhile(self._send_on(host, line, requests, sent)):
+                async with background_tasks(self._send_on(host, line, requests, sent)):
                     while await sent.acquire():
                         response = await line.receive_any()
                         rows = response.responses[0].partition_responses
