@@ -215,7 +215,8 @@ class GrowingSimulation(Simulation):
     def _are_linked(self) -> bool:
         nodes = self._staying
         return all(
-            {key.node for key in shard.links.ups()} | {node.number} >= {n.number for n in nodes}
+            {key.node for key in shard.links.connected_peers()} | {node.number}
+            >= {n.number for n in nodes}
             for node in nodes
             for shard in node.running()
         ) and all(node.up for node in nodes)

@@ -24,7 +24,7 @@ from aegis_cluster.backup.manifest import (
     number_of,
 )
 from aegis_cluster.backup.read_ahead import ReadAhead
-from aegis_cluster.broker.replica.snapshots import decode_package
+from aegis_cluster.broker.replica.snapshots import decode_transfer_header
 from aegis_cluster.errors import (
     BackupDamaged,
     ConfigError,
@@ -40,7 +40,7 @@ from aegis_cluster.wire.gap import first_index
 if TYPE_CHECKING:
     from aegis_cluster.backup.archive import Archive, ArchiveSource
     from aegis_cluster.backup.manifest import BackupChunk, FrameRun, Manifest, SavedLog
-    from aegis_cluster.broker.replica.snapshots import Package
+    from aegis_cluster.broker.replica.snapshots import SnapshotTransferHeader
     from aegis_cluster.storage.types import LogPoint
 
 logger = logging.getLogger(__name__)
@@ -193,12 +193,12 @@ class Backup:
             self._source = self.archive
             self._on_used = None
 
-    def package(self, log: SavedLog) -> Package:
+    def package(self, log: SavedLog) -> SnapshotTransferHeader:
         """Return the start of the log, and what describes its state. The state may be older than
         the cut; no frame after `state_index` has then been changed by compaction.
         """
         with self.checking(log):
-            package = decode_package(log.state.package)
+            package = decode_transfer_header(log.state.package)
             begin = log.begin
         return package._replace(
             index=begin.index, term=begin.term, chain=begin.chain, next_offset=begin.offset

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.backup.manifest import MANIFESTS, decode_slices
 from aegis_cluster.backup.read_ahead import ReadAhead
 from aegis_cluster.backup.reader import choose, read_chunk, read_manifest, read_run
-from aegis_cluster.broker.replica.snapshots import decode_package
+from aegis_cluster.broker.replica.snapshots import decode_transfer_header
 from aegis_cluster.errors import Corruption, PeerViolation
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ class _Verification:
         return None
 
     def _check(self, log: SavedLog) -> None:
-        decode_package(log.state.package)
+        decode_transfer_header(log.state.package)
         for chunk in log.state.chunks:
             if chunk not in self._sound:
                 decode_slices(read_chunk(self._archive, chunk))

@@ -53,7 +53,7 @@ class Audit:
         self._tries = 0
         self._has_warned = False
         env.authorizer.listeners.append(self._note)
-        env.parts.register(
+        env.registry.register(
             handlers={RecordAudit: self._from_gateway},
             peer_handlers={RecordAudit: self._append},
             tick=self._tick,
@@ -88,10 +88,11 @@ class Audit:
     def _ensure_topic(self) -> None:
         env = self._env
         if AUDIT_TOPIC not in env.table.topics:
-            if env.controller == env.here:
+            if env.controller == env.own_peer_key:
                 # Unfit nodes are unreachable, or have a full disk.
                 self._controller.submit(
-                    lambda table: create_audit_topic(table, env.unfit_nodes()), lambda *_: None
+                    lambda table: create_audit_topic(table, env.unreachable_or_full_nodes()),
+                    lambda *_: None,
                 )
         elif not self._has_warned:
             self._has_warned = True

@@ -24,7 +24,7 @@ from aegis_cluster.wire.batch import batch_header, decode_batch, encode_batch
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.exchange import Exchange
-    from aegis_cluster.broker.replica.frames import Stamp
+    from aegis_cluster.broker.replica.frames import AppendPosition
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.wire.batch import BatchHeader, Row
     from aegis_cluster.wire.descriptions import PartitionInfo
@@ -114,7 +114,7 @@ class _Ahead(NamedTuple):
     index: LogIndex  # type: ignore[assignment] # hides tuple.index
 
 
-class StateMachineAhead(CommandStateMachine[A]):
+class SpeculativeStateMachine(CommandStateMachine[A]):
     """The committed table, and the leader's view that includes uncommitted commands."""
 
     def __init__(
@@ -150,7 +150,7 @@ class StateMachineAhead(CommandStateMachine[A]):
 # ---- coordinators
 
 F = TypeVar("F", bound=CommandStateMachine[Any])
-G = TypeVar("G", bound=StateMachineAhead[Any])
+G = TypeVar("G", bound=SpeculativeStateMachine[Any])
 
 
 class Coordinator(Generic[F]):
@@ -164,8 +164,8 @@ class Coordinator(Generic[F]):
     @property
     def is_current(self) -> bool:
         """Whether this shard (broker process) still leads the partition in the same term."""
-        # `serving`: the replica leads, and has applied an entry of its own term.
-        return self.partition.serving and self.partition.replica.term == self.term
+        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
+        return self.partition.is_ready_leader and self.partition.replica.term == self.term
 
     def at(self, now_ms: int) -> None:
         """Update the clock. Called before each request."""
@@ -184,7 +184,7 @@ class Coordinator(Generic[F]):
 
     def write(
         self, commands: Sequence[Any], compression: str = "none", *, annotation: bytes = b""
-    ) -> Stamp:
+    ) -> AppendPosition:
         """Append one decision to the log. Raises `NotLeader`, `Throttled`."""
         now_ms = self.partition.time.now()
         rows: list[Row] = [
@@ -195,7 +195,7 @@ class Coordinator(Generic[F]):
         frees = any(command.frees_space for command in commands)
         return self.partition.append(batch, batch_header(batch), annotation, frees_space=frees)
 
-    def answer_at(
+    def reply_on_commit(
         self,
         index: LogIndex,
         exchange: Exchange,
@@ -211,7 +211,7 @@ class Coordinator(Generic[F]):
             index, partial(exchange.reply, fields), exchange.refuse, is_proposer=is_proposer
         )
 
-    def refuse_at(self, index: LogIndex, exchange: Exchange, error: AegisError) -> None:
+    def refuse_on_commit(self, index: LogIndex, exchange: Exchange, error: AegisError) -> None:
         """Refuse a request once this index is committed, because the refusal depends on it."""
         refuse = partial(exchange.refuse, error)
         self.partition.on_commit(index, refuse, exchange.refuse, is_proposer=False)
@@ -230,7 +230,7 @@ class Coordinator(Generic[F]):
         if has_ended:
             known, index = producers.epoch_of(producer)
             why = f"The transaction of epoch {epoch} has already ended in {what}."
-            self.refuse_at(index, exchange, ProducerFenced(why, have=known, got=epoch))
+            self.refuse_on_commit(index, exchange, ProducerFenced(why, have=known, got=epoch))
         return not has_ended
 
     def read(self, exchange: Exchange, answer: Callable[[], Iterable[Any]]) -> None:
@@ -243,10 +243,10 @@ class Coordinator(Generic[F]):
             except AegisError as error:
                 exchange.refuse(error)
 
-        self.partition.on_read(confirmed, exchange.refuse)
+        self.partition.after_read_index(confirmed, exchange.refuse)
 
 
-class CoordinatorAhead(Coordinator[G]):
+class SpeculativeCoordinator(Coordinator[G]):
     """A coordinator that decides on the uncommitted state, separately for each name."""
 
     def __init__(self, partition: Partition, state_machine: G, now_ms: int) -> None:
@@ -272,11 +272,13 @@ class CoordinatorAhead(Coordinator[G]):
         self, name: str, exchange: Exchange, fields: Sequence[Any], *, is_proposer: bool = False
     ) -> None:
         """Reply once all pending commands for this name are committed."""
-        self.answer_at(self.state_machine.index_of(name), exchange, fields, is_proposer=is_proposer)
+        self.reply_on_commit(
+            self.state_machine.index_of(name), exchange, fields, is_proposer=is_proposer
+        )
 
     def refuse(self, name: str, exchange: Exchange, error: AegisError) -> None:
         """Refuse once all pending commands for this name are committed."""
-        self.refuse_at(self.state_machine.index_of(name), exchange, error)
+        self.refuse_on_commit(self.state_machine.index_of(name), exchange, error)
 
 
 C = TypeVar("C", bound=Coordinator[Any])
@@ -291,7 +293,7 @@ class Coordinators(Generic[C]):
         self._led: dict[LogId, C] = {}
         self._begun: set[LogId] = set()
         """Partitions that have had a coordinator here since this process started."""
-        env.parts.register(tick=self.tick, on_client_gone=self.client_gone)
+        env.registry.register(tick=self.tick, on_client_gone=self.client_gone)
 
     def make(self, partition: Partition, clients_are_gone: bool) -> C:
         """Create a coordinator.
@@ -357,7 +359,7 @@ class Coordinators(Generic[C]):
         for placed in self._placed():
             if placed.log_id not in self._led:
                 partition = self._env.partitions.get(placed.log_id)
-                if partition is not None and partition.serving:
+                if partition is not None and partition.is_ready_leader:
                     self._begin(partition)
 
     def _placed(self) -> tuple[PartitionInfo, ...]:

@@ -36,7 +36,7 @@ STORE_EVERY_MS: Final = 1_000
 WAIT_MS: Final = 2_000
 
 
-class DiskWentBack(Exception):
+class DiskRolledBack(Exception):
     """The node has to start again as a new member."""
 
 
@@ -51,7 +51,7 @@ class RollbackDetector:
         """The shard's syncs at its last mark; None before the first one of this run."""
         self._due_ms = env.now_ms
         self._is_storing = False
-        env.parts.register(
+        env.registry.register(
             peer_handlers={AnnounceMark: self._on_mark}, jobs=[(LOOK_MS, self._look)]
         )
 
@@ -71,10 +71,10 @@ class RollbackDetector:
         return self._marks.of(node, shard)
 
     def check(self, node: int, shown: Sequence[Any]) -> None:
-        """Raise `DiskWentBack` if a node has seen more of this disk than it has."""
+        """Raise `DiskRolledBack` if a node has seen more of this disk than it has."""
         context = self._env.context
         if self._stored.lacks(context.me, convert(list[Mark], shown)):
-            raise DiskWentBack(
+            raise DiskRolledBack(
                 f"The disk of {context.name} has gone back in time: node {node} has seen it in a"
                 " later state. It is a copy or a snapshot, and may have forgotten votes and"
                 " records. So it starts again as a new member, and the other replicas bring it up"
@@ -97,11 +97,11 @@ class RollbackDetector:
         exchange.reply([])
 
     def _listeners(self) -> list[PeerKey]:
-        return [key for key in self._env.links.ups() if self._listens(key)]
+        return [key for key in self._env.links.connected_peers() if self._listens(key)]
 
     def _listens(self, key: PeerKey) -> bool:
         hello = self._env.links.greeting(key)
-        is_other = key.node != self._env.here.node
+        is_other = key.node != self._env.own_peer_key.node
         return is_other and hello is not None and hello.newest >= versions.DISK_MARKS.since
 
     def _announce(self, key: PeerKey) -> None:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.context import ShardContext
     from aegis_cluster.broker.network.links import Links
     from aegis_cluster.broker.network.transport import Transport
-    from aegis_cluster.broker.parts import Parts
+    from aegis_cluster.broker.parts import HandlerRegistry
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.storage.store import ShardStore
@@ -44,7 +44,7 @@ class Environment:
     now_ms: the shard's clock, which never goes back.
     partitions: the replicas that are open in this shard.
     addresses: where the nodes are, or None if that is unknown; see `metadata.addresses`.
-    answer_here: answers a call that this shard makes to itself.
+    handle_locally: answers a call that this shard makes to itself.
     """
 
     context: ShardContext
@@ -52,10 +52,10 @@ class Environment:
     transport: Transport
     links: Links
     partitions: Mapping[LogId, Partition]
-    parts: Parts
+    registry: HandlerRegistry
     find_table: Callable[[], MetadataTable]
     # A `Part` is no component, but one binary frame of a multipart message.
-    answer_here: Callable[[Api, list[Any], Done, Sequence[Part]], None]
+    handle_locally: Callable[[Api, list[Any], Done, Sequence[Part]], None]
     now_ms: int
     active_ms: int = 0
     """When records were last committed or read. Heartbeats and waiting polls do not count."""
@@ -64,7 +64,7 @@ class Environment:
     addresses: dict[NodeId, NodeAddress | None] = field(default_factory=dict)
     full_nodes: frozenset[NodeId] = frozenset()
     """The other nodes that report a full disk; see `maintenance.disks`."""
-    awaits_cut: bool = False
+    awaits_backup_cut: bool = False
     """Whether a backup is about to take a consistent cut, so that leader transfers should wait."""
     authorizer: Authorizer = field(init=False)
     """Decides what clients may do. Its listeners get refusals and administrative acts."""
@@ -77,7 +77,7 @@ class Environment:
         self.authorizer = Authorizer(lambda: self.find_table().acls)
 
     @property
-    def here(self) -> PeerKey:
+    def own_peer_key(self) -> PeerKey:
         return PeerKey(self.context.me.node, self.context.shard)
 
     @property
@@ -101,9 +101,9 @@ class Environment:
     def leader(self, log_id: LogId) -> Partition:
         """Return the local replica if it leads its partition. Raises `NotLeader`, `CorruptLog`."""
         partition = self.replica(log_id)
-        # `serving`: the replica leads, and has applied an entry of its own term.
-        if not partition.serving:
-            raise partition.integrity.unable()
+        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
+        if not partition.is_ready_leader:
+            raise partition.integrity.not_serving_error()
         return partition
 
     def settings_of(self, log_id: LogId) -> TopicSettings:
@@ -125,10 +125,10 @@ class Environment:
 
     # ---- other shards
 
-    def unfit_nodes(self) -> frozenset[NodeId]:
+    def unreachable_or_full_nodes(self) -> frozenset[NodeId]:
         """Return the nodes that get new replicas last: those without a link, or without space."""
-        fit = {key.node for key in self.links.ups()} | {self.here.node}
-        full = self.full_nodes | ({self.here.node} if self.store.space.is_full else set())
+        fit = {key.node for key in self.links.connected_peers()} | {self.own_peer_key.node}
+        full = self.full_nodes | ({self.own_peer_key.node} if self.store.space.is_full else set())
         return frozenset(self.table.nodes.keys() - (fit - full))
 
     def shard_of(self, node: NodeId, log_id: LogId) -> PeerKey:
@@ -173,8 +173,8 @@ class Environment:
         parts: Sequence[Part],
     ) -> None:
         """Send a request as `call` does, but never through a third node."""
-        if key == self.here:
-            self.answer_here(api, fields, done, parts)
+        if key == self.own_peer_key:
+            self.handle_locally(api, fields, done, parts)
             return
         self.ensure_link(key)
         call = PeerCall(self.now_ms + wait_ms, done)
@@ -187,7 +187,7 @@ class Environment:
         # `greeting` is a peer's handshake, whose `newest` is its release. Older ones cannot relay.
         thirds = [
             third
-            for third in self.links.ups()
+            for third in self.links.connected_peers()
             if third.node not in (key.node, self.context.me.node)
             and (hello := self.links.greeting(third)) is not None
             and hello.newest >= versions.LIVENESS.since
@@ -211,7 +211,7 @@ class Environment:
         key = self.controller
         number = self._candidate
         if key is None:
-            candidates = [link for link in self.links.ups() if link.shard == 0]
+            candidates = [link for link in self.links.connected_peers() if link.shard == 0]
             if not candidates:
                 done(Unavailable("This node has no link to the cluster's controller now."))
                 return

@@ -194,7 +194,7 @@ class ShardLoop:
             self._follow_links()
         if unread[_CONTROL] or has_other_input:
             self._drain(_CONTROL)
-            for listener, origin, was_silent in sockets.clients_gone():
+            for listener, origin, was_silent in sockets.disconnected_clients():
                 has_stalled = self._has_stalled(monotonic_ms())
                 shard.client_gone(listener, origin, was_silent or has_stalled)
         if unread[_DATA]:
@@ -226,7 +226,7 @@ class ShardLoop:
     def _look_around(self, now_ms: int) -> None:
         """Run the checks that are not needed in every turn."""
         self._follow_keys()
-        self._sockets.look_around(now_ms)
+        self._sockets.check_connections(now_ms)
         for message in self._sockets.cut_off():
             self.shard.violations.say("%s", message)
         self._store.disk.trim()

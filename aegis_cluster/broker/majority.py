@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 def missing_majority(env: Environment) -> str | None:
     """Name the nodes to start if this shard hears too few of those that elect the controller."""
     voters = _voters(env)
-    heard = {key.node for key in env.links.ups()} | {env.here.node}
+    heard = {key.node for key in env.links.connected_peers()} | {env.own_peer_key.node}
     silent = [node_name(env, node) for node in voters if node not in heard]
     needed = len(voters) // 2 + 1 - (len(voters) - len(silent))
     if needed <= 0 or not silent:
@@ -55,7 +55,7 @@ def _voters(env: Environment) -> list[NodeId]:
     partition = env.partitions.get(METADATA_LOG)
     table = env.table
     # A node is left out if it should have no replica of the metadata log.
-    if partition is not None and not is_left_out(table, env.here.node):
+    if partition is not None and not is_left_out(table, env.own_peer_key.node):
         voters = partition.replica.membership.voters
         if voters and partition.replica.log.last_index:
             return sorted({member.node for member in voters})

@@ -39,7 +39,7 @@ class _PeriodicJob:
     due_ms: int
 
 
-class Parts:
+class HandlerRegistry:
     """Everything that the parts of one shard (broker process) have registered, in that order."""
 
     def __init__(self, now_ms: int) -> None:
@@ -80,7 +80,7 @@ class Parts:
         on_client_gone: called when a client's connection has closed.
         before_stop: does a step of what shortens the next start, and returns whether more follows.
         overdue: the same for maintenance that the jobs would have done in a longer run.
-        sizes: see `Parts.sizes`.
+        sizes: see `HandlerRegistry.sizes`.
         """
         for kind, method in (handlers or {}).items():
             invariant(kind.api not in self.handlers, "one part handles a request", api=kind.api)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.reconcile.members import prefers_us, succeeds
+from aegis_cluster.broker.reconcile.members import is_first_successor, is_preferred_leader
 from aegis_cluster.ids import METADATA_LOG, LogId, Member, NodeId
 from aegis_cluster.raft.codec import message_from_fields, message_to_fields
 from aegis_cluster.raft.messages import (
@@ -63,7 +63,7 @@ class RaftMessages:
     """The shards of the replicas that were sent to since the metadata has last changed."""
 
     def __post_init__(self) -> None:
-        self.env.parts.register(peer_handlers={SendRaft: self.receive})
+        self.env.registry.register(peer_handlers={SendRaft: self.receive})
 
     def metadata_changed(self) -> None:
         self._routes.clear()
@@ -141,7 +141,7 @@ class RaftMessages:
         for partition in self._shared_with(key, member):
             partition.replica.link_up(member)
             # The preferred leader starts the election.
-            if partition.replica.leader is None and prefers_us(self.env, partition):
+            if partition.replica.leader is None and is_preferred_leader(self.env, partition):
                 self.campaigns.want(partition)
             partition.due()
 
@@ -150,7 +150,7 @@ class RaftMessages:
             had_led = partition.replica.leader == member
             partition.replica.link_lost(member)
             # The next replica in the preferred order starts the election.
-            if had_led and succeeds(self.env, partition, member):
+            if had_led and is_first_successor(self.env, partition, member):
                 self.campaigns.want(partition)
             partition.due()
 

@@ -37,4 +37,4 @@ def register(env: Environment) -> None:
         api = Api(request.relayed)
         env.call_directly(key, api, request.fields, answered, exchange.wait_ms, exchange.parts)
 
-    env.parts.register(peer_handlers={Relay: relay})
+    env.registry.register(peer_handlers={Relay: relay})

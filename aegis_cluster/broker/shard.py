@@ -24,7 +24,7 @@ from aegis_cluster.broker.api.gateway_watch import GatewayWatch
 from aegis_cluster.broker.api.listeners import ClientListeners, PeerListener
 from aegis_cluster.broker.api.status import StatusRequests
 from aegis_cluster.broker.audit import Audit
-from aegis_cluster.broker.delayed.arrivals import Arrivals
+from aegis_cluster.broker.delayed.arrivals import ReceivedBatchIndexes
 from aegis_cluster.broker.delayed.clock import DelayStateMachine
 from aegis_cluster.broker.delayed.requests import DelayRequests
 from aegis_cluster.broker.disk_rollback import RollbackDetector
@@ -36,7 +36,7 @@ from aegis_cluster.broker.feeds.requests import FeedRequests
 from aegis_cluster.broker.feeds.table import FeedTable
 from aegis_cluster.broker.groups.requests import GroupRequests
 from aegis_cluster.broker.groups.table import GroupStateMachine
-from aegis_cluster.broker.maintenance.aging import Aging
+from aegis_cluster.broker.maintenance.aging import IdleEviction
 from aegis_cluster.broker.maintenance.backups import Backups
 from aegis_cluster.broker.maintenance.cache_budget import CacheBudget
 from aegis_cluster.broker.maintenance.compaction import Compaction
@@ -46,14 +46,14 @@ from aegis_cluster.broker.maintenance.liveness import Liveness
 from aegis_cluster.broker.maintenance.replay_budget import ReplayBudget
 from aegis_cluster.broker.maintenance.retention import Retention
 from aegis_cluster.broker.maintenance.scrub import Scrub
-from aegis_cluster.broker.maintenance.settling import Settling
+from aegis_cluster.broker.maintenance.settling import CompactionAgreement
 from aegis_cluster.broker.metadata import initial_members
 from aegis_cluster.broker.metadata.addresses import AddressKeeper
 from aegis_cluster.broker.metadata.controller import Controller
-from aegis_cluster.broker.metadata.finalizing import Finalizing
-from aegis_cluster.broker.metadata.joining import Joining
+from aegis_cluster.broker.metadata.finalizing import UpgradeFinalizer
+from aegis_cluster.broker.metadata.joining import JoinRequests
 from aegis_cluster.broker.metadata.known import Metadata
-from aegis_cluster.broker.metadata.removal import Removal
+from aegis_cluster.broker.metadata.removal import NodeRemovalWatch
 from aegis_cluster.broker.metadata.requests import MetadataRequests
 from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine
 from aegis_cluster.broker.metadata.users import UserRequests
@@ -61,8 +61,8 @@ from aegis_cluster.broker.moves import parts as moves
 from aegis_cluster.broker.network.clients import Clients
 from aegis_cluster.broker.network.links import Links
 from aegis_cluster.broker.network.violations import ViolationLog
-from aegis_cluster.broker.parts import Parts
-from aegis_cluster.broker.quotas.delays import Delays
+from aegis_cluster.broker.parts import HandlerRegistry
+from aegis_cluster.broker.quotas.delays import QuotaThrottle
 from aegis_cluster.broker.quotas.requests import QuotaRequests
 from aegis_cluster.broker.raft_messages import RaftMessages
 from aegis_cluster.broker.reconcile import members
@@ -70,12 +70,12 @@ from aegis_cluster.broker.reconcile.repair import Repairs
 from aegis_cluster.broker.reconcile.replicas import ReplicaReconciler
 from aegis_cluster.broker.reconcile.snapshot_transfer import SnapshotCopies, SnapshotServer
 from aegis_cluster.broker.records import admin, restoring
-from aegis_cluster.broker.records.elections import Elections
+from aegis_cluster.broker.records.elections import WritesAwaitingLeader
 from aegis_cluster.broker.records.fetch import Fetches
 from aegis_cluster.broker.records.offsets import Offsets
 from aegis_cluster.broker.records.produce import Produce
 from aegis_cluster.broker.records.producer_ids import ProducerIds
-from aegis_cluster.broker.recovery.hanging import Hanging
+from aegis_cluster.broker.recovery.hanging import HangingTransactions
 from aegis_cluster.broker.recovery.inventory import InventoryRequests
 from aegis_cluster.broker.recovery.requests import RecoveryRequests
 from aegis_cluster.broker.recovery.takeovers import Takeovers
@@ -86,7 +86,7 @@ from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
 from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
 from aegis_cluster.broker.subscriptions.tasks.requests import TaskRequests
-from aegis_cluster.broker.transactions.admission import Admission
+from aegis_cluster.broker.transactions.admission import TransactionVerifier
 from aegis_cluster.broker.transactions.requests import TransactionRequests
 from aegis_cluster.broker.transactions.table import TransactionStateMachine
 from aegis_cluster.errors import AegisError, StorageFailed
@@ -146,12 +146,16 @@ def state_of(name: TopicPartition) -> PartitionState:
     They cost nothing while they are empty.
     """
     if name.topic == SUBSCRIPTIONS_TOPIC:
-        return PartitionState(STATE_MACHINES[name.topic](), noted={"arrivals": Arrivals()})
+        return PartitionState(
+            STATE_MACHINES[name.topic](), noted={"arrivals": ReceivedBatchIndexes()}
+        )
     if name.topic in STATE_MACHINES:
         return PartitionState(STATE_MACHINES[name.topic]())
     if name.topic == DELAYED_TOPIC:
-        return PartitionState(noted={"later": DelayStateMachine(), "arrivals": Arrivals()})
-    noted = {"events": EventStateMachine(), "feed": FeedTable(), "arrivals": Arrivals()}
+        return PartitionState(
+            noted={"later": DelayStateMachine(), "arrivals": ReceivedBatchIndexes()}
+        )
+    noted = {"events": EventStateMachine(), "feed": FeedTable(), "arrivals": ReceivedBatchIndexes()}
     return PartitionState(noted=noted)
 
 
@@ -200,9 +204,9 @@ class Shard:
             transport=transport,
             links=self.links,
             partitions=partitions,
-            parts=Parts(now_ms),
+            parts=HandlerRegistry(now_ms),
             find_table=lambda: self.metadata.table(),
-            answer_here=lambda *call: self.peer_api.answer_here(*call),
+            handle_locally=lambda *call: self.peer_api.handle_locally(*call),
             now_ms=now_ms,
         )
         # The rate-limited log of protocol violations.
@@ -236,18 +240,18 @@ class Shard:
             memory_share=context.memory_share,
             election_ticks=context.timeouts.election_ms // RAFT_TICK_MS,
         )
-        env.parts.register(tick=self._tick)
+        env.registry.register(tick=self._tick)
         self.replay = ReplayBudget(env)
         self.clients = clients = Clients(transport, context.memory_share)
         # Delays the replies to clients that exceed a quota.
-        self.delays = Delays(env, clients)
+        self.delays = QuotaThrottle(env, clients)
         self.client_api = ClientListeners(env, self.violations, clients, self.delays)
         self.rollback_detector = RollbackDetector(env)
         self.peer_api = PeerListener(
             env, self.violations, lambda: self.finalizing.release, self.rollback_detector
         )
 
-        # Each of these registers its requests, jobs and report with `env.parts`.
+        # Each of these registers its requests, jobs and report with `env.registry`.
         self.membership = members.MemberReconciler(env)
         self.snapshot_server = SnapshotServer(env, clients)
         self.snapshot_copies = copies = SnapshotCopies(env, self.manager)
@@ -256,14 +260,14 @@ class Shard:
         self.metadata = metadata = Metadata(env, copies, self.metadata_changed)
         env.find_table = metadata.table  # each request asks several times
         Authorization(env, metadata, clients)
-        self.removal = Removal(env, metadata)
+        self.removal = NodeRemovalWatch(env, metadata)
         self.addresses = AddressKeeper(env, metadata, store_book)
         self.controller = controller = Controller(env)
         # Completes upgrades, after which no downgrade is possible.
-        self.finalizing = finalizing = Finalizing(env, controller, note_release)
+        self.finalizing = finalizing = UpgradeFinalizer(env, controller, note_release)
         self.producer_ids = ProducerIds(env)
-        self.admission = Admission(env)
-        self.elections = Elections(env)
+        self.admission = TransactionVerifier(env)
+        self.elections = WritesAwaitingLeader(env)
         self.fetches = Fetches(env, clients, self.delays, rng)
         self.offsets = Offsets(env)
         self.subscriptions = SubscriptionRequests(env)
@@ -276,7 +280,7 @@ class Shard:
         self.topics = MetadataRequests(
             env, metadata, controller, finalizing, self.fetches, self.backend.waiting
         )
-        Joining(env, controller)
+        JoinRequests(env, controller)
         initial_members.register(env)
         UserRequests(env, metadata, controller)
         AclRequests(env, metadata, controller)
@@ -293,13 +297,15 @@ class Shard:
         InventoryRequests(env, lambda: metadata.is_fresh and not self.backend.waiting())
         RecoveryRequests(env, controller, self.manager, copies)
         Takeovers(env, metadata, copies)  # recoveries from a lost majority
-        Hanging(env)  # ends the transactions that such recoveries leave open
+        HangingTransactions(env)  # ends the transactions that such recoveries leave open
         self.retention = Retention(env)
         CacheBudget(env, self.producer_memory, self.event_tables.budget)
-        Aging(env, (clients, self.peer_api))
+        IdleEviction(env, (clients, self.peer_api))
         self.scrub = Scrub(env)
         self.compaction = Compaction(env, self.events.removed)
-        self.settling = Settling(env, self.compaction)  # records how far all replicas are compacted
+        self.settling = CompactionAgreement(
+            env, self.compaction
+        )  # records how far all replicas are compacted
         self.disks = Disks(env)  # the last to report, so that a full disk is the first problem
         self.liveness = Liveness(env, self.raft, self.disks)
         self.manager.changes.on_unheard = self.liveness.note_unheard_majority
@@ -361,7 +367,7 @@ class Shard:
     @property
     def damaged(self) -> list[dict[str, Any]]:
         """The problems of this shard, such as damaged replicas and full disks."""
-        return self.env.parts.report()
+        return self.env.registry.report()
 
     # ---- inputs
 
@@ -370,7 +376,7 @@ class Shard:
 
         was_silent: the client had sent nothing for a long time, so its process may still be alive.
         """
-        for client_gone in self.env.parts.on_client_gone:
+        for client_gone in self.env.registry.on_client_gone:
             client_gone((listener, origin), was_silent=was_silent)
 
     # A `Part` is one binary frame of a multipart message.
@@ -390,7 +396,7 @@ class Shard:
             # process spent suspended says nothing about other nodes.
             self.liveness.note_tick(now_ms - max(self._tick_due_ms, self._next_tick_ms()))
             self._ticked_ms = now_ms
-            self.env.parts.tick(now_ms)
+            self.env.registry.tick(now_ms)
             self._tick_due_ms = self._next_tick_ms()
         # Everything that can commit comes before the readers, so that they see it in this turn.
         if self.backend.to_remove:
@@ -409,9 +415,9 @@ class Shard:
             self.links.flush()
 
     def prepare_stop(self, *, maintains: bool) -> bool:
-        """Do a step of `Parts.prepare_stop`, between two turns. Returns whether more follows."""
+        """Do a step of `HandlerRegistry.prepare_stop`, between two turns. Returns whether more follows."""
         self.store.rounds.write_behind()  # the parts look at segments
-        has_more = self.env.parts.prepare_stop(maintains=maintains)
+        has_more = self.env.registry.prepare_stop(maintains=maintains)
         self.turn(self.env.now_ms)
         return has_more or self.manager.snapshots.is_busy
 
@@ -448,7 +454,7 @@ class Shard:
         """Handle a change of the committed metadata, or that this shard has caught up with it."""
         self.raft.metadata_changed()
         self.backend.reconcile(is_fresh=self.metadata.is_fresh)
-        for metadata_changed in self.env.parts.on_metadata:
+        for metadata_changed in self.env.registry.on_metadata:
             metadata_changed()
 
     def _advanced(self, partition: Partition) -> None:
@@ -472,7 +478,7 @@ class Shard:
         is_present = offer.term >= partition.replica.term
         if is_present and members.has_left(self.env, partition, offer.membership):
             self.snapshot_copies.drop_log(partition, offer.membership)
-        elif partition.is_news(offer):
+        elif partition.is_snapshot_useful(offer):
             self.snapshot_copies.offered(partition, leader, offer)
         else:
             return False

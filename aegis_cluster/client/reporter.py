@@ -198,11 +198,15 @@ class Reporter:
             self._is_cluster_unreachable = is_transient(error)
             if not self._is_cluster_unreachable:
                 is_usual = isinstance(error, Forbidden | UnsupportedVersion)
-                is_news = not is_usual and consumer.refused_until < 0
+                is_snapshot_useful = not is_usual and consumer.refused_until < 0
                 text = "The %s %s is missing in the monitoring. %s"
                 kind, topic, name = request.subject
                 log.log(
-                    logging.WARNING if is_news else logging.DEBUG, text, kind, name or topic, error
+                    logging.WARNING if is_snapshot_useful else logging.DEBUG,
+                    text,
+                    kind,
+                    name or topic,
+                    error,
                 )
                 consumer.refused_until = cluster.now() + REFUSED_S
             return False

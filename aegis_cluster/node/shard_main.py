@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.context import ShardContext, Timeouts
-from aegis_cluster.broker.disk_rollback import DiskWentBack
+from aegis_cluster.broker.disk_rollback import DiskRolledBack
 from aegis_cluster.broker.loop import CHECKPOINT, COMPACT, READ, SYNC, ShardLoop, monotonic_ms
 from aegis_cluster.broker.metadata.removal import NodeRemoved
 from aegis_cluster.broker.network.plain_sockets import PlainSockets
@@ -231,7 +231,7 @@ def run(
     )  # fmt: skip
     if supervisor is not None and board is not None:
         # The board is shared memory, in which the supervisor sees this heartbeat.
-        supervisor.show_life = partial(board.turned, shard)
+        supervisor.send_heartbeat = partial(board.turned, shard)
     loop.run()
     stack.close()
 
@@ -268,7 +268,7 @@ def main(arguments: list[str] | None = None) -> int:
         log.warning("%s", removed)
         note_removed(config.data, str(removed))
         return EXIT_LEFT if removed.has_served else EXIT_REMOVED
-    except DiskWentBack as went_back:
+    except DiskRolledBack as went_back:
         log.error("%s", went_back)  # noqa: TRY400
         return EXIT_WENT_BACK
     except (ConfigError, StorageFailed) as error:

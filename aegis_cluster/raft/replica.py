@@ -674,7 +674,7 @@ class Replica(Core):
         return self.leadership is not None and self.leadership.successor is not None
 
     @property
-    def serving(self) -> bool:
+    def is_ready_leader(self) -> bool:
         """Whether this leader's own no-op is applied, so that its state is complete."""
         return self.leadership is not None and self.applied_index >= self.leadership.term_start
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.backup.reader import Backup
 from aegis_cluster.broker.machine_clock import MachineClock
 from aegis_cluster.broker.replica.applier import Applier
-from aegis_cluster.broker.replica.log_time import LogTime
+from aegis_cluster.broker.replica.log_time import LogClock
 from aegis_cluster.broker.shard import state_of
 from aegis_cluster.errors import Corruption
 from aegis_cluster.ids import METADATA_LOG
@@ -52,7 +52,7 @@ class BackupWatch(ReplicaWatch):
         self.turn += 1
         partitions = process.shard.manager.partitions if process.shard is not None else {}
         for log_id, partition in partitions.items():
-            if partition.serving:
+            if partition.is_ready_leader:
                 shown = self._shown[log_id]
                 shown += [self.turn] * (partition.applied + 1 - len(shown))
 
@@ -111,7 +111,7 @@ def _state_index(
 ) -> PartitionState:
     """Apply the frames after the index `loaded`, as a replica does. Raises `Corruption`."""
     state = state or state_of(log.name)
-    time = LogTime(MachineClock(read_wall_ms=lambda: 0, steady_ms=lambda: 0))
+    time = LogClock(MachineClock(read_wall_ms=lambda: 0, steady_ms=lambda: 0))
     home = LogHome(log.log_id, new_disk(), "/", SMALL_STORE, HandleCache(1))
     applier = Applier(PartitionLog(home, TailCache(0)), state, time, has_checkpoints=True)
     for position, header in iter_frames(frames):

@@ -14,7 +14,11 @@ import msgspec
 from aegis_cluster.broker.delayed import commands as later
 from aegis_cluster.broker.groups import commands as groups
 from aegis_cluster.broker.replica.settled import settled_from
-from aegis_cluster.broker.replica.snapshots import Package, decode_package, encode_package
+from aegis_cluster.broker.replica.snapshots import (
+    SnapshotTransferHeader,
+    decode_transfer_header,
+    encode_transfer_header,
+)
 from aegis_cluster.broker.subscriptions import commands as subscriptions
 from aegis_cluster.broker.transactions import commands as transactions
 from aegis_cluster.cluster import metadata
@@ -196,7 +200,7 @@ FRAME: Final = encode_data_frame(
 NODE: Final = [1, "one", "node-1", "127.0.0.1", 7100, 1, "boot"]
 SETTINGS: Final = ["topic", None, None, "delete", "none", 1_000]
 PLACED: Final = [[1, MEMBERS]]
-PACKAGE: Final = Package(
+PACKAGE: Final = SnapshotTransferHeader(
     LogIndex(5),
     Term(2),
     bytes(8),
@@ -267,9 +271,12 @@ DECODERS: Final[dict[str, Decoder]] = {
         ),
     ),
     "package": Decoder(
-        decode_package,
+        decode_transfer_header,
         WIRE,
-        [encode_package(PACKAGE), encode_package(PACKAGE._replace(marks=[[1, 2, 3, {"a": 4}]]))],
+        [
+            encode_transfer_header(PACKAGE),
+            encode_transfer_header(PACKAGE._replace(marks=[[1, 2, 3, {"a": 4}]])),
+        ],
         packed([*PACKAGE[:7], [MEMBERS, []]]),
     ),
     "node": Decoder(_fields(node_from_fields), WIRE, [encode_fields(NODE)], packed(NODE)),
@@ -412,7 +419,11 @@ DECODERS: Final[dict[str, Decoder]] = {
     "note of a frame": Decoder(
         later.decode_note,
         (msgspec.DecodeError, UnicodeDecodeError),
-        [later.Note(later.Moment(1, 2), LogId(3), "t", 1, (LogId(4), 5, 6)).encode()],
+        [
+            later.DelayAnnotation(
+                later.ClockReading(1, 2), LogId(3), "t", 1, (LogId(4), 5, 6)
+            ).encode()
+        ],
     ),
     "state": Decoder(values.unpack, FILE, [values.pack(STATE), values.pack([Sample(1)])]),
     **{

@@ -16,7 +16,7 @@ from unittest import mock
 from aegis_cluster import AegisError, StreamingEngine
 from aegis_cluster.basics.topic_roles import SUBSCRIPTIONS_TOPIC
 from aegis_cluster.broker.recovery.inventory import is_intact
-from aegis_cluster.broker.replica.replicas import LEFT
+from aegis_cluster.broker.replica.replicas import REPLICA_REMOVED
 from aegis_cluster.cli.recover.steps import Recovering
 from aegis_cluster.client.admin import moves as admin_moves
 from aegis_cluster.client.connection.cluster import ClusterClient, addresses_of
@@ -176,7 +176,9 @@ class _Run:
         else:
             await self.until(
                 "the old replicas are deleted",
-                lambda: all(each.integrity.damage == LEFT for _, each in leaver.partitions()),
+                lambda: all(
+                    each.integrity.damage == REPLICA_REMOVED for _, each in leaver.partitions()
+                ),
             )
         return leaver
 

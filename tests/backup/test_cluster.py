@@ -90,7 +90,9 @@ class ArchivedCluster:
 
     def leader(self):
         nodes = self.world.nodes
-        return next(n for n in nodes for _, p in n.partitions() if p.serving and not p.is_internal)
+        return next(
+            n for n in nodes for _, p in n.partitions() if p.is_ready_leader and not p.is_internal
+        )
 
     @property
     def is_pinned(self):
@@ -228,14 +230,14 @@ def test_a_new_leader_that_has_compacted_since_the_cut_makes_the_backup_take_ano
     async def replace_values(engine):
         for node in site.world.nodes:
             for shard in node.running() if node is not leader else ():
-                shard.env.parts.handlers[Api.BACKUP_PIN] = refuse_as_busy
+                shard.env.registry.handlers[Api.BACKUP_PIN] = refuse_as_busy
                 shard.client_gone(*pin_of(shard).client)
         for number in range(30):
             await engine.publish("orders", RNG.randbytes(1_000), key=str(number % 3))
         await asyncio.sleep(7)
         for node in site.world.nodes:
             for shard in node.running():
-                shard.env.parts.handlers[Api.BACKUP_PIN] = handlers[shard]
+                shard.env.registry.handlers[Api.BACKUP_PIN] = handlers[shard]
         leader.step_aside()
 
     def stall_once(step):
@@ -248,7 +250,7 @@ def test_a_new_leader_that_has_compacted_since_the_cut_makes_the_backup_take_ano
         return 0
 
     shards = [shard for node in site.world.nodes for shard in node.running()]
-    handlers = {shard: shard.env.parts.handlers[Api.BACKUP_PIN] for shard in shards}
+    handlers = {shard: shard.env.registry.handlers[Api.BACKUP_PIN] for shard in shards}
     site.on_step = stall_once
     site.do(site.backup)
     assert len(cuts) == 2
@@ -297,7 +299,7 @@ def test_a_partition_without_a_leader_is_named(site):
 def test_a_node_of_an_earlier_release_is_named(site):
     site.wait(1)
     for shard in site.world.nodes[1].running():
-        shard.env.parts.handlers[Api.BACKUP_PIN] = refuse_as_unknown
+        shard.env.registry.handlers[Api.BACKUP_PIN] = refuse_as_unknown
     with pytest.raises(UnsupportedVersion, match="runs a release without backups"):
         site.do(site.backup)
     assert not site.is_pinned

@@ -487,7 +487,7 @@ class Cluster:
         found = [
             host
             for host in self.alive
-            if log_id in host.alive.manager.partitions and host.partition(log_id).serving
+            if log_id in host.alive.manager.partitions and host.partition(log_id).is_ready_leader
         ]
         return max(found, key=lambda host: host.partition(log_id).replica.term, default=None)
 

@@ -7,12 +7,12 @@ import pytest
 from aegis_cluster.broker.replica.check_rotation import (
     CHECKS_MAX,
     REPLICAS_PER_CHECK,
-    CheckRotation,
+    StaggeredCheck,
 )
 
 
 def rotation_of(count):
-    return CheckRotation({log_id: SimpleNamespace(log_id=log_id) for log_id in range(count)})
+    return StaggeredCheck({log_id: SimpleNamespace(log_id=log_id) for log_id in range(count)})
 
 
 def due(patrol, **options):

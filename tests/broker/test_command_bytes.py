@@ -10,13 +10,13 @@ from aegis_cluster.broker.subscriptions.commands import (
     PINNED,
     Configure,
     Create,
+    DelayedRetry,
+    DeliveredRange,
     Drop,
-    Handed,
-    HandOut,
     Key,
-    Later,
     OffsetRun,
     Park,
+    RecordDelivery,
     Replay,
     Reset,
     Rules,
@@ -43,7 +43,7 @@ LOG = LogId(300)
 ORDERS = Participant("orders", 200, LogId(2**33))
 SETTLED = (
     (OffsetRun(LOG, 1, 2),),
-    (Later(LOG, 2, 9, 1),),
+    (DelayedRetry(LOG, 2, 9, 1),),
     (Park(LOG, 5, "why"),),
     (OffsetRun(LOG, 7, 8),),
 )
@@ -67,8 +67,8 @@ SUBSCRIPTIONS = {
     f"9401a9636f6e666967757265{KEY_HEX}{RULES_HEX}": Configure(KEY, RULES),
     f"9501a57265736574{KEY_HEX}a1759192cd012ccf0000010000000000": Reset(KEY, "u", ((LOG, 2**40),)),
     f"9301a464726f70{KEY_HEX}": Drop(KEY),
-    f"9401a868616e645f6f7574{KEY_HEX}9294cd012c010392c00494cd012c0506c0": HandOut(
-        KEY, (Handed(LOG, 1, 3, (None, 4)), Handed(LOG, 5, 6))
+    f"9401a868616e645f6f7574{KEY_HEX}9294cd012c010392c00494cd012c0506c0": RecordDelivery(
+        KEY, (DeliveredRange(LOG, 1, 3, (None, 4)), DeliveredRange(LOG, 5, 6))
     ),
     f"9901a6736574746c65{KEY_HEX}a173019193cd012c01029194cd012c0209019193cd012c05a37768799193cd012c"
     "0708": Settle(KEY, "s", 1, *SETTLED),
@@ -107,7 +107,7 @@ GROUPS = {
     f"9601ae636f6d6d69745f6f666673657473a167a17309{POSITIONS_HEX}": groups.CommitOffsets(
         "g", "s", 9, POSITIONS
     ),
-    f"9801ac70656e645f6f666673657473a167a17309ce0001117003{POSITIONS_HEX}": groups.PendOffsets(
+    f"9801ac70656e645f6f666673657473a167a17309ce0001117003{POSITIONS_HEX}": groups.AddPendingOffsets(
         "g", "s", 9, *ONE, POSITIONS
     ),
     "9301aa64726f705f67726f7570a167": groups.DropGroup("g"),

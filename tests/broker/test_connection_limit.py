@@ -32,8 +32,8 @@ def test_a_client_too_many_learns_why_and_served_when_another_has_left(kind, cap
         for listener in Listener:
             while (received := sockets.receive(listener)) is not None:
                 heard.add(bytes(received[1][-1]))
-        list(sockets.clients_gone())
-        sockets.look_around(0)
+        list(sockets.disconnected_clients())
+        sockets.check_connections(0)
         list(sockets.cut_off())
         return heard
 

@@ -103,7 +103,7 @@ def test_a_node_of_the_old_release_prevents_finalizing_and_is_refused_afterwards
     with caplog.at_level(logging.WARNING):
         old.start()
         cluster.tick(50)
-    assert not old.alive.links.ups()
+    assert not old.alive.links.connected_peers()
     said = f"Node {old.key.node} {runs}, and this cluster is finalized at release"
     assert said in caplog.text
 
@@ -116,7 +116,7 @@ def test_a_node_that_is_two_releases_behind_gets_no_link_and_is_notified_both_wa
     with caplog.at_level(logging.WARNING):
         old.start()
         cluster.tick(50)
-    assert not old.alive.links.ups()
+    assert not old.alive.links.connected_peers()
     assert "Stop all nodes and start them with" in caplog.text
     assert "to upgrade one node at a time, go through release" in caplog.text
 

@@ -174,7 +174,7 @@ def test_a_replica_that_was_not_asked_copies_its_log_anew(feed):
     leader, (other, former) = cluster.elect(log_id), cluster.followers(log_id)
     partition = leader.partition(log_id)
     nodes = (leader.key.node, other.key.node)
-    partition.append_position(
+    partition.append_state_entry(
         partition.settled._replace(held=partition.applied, nodes=nodes).encode()
     )
     cluster.until(lambda: former.partition(log_id).integrity.damage == JOINING, "it notices")

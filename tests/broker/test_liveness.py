@@ -15,9 +15,9 @@ from tests.broker.harness import Client, Cluster, batch
 def test_a_link_to_the_shard_itself_is_neither_notified_nor_given_up(caplog):
     cluster = Cluster()
     shard = cluster.elect().alive
-    shard.env.ensure_link(shard.env.here)
+    shard.env.ensure_link(shard.env.own_peer_key)
     cluster.tick(100)
-    assert shard.links.is_up(shard.env.here)
+    assert shard.links.is_up(shard.env.own_peer_key)
     assert "has not answered" not in caplog.text
 
 

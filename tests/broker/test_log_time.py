@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 import pytest
 
 from aegis_cluster.broker.machine_clock import DOUBT_TIMEOUT_MS, MachineClock, this_machines_clock
-from aegis_cluster.broker.replica.log_time import MARKS_MAX, LogTime
+from aegis_cluster.broker.replica.log_time import MARKS_MAX, LogClock
 from aegis_cluster.ids import LogIndex
 
 START_MS: Final = 1_700_000_000_000
@@ -77,7 +77,7 @@ class Replica:
 
     def start(self) -> None:
         """Opens the log as a new process does."""
-        self.time = LogTime(self.machine.clock())
+        self.time = LogClock(self.machine.clock())
         covered, marks = self.snapshot
         if covered:
             self.time.begin(self.frames[covered - 1].time_ms, marks)
@@ -284,7 +284,7 @@ def test_logs_of_one_machine_agree_whenever_they_began(monkeypatch: pytest.Monke
     logs = []
     for _ in range(10):
         now_ns += 130_000
-        logs.append(LogTime(this_machines_clock()))
+        logs.append(LogClock(this_machines_clock()))
         logs[-1].set(LogIndex(1))
         assert {log.now() for log in logs} == {START_MS + now_ns // 1_000_000}
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from aegis_cluster.broker.parts import Parts
+from aegis_cluster.broker.parts import HandlerRegistry
 from aegis_cluster.errors import InvariantBroken, PeerViolation
 from aegis_cluster.wire.messages.peers import ShardState
 from aegis_cluster.wire.messages.records import AskStatus
@@ -14,7 +14,7 @@ from aegis_cluster.wire.protocol import Api
 
 
 def test_jobs_run_at_their_intervals_in_the_order_of_their_parts():
-    parts, ran = Parts(1_000), []
+    parts, ran = HandlerRegistry(1_000), []
     parts.register(tick=lambda: ran.append("a"), jobs=[(100, lambda: ran.append("slow"))])
     parts.register(tick=lambda: ran.append("b"))
     for now_ms in (1_050, 1_100, 1_150):
@@ -23,7 +23,7 @@ def test_jobs_run_at_their_intervals_in_the_order_of_their_parts():
 
 
 def test_a_handler_gets_its_request_decoded_unless_it_names_only_the_api():
-    parts, got = Parts(0), []
+    parts, got = HandlerRegistry(0), []
     parts.register(peer_handlers={Api.STATUS: got.append})
     parts.register(peer_handlers={ShardState: lambda _, request: got.append(request)})
     exchange = SimpleNamespace(request=SimpleNamespace(fields=[True, 7]))
@@ -38,14 +38,14 @@ def test_a_handler_gets_its_request_decoded_unless_it_names_only_the_api():
 
 
 def test_two_parts_cannot_handle_one_request():
-    parts = Parts(0)
+    parts = HandlerRegistry(0)
     parts.register(handlers={AskStatus: print})
     with pytest.raises(InvariantBroken):
         parts.register(handlers={AskStatus: print})
 
 
 def test_the_problems_of_all_parts_are_reported():
-    parts = Parts(0)
+    parts = HandlerRegistry(0)
     parts.register(report=lambda: [{"why": "replica"}])
     parts.register(report=lambda: [{"why": "disk"}])
     assert parts.report() == [{"why": "disk"}, {"why": "replica"}]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from aegis_cluster.broker.reconcile.members import prefers_us
+from aegis_cluster.broker.reconcile.members import is_preferred_leader
 from tests.broker.harness import Client, Cluster, Host, batch
 
 pytestmark = pytest.mark.timeout(300)  # heavy computation; a busy machine needs longer
@@ -38,7 +38,9 @@ def test_a_leader_with_a_far_slower_disk_hands_over_until_it_recovers() -> None:
     for log_id in log_ids:
         Client(cluster, cluster.elect(log_id)).stored(log_id, batch(b"x"))
     sync(cluster, dict.fromkeys(cluster.alive, 2), 500)
-    preferred = [log_id for log_id in log_ids if prefers_us(slow.alive.env, slow.partition(log_id))]
+    preferred = [
+        log_id for log_id in log_ids if is_preferred_leader(slow.alive.env, slow.partition(log_id))
+    ]
     cluster.until(
         lambda: all(cluster.leader(log_id) is slow for log_id in preferred),
         "until it is well again",

@@ -54,8 +54,8 @@ class Shard:
             self.links.append(is_up)
             if not is_up:
                 sockets.renew_peer(key)
-        self.gone += [origin for _, origin, _ in sockets.clients_gone()]
-        sockets.look_around(0)
+        self.gone += [origin for _, origin, _ in sockets.disconnected_clients()]
+        sockets.check_connections(0)
         self.reported += sockets.cut_off()
 
     def until(self, what: str, condition) -> None:

@@ -22,7 +22,7 @@ class Links:
         self.keys = keys
         self.controller = controller
 
-    def ups(self) -> list[PeerKey]:
+    def connected_peers(self) -> list[PeerKey]:
         return self.keys
 
     def ensure(self, *_: Any) -> None:
@@ -47,7 +47,7 @@ def at(links: Links) -> Environment:
         partitions={},
         parts=SimpleNamespace(register=lambda **_: None),  # type: ignore[arg-type]
         find_table=lambda: SimpleNamespace(nodes={}),  # type: ignore[arg-type,return-value]
-        answer_here=anything,
+        handle_locally=anything,
         now_ms=0,
     )
 

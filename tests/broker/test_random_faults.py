@@ -164,7 +164,7 @@ def scrub(host: Host) -> None:
             while log.damage is None and index <= log.last_index:
                 index = LogIndex(log.read(index, log.last_index, 1 << 20).last + 1)
         except Corruption as error:
-            partition.integrity.damage_met(error)
+            partition.integrity.record_corruption(error)
 
 
 @pytest.mark.slow

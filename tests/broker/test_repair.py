@@ -234,7 +234,7 @@ def test_a_write_during_the_end_of_a_damaged_leader_does_not_stop_the_shard() ->
     log_id, _ = filled(cluster, replicas=1)
     host = cluster.elect(log_id)
     partition = host.partition(log_id)
-    partition.integrity.damage_met(CorruptLog("a bad place was read"))
+    partition.integrity.record_corruption(CorruptLog("a bad place was read"))
     client = Client(cluster, host)
     number = client.produce(log_id, batch(b"late"))
     host.alive.env.now_ms += 5_000
@@ -266,7 +266,7 @@ def test_a_snapshot_offered_before_the_damage_does_not_end_the_repair() -> None:
         patch.setattr(SnapshotCopies, "start", start_slowly)
         host.start()
         cluster.until(lambda: len(came) == 1, "the leader's offer is on its way")
-        host.partition(log_id).integrity.damage_met(CorruptLog("rot"))
+        host.partition(log_id).integrity.record_corruption(CorruptLog("rot"))
         cluster.until(lambda: len(came) == 2, "so is what the repair begins with")
     for arrive in reversed(came):
         arrive()

@@ -48,7 +48,7 @@ class Node:
         self._sockets: Sockets | None = None
         self.got: list[tuple[Listener, bytes]] = []
         self.replies: list[bytes] = []
-        self.ups: list[bool] = []
+        self.connected_peers: list[bool] = []
 
     def accept(self, kind: str, pair: KeyPair) -> None:
         write_public(pair, self.directory / kind / f"{pair.name}.pub")
@@ -75,7 +75,7 @@ class Node:
         """Does what a shard's loop does, and answers every message with itself."""
         sockets = self.sockets
         sockets.poll(5)
-        sockets.look_around(0)
+        sockets.check_connections(0)
         for listener in Listener:
             received = sockets.receive(listener)
             if received is not None:
@@ -84,7 +84,7 @@ class Node:
                 sockets.reply(listener, origin, message)
         self.replies += [bytes(message[-1]) for _, message in sockets.peer_messages(10)]
         for key, is_up in list(sockets.link_events()):
-            self.ups.append(is_up)
+            self.connected_peers.append(is_up)
             if not is_up:
                 sockets.renew_peer(key)
 
@@ -224,7 +224,7 @@ def test_a_withdrawn_key_loses_its_open_connection(nodes: list[Node]) -> None:
 
 def linked(one: Node, two: Node, endpoint: str | None = None) -> None:
     one.sockets.open_peer(PEER, endpoint or two.endpoints[Listener.PEERS])
-    until("a link", lambda: True in one.ups, one, two)
+    until("a link", lambda: True in one.connected_peers, one, two)
 
 
 def test_nodes_link_by_the_one_accepted_key_that_fits(nodes: list[Node]) -> None:
@@ -251,8 +251,8 @@ def test_a_node_that_is_not_accepted_reports_it_and_links_once_it_is(
     assert one.pair.public in caplog.text
     two.withdraw("clients", one.pair)
     two.accept("peers", one.pair)
-    until("a link", lambda: one.ups, one, two, keys=two)
-    assert one.ups == [True]
+    until("a link", lambda: one.connected_peers, one, two, keys=two)
+    assert one.connected_peers == [True]
 
 
 def test_a_node_with_an_unknown_key_is_not_trusted(
@@ -263,7 +263,7 @@ def test_a_node_with_an_unknown_key_is_not_trusted(
     two.accept("peers", one.pair)
     one.sockets.open_peer(PEER, two.endpoints[Listener.PEERS])
     until("a sentence", lambda: "holds none of the" in caplog.text, one, two)
-    assert not one.ups
+    assert not one.connected_peers
     assert not one.sockets.send_peer(PEER, [b"vote"])
 
 

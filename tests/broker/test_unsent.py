@@ -11,7 +11,7 @@ import zmq
 from aegis_cluster.broker.network import unsent as unsent_module
 from aegis_cluster.broker.network.plain_sockets import PlainSockets
 from aegis_cluster.broker.network.transport import Listener
-from aegis_cluster.broker.network.unsent import Unsent
+from aegis_cluster.broker.network.unsent import UnsentByteCounter
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.limits import KIB, MIB, UNMARKED_BYTES_MAX
 from tests.waiting import wait_until
@@ -28,7 +28,7 @@ class Flag:
 
 
 def test_bytes_count_until_a_later_mark_is_released() -> None:
-    unsent, first, second = Unsent(), Flag(), Flag()
+    unsent, first, second = UnsentByteCounter(), Flag(), Flag()
     unsent.sent("a", 10, None)
     unsent.sent("a", 90, first)
     unsent.sent("b", 1_000, second)
@@ -41,14 +41,14 @@ def test_bytes_count_until_a_later_mark_is_released() -> None:
 
 
 def test_a_buffer_that_its_receiver_keeps_does_not_hold_up_later_marks() -> None:
-    unsent, marks = Unsent(), [Flag(), Flag(done=True), Flag()]
+    unsent, marks = UnsentByteCounter(), [Flag(), Flag(done=True), Flag()]
     for size, mark in zip((1, 10, 100), marks, strict=True):
         unsent.sent("a", size, mark)
     assert (unsent.of("a"), unsent.total) == (100, 100)
 
 
 def test_a_mark_is_due_after_enough_unmarked_bytes() -> None:
-    unsent = Unsent()
+    unsent = UnsentByteCounter()
     assert not unsent.wants_mark("a", 100)
     unsent.sent("a", UNMARKED_BYTES_MAX - 100, None)
     assert not unsent.wants_mark("a", 100)
@@ -57,7 +57,7 @@ def test_a_mark_is_due_after_enough_unmarked_bytes() -> None:
 
 
 def test_the_bytes_of_a_closed_connection_no_longer_count() -> None:
-    unsent = Unsent()
+    unsent = UnsentByteCounter()
     unsent.sent("a", 100, Flag())
     unsent.forget("a")
     assert unsent.total == 0
@@ -65,7 +65,7 @@ def test_the_bytes_of_a_closed_connection_no_longer_count() -> None:
 
 def test_connections_without_waiting_bytes_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unsent_module, "CONNECTIONS_MAX", 2)
-    unsent = Unsent()
+    unsent = UnsentByteCounter()
     unsent.sent("slow", 100, Flag())
     for number in range(10):
         unsent.sent(number, 100, None)

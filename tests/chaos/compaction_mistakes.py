@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from aegis_cluster.broker.maintenance.compaction import Compaction
 from aegis_cluster.broker.replica.partition import Partition
-from aegis_cluster.broker.replica.settled import Settled
+from aegis_cluster.broker.replica.settled import AgreedCompaction
 from aegis_cluster.storage.compaction.rules import Outcomes
 from aegis_cluster.storage.recovery import log as recovery
 
@@ -30,7 +30,9 @@ def a_member_says_that_it_is_as_far_as_its_leader(patch):
 
 
 def tombstones_go_at_their_first_pass(patch):
-    patch.setattr(Settled, "timed", lambda self, *_: self._replace(expired_to=self.clean_to + 100))
+    patch.setattr(
+        AgreedCompaction, "timed", lambda self, *_: self._replace(expired_to=self.clean_to + 100)
+    )
 
 
 def aborted_records_count_as_the_latest(patch):

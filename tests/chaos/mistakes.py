@@ -16,11 +16,11 @@ from aegis_cluster.broker.reconcile.members import MemberReconciler
 from aegis_cluster.broker.reconcile.replicas import ReplicaReconciler
 from aegis_cluster.broker.records.fetch import Fetches
 from aegis_cluster.broker.replica import producer_state, producers, replicas
-from aegis_cluster.broker.replica.frames import Frames
-from aegis_cluster.broker.replica.log_time import LogTime
+from aegis_cluster.broker.replica.frames import PendingFrames
+from aegis_cluster.broker.replica.log_time import LogClock
 from aegis_cluster.broker.replica.partition import Partition
 from aegis_cluster.broker.replica.producers import ProducerTable
-from aegis_cluster.broker.replica.sending import Sending
+from aegis_cluster.broker.replica.sending import RaftSender
 from aegis_cluster.client.publish.partition_queue import PartitionQueue
 from aegis_cluster.cluster.metadata_table import MetadataTable
 from aegis_cluster.errors import NotLeader
@@ -256,18 +256,20 @@ def a_whole_append_is_acknowledged_when_a_part_came(patch: pytest.MonkeyPatch) -
         if request.entries:
             self._acknowledge(sender, request.last_index)
 
-    def send_append(self: Sending, to: Member, message: AppendRequest) -> None:
+    def send_append(self: RaftSender, to: Member, message: AppendRequest) -> None:
         first = LogIndex(message.prev_index + 1)
         found = self._log.read(first, message.last_index, 1_000)
         self._send(self._log_id, to, message, found.data)
 
-    def with_entries(self: Frames, message: AppendRequest, frames: memoryview) -> AppendRequest:
+    def with_entries(
+        self: PendingFrames, message: AppendRequest, frames: memoryview
+    ) -> AppendRequest:
         return whole(self, message, frames)._replace(last_index=message.last_index)
 
-    whole = Frames.with_entries
+    whole = PendingFrames.with_entries
     patch.setattr(Replica, "_accept", accept)
-    patch.setattr(Sending, "_send_append", send_append)
-    patch.setattr(Frames, "with_entries", with_entries)
+    patch.setattr(RaftSender, "_send_append", send_append)
+    patch.setattr(PendingFrames, "with_entries", with_entries)
 
 
 def a_cut_log_keeps_its_members(patch: pytest.MonkeyPatch) -> None:
@@ -336,18 +338,18 @@ def a_follower_moves_its_log_start(patch: pytest.MonkeyPatch) -> None:
 
 def a_new_leader_ignores_its_predecessors_clock(patch: pytest.MonkeyPatch) -> None:
     """Its first frame may be dated before earlier frames, which misleads retention."""
-    patch.setattr(LogTime, "received", lambda self, time_ms: None)
+    patch.setattr(LogClock, "received", lambda self, time_ms: None)
 
 
 def a_jump_of_the_clock_counts_as_time(patch: pytest.MonkeyPatch) -> None:
     """The age of records follows the leader's wall clock, as in Kafka."""
-    patch.setattr(LogTime, "ago", lambda self, ms: self.now() - ms)
+    patch.setattr(LogClock, "ago", lambda self, ms: self.now() - ms)
 
 
 def a_clock_that_was_ahead_stands_still(patch: pytest.MonkeyPatch) -> None:
     """No record ages until the wall clock has caught up, which may take for ever."""
-    right = LogTime.now
-    patch.setattr(LogTime, "now", lambda self: self._set_to_ms if self._is_ahead else right(self))
+    right = LogClock.now
+    patch.setattr(LogClock, "now", lambda self: self._set_to_ms if self._is_ahead else right(self))
 
 
 def records_go_before_their_time(patch: pytest.MonkeyPatch) -> None:
@@ -393,16 +395,16 @@ def emptied_frames_are_not_folded(patch: pytest.MonkeyPatch) -> None:
 def old_frames_are_restamped_by_a_new_leader(patch: pytest.MonkeyPatch) -> None:
     """A new leader must send frames of older terms byte for byte, but changes their times."""
 
-    def send_append(self: Sending, to: Member, message: AppendRequest) -> None:
+    def send_append(self: RaftSender, to: Member, message: AppendRequest) -> None:
         first = LogIndex(message.prev_index + 1)
         found = self._log.read(first, message.last_index, RAFT_APPEND_BYTES_MAX)
         frames = _restamped(self, found.data, self._log.point_at(message.prev_index).chain)
         self._send(self._log_id, to, message._replace(last_index=found.last), frames)
 
-    patch.setattr(Sending, "_send_append", send_append)
+    patch.setattr(RaftSender, "_send_append", send_append)
 
 
-def _restamped(sending: Sending, frames: bytes, chain: bytes) -> bytes:
+def _restamped(sending: RaftSender, frames: bytes, chain: bytes) -> bytes:
     """Return the same frames, with a later time in those of earlier terms."""
     made = []
     for position, header in iter_frames(frames):

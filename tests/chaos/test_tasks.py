@@ -3,13 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
-from aegis_cluster.broker.subscriptions.allowance import Allowance
+from aegis_cluster.broker.subscriptions.allowance import KeyLimitUsage
 from aegis_cluster.broker.subscriptions.commands import Settle, TaskChanges
 from aegis_cluster.broker.subscriptions.live import LiveSubscriptions
 from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
 from aegis_cluster.broker.subscriptions.tasks.machine import TaskMachine
 from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
-from aegis_cluster.broker.subscriptions.turns import TurnQueue
+from aegis_cluster.broker.subscriptions.turns import RoundRobinQueue
 from aegis_cluster.testing.report import Verdict
 from chaos.tasks import run_seed
 from tests.planted import find
@@ -43,15 +43,15 @@ def an_acknowledgement_commits_without_its_result(patch):
 
 
 def a_slot_is_free_as_soon_as_its_task_has_started(patch):
-    right = Allowance.take
-    release = Allowance.release
+    right = KeyLimitUsage.take
+    release = KeyLimitUsage.release
 
     def take(self, key):
         right(self, key)
         release(self, key)
 
-    patch.setattr(Allowance, "take", take)
-    patch.setattr(Allowance, "release", lambda *_: None)
+    patch.setattr(KeyLimitUsage, "take", take)
+    patch.setattr(KeyLimitUsage, "release", lambda *_: None)
 
 
 def a_waiting_task_keeps_its_turn_when_it_is_cancelled(patch):
@@ -60,7 +60,7 @@ def a_waiting_task_keeps_its_turn_when_it_is_cancelled(patch):
 
 
 def a_new_coordinator_forgets_recent_starts(patch):
-    patch.setattr(Allowance, "load", lambda *_: None)
+    patch.setattr(KeyLimitUsage, "load", lambda *_: None)
 
 
 def a_ledger_moves_without_its_cancellations(patch):
@@ -71,17 +71,17 @@ def a_ledger_moves_without_its_cancellations(patch):
 
 
 def a_freed_slot_does_not_wake_its_key(patch):
-    patch.setattr(TurnQueue, "wake", lambda *_: None)
+    patch.setattr(RoundRobinQueue, "wake", lambda *_: None)
 
 
 def a_key_at_its_limit_holds_up_the_others(patch):
-    right = TurnQueue.take
+    right = RoundRobinQueue.take
 
     def take(self, consumer, count):
         is_blocked = any(not self._may_deliver(lane.key) for lane in self._lanes.values())
         return [] if is_blocked else right(self, consumer, count)
 
-    patch.setattr(TurnQueue, "take", take)
+    patch.setattr(RoundRobinQueue, "take", take)
 
 
 MISTAKES = [

@@ -14,7 +14,7 @@ import selectors
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.broker.parts import Parts
+from aegis_cluster.broker.parts import HandlerRegistry
 from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
 from aegis_cluster.client.connection.delays import Delays
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
@@ -126,7 +126,7 @@ class SubscriptionHarness:
         self.model = Model(rules)
         self.count = count
         self._report()
-        env = SimpleNamespace(now_ms=0, parts=Parts(0))
+        env = SimpleNamespace(now_ms=0, parts=HandlerRegistry(0))
         self._requests = SubscriptionRequests(env)  # type: ignore[arg-type]
         self._requests.of = self._coordinator  # type: ignore[assignment]
         self._env = env
@@ -193,7 +193,7 @@ class SubscriptionHarness:
         exchange.fields = decode_fields(encode_fields(request))
         exchange.client = SimpleNamespace(key=consumer)
         exchange.request = SimpleNamespace(ms_left=round(left_s * 1000), fields=exchange.fields)
-        self._env.parts.handlers[request.api](exchange)  # type: ignore[arg-type]
+        self._env.registry.handlers[request.api](exchange)  # type: ignore[arg-type]
 
     async def ask(
         self, consumer: Consumer, request: SubscriptionRequest[Any], deadline: float, ask_s: float

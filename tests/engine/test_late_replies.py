@@ -52,7 +52,7 @@ class UnreliableCalls:
 
         def with_releases(rows, env):
             init(rows, env)
-            env.parts.register(jobs=[(0, partial(self._release, env))])
+            env.registry.register(jobs=[(0, partial(self._release, env))])
 
         patch.setattr(Environment, "call", unreliably)
         patch.setattr(store.RowStore, "__init__", with_releases)

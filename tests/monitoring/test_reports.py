@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from aegis_cluster.broker.groups import reports
-from aegis_cluster.broker.groups.commands import CODEC, DropReport, KeepReport
+from aegis_cluster.broker.groups.commands import CODEC, DropReport, StoreReport
 from aegis_cluster.broker.groups.reports import STORE_MS, Reports
 from aegis_cluster.broker.groups.table import GroupTable
 from aegis_cluster.client.reporter import fault_of
@@ -58,7 +58,7 @@ def test_any_error_can_be_sent():
 
 REPORT = Report("waiting", "why", "host:1", ("a",), ("b",), "s", ("t",), ((0, 7),), 3, lag_ms=4)
 STORED = [
-    KeepReport(SUBJECT, REPORT, Fault("KeyError", "x"), (1, 2, 3), ("c",)),
+    StoreReport(SUBJECT, REPORT, Fault("KeyError", "x"), (1, 2, 3), ("c",)),
     DropReport(SUBJECT),
 ]
 

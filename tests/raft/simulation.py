@@ -336,7 +336,7 @@ class World:
                 host.replica.tick()
                 self.check(host)
             self._settle()
-            leading = [host for host in self._leading() if host.replica.serving]
+            leading = [host for host in self._leading() if host.replica.is_ready_leader]
             if leading and not proposed:
                 proposed = self._propose_at(leading[-1])
             if proposed and self.committed_last > before and self._all_agree():
@@ -380,7 +380,7 @@ class World:
 
     def _all_agree(self) -> bool:
         """Return whether all members of the newest membership have committed all entries."""
-        leading = [host for host in self._leading() if host.replica.serving]
+        leading = [host for host in self._leading() if host.replica.is_ready_leader]
         if not leading:
             return False
         return all(

@@ -19,7 +19,7 @@ SEEDS = range(60)
 def ticks_to_serve(cluster: Cluster) -> int:
     """Tick until a leader serves; return the number of ticks."""
     for ticks in range(100):
-        if any(cluster[node].serving for node in cluster.leaders()):
+        if any(cluster[node].is_ready_leader for node in cluster.leaders()):
             return ticks
         cluster.tick()
     pytest.fail("nobody leads")
@@ -79,7 +79,7 @@ def test_the_first_to_lose_the_leader_leads_as_soon_as_the_others_have_lost_it_t
     assert cluster.leaders() == [], "the other voter still hears the leader"
     cluster[3].link_lost(member(1))
     cluster.settle()
-    assert cluster[2].serving
+    assert cluster[2].is_ready_leader
 
 
 def test_the_newer_log_campaigns_at_once_if_the_first_candidate_lacks_entries() -> None:
@@ -94,7 +94,7 @@ def test_the_newer_log_campaigns_at_once_if_the_first_candidate_lacks_entries() 
         cluster[node].link_lost(member(1))
     cluster[2].campaign()
     cluster.settle()
-    assert cluster[3].serving
+    assert cluster[3].is_ready_leader
 
 
 def test_a_time_out_replaces_a_leader_that_dies_silently() -> None:

@@ -476,10 +476,10 @@ def test_8_a_leader_serves_once_its_no_op_is_applied() -> None:
     while role_of(leader) is not Role.LEADER:
         cluster.collect()
         cluster.deliver(cluster.letters.popleft())
-    assert not leader.serving
+    assert not leader.is_ready_leader
     cluster.settle()
-    assert leader.serving
-    assert not cluster[2].serving
+    assert leader.is_ready_leader
+    assert not cluster[2].is_ready_leader
 
 
 def test_8_a_follower_refuses_proposals_and_names_the_leader() -> None:

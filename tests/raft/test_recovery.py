@@ -24,7 +24,7 @@ def recovered(*, lost, since):
     write(cluster, 2, lost)
     cluster[1].take_over(TERM_LEAP, membership(1), 50)
     write(cluster, 1, since)
-    assert cluster[1].serving
+    assert cluster[1].is_ready_leader
     return cluster
 
 

@@ -58,7 +58,7 @@ def test_a_leader_is_elected_and_stays_with_slow_disks(voters: int, sync_ticks: 
         )
         for _ in range(TICKS):
             cluster.tick()
-            if any(cluster[node].serving for node in cluster.leaders()):
+            if any(cluster[node].is_ready_leader for node in cluster.leaders()):
                 break
         else:
             pytest.fail(f"seed {seed}: nobody leads after {TICKS} ticks")

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     import pytest
 
-    from aegis_cluster.broker.subscriptions.commands import Handed
+    from aegis_cluster.broker.subscriptions.commands import DeliveredRange
     from aegis_cluster.broker.subscriptions.dispatcher import DeliveredRun
     from aegis_cluster.wire.descriptions import TopicInfo
 
@@ -41,7 +41,7 @@ def messages_fetched_ahead_lose_their_tries(patch: pytest.MonkeyPatch) -> None:
     right = Dispatcher.hold
 
     def hold(
-        self: Dispatcher, consumer: str, runs: Iterable[Handed], asked: int, now_ms: int
+        self: Dispatcher, consumer: str, runs: Iterable[DeliveredRange], asked: int, now_ms: int
     ) -> list[DeliveredRun]:
         return right(self, consumer, runs, 1_000_000, now_ms)
 

@@ -113,7 +113,7 @@ def test_a_cluster_with_two_of_three_disks_wiped_stops_and_keeps_the_remaining_d
     kept = {path: data for path, data in left.disk.files().items() if path.endswith(".log")}
     sim.scheduler.run(sim.scheduler.now_us + 6 * SECOND)
 
-    assert all(not p.serving for node in sim.nodes for _, p in node.partitions())
+    assert all(not p.is_ready_leader for node in sim.nodes for _, p in node.partitions())
     said = [problem["why"] for shard in left.running() for problem in shard.damaged]
     assert said
     assert all("Give those nodes their old data directories back" in why for why in said)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster.broker.replica.producers import ProducerTable
-from aegis_cluster.broker.replica.settled import SettledStateMachine
+from aegis_cluster.broker.replica.settled import CompactionStateMachine
 from aegis_cluster.errors import NotLeader
 from aegis_cluster.ids import LogId
 from aegis_cluster.wire.batch import batch_header, decode_batch
@@ -67,7 +67,7 @@ def test_the_golden_frames_of_compaction_can_be_read() -> None:
     gap = (GOLDEN / "gap-v1.bin").read_bytes()
     header = check_received(LogId(golden.GOLDEN_GROUP), gap, 0, 2, first.chain)
     assert (header.index, header.chain, decode_gap(gap, header).end_offset) == (5, last.chain, 77)
-    state_machine = SettledStateMachine(ProducerTable())
+    state_machine = CompactionStateMachine(ProducerTable())
     state_machine.apply(header, None, memoryview((GOLDEN / "settled-v1.bin").read_bytes()))
     assert state_machine.committed == golden.GOLDEN_SETTLED
 

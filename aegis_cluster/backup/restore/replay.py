@@ -19,8 +19,8 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.machine_clock import MachineClock
-from aegis_cluster.broker.replica.log_time import LogTime
-from aegis_cluster.broker.replica.snapshots import Body
+from aegis_cluster.broker.replica.log_time import LogClock
+from aegis_cluster.broker.replica.snapshots import SnapshotBody
 from aegis_cluster.broker.replica.timeline import Timeline
 from aegis_cluster.broker.shard import state_of
 from aegis_cluster.errors import CorruptLog
@@ -67,7 +67,7 @@ class Replay:
         self._backup = backup
         self._saved = saved
         self._state_index = package.state_index
-        self._time = LogTime(MachineClock(read_wall_ms=lambda: 0, steady_ms=lambda: 0))
+        self._time = LogClock(MachineClock(read_wall_ms=lambda: 0, steady_ms=lambda: 0))
         self._time.begin(self.time_ms, package.marks or ())
         self._timeline = Timeline()
         self._timeline.load(package.timeline)
@@ -167,7 +167,7 @@ class Replay:
         last = self.end.index
         marks = self._time.marks_to(last)
         timeline = self._timeline.to_values()
-        body = Body(last, self.time_ms, members, False, marks, timeline)
+        body = SnapshotBody(last, self.time_ms, members, False, marks, timeline)
         slices, runs = self.state.local_slices()
         blocks = tuple(
             encode_slice(self.log_id, number, data) for number, data in enumerate(slices)

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.events.backing import Backing, RowBudget
+from aegis_cluster.broker.events.backing import RowBudget, TableStorage
 from aegis_cluster.broker.maintenance import compaction, scavenging
 from aegis_cluster.ids import HardState
 from aegis_cluster.limits import MIB
@@ -83,9 +83,9 @@ class NewReplica:
         if settings.deletes and settings.retention_ms is not None:
             log.roll_ms = max(settings.retention_ms // compaction.ROLLS_PER_RETENTION, ROLL_MS_MIN)
 
-    def backing(self) -> Backing:
+    def backing(self) -> TableStorage:
         """Return what lets a table of streams write its runs into this replica's directory."""
-        return Backing(
+        return TableStorage(
             self._entry.log_id,
             self._runs,
             RowBudget(),

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import asdict
 
-from aegis_cluster.broker.acl.permissions import DECLARED
+from aegis_cluster.broker.acl.permissions import REQUEST_PERMISSIONS
 from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire.event_frames import SETTINGS_PREFIX
 from aegis_cluster.wire.messages.acls import ChangeRules
@@ -53,10 +53,10 @@ def changes_of(request: Request[Any], reply: list[Any]) -> list[AuditedChange]:
     # `CancelLater` cancels a delayed message; the reply says whether that was in time.
     if getattr(request, "dry_run", False) or (isinstance(request, CancelLater) and not reply[0]):
         return []
-    # `DECLARED` has the permissions that each type of request needs.
+    # `REQUEST_PERMISSIONS` has the permissions that each type of request needs.
     permission, name = next(
         (permission, name)
-        for permission in DECLARED[type(request)].needs
+        for permission in REQUEST_PERMISSIONS[type(request)].needs
         for name in permission.names(request)
     )
     operation = Operation.DELETE if isinstance(request, CancelLater) else permission.operation

@@ -7,7 +7,7 @@ another, so all are trusted.
 
 The rule it protects: no handler gets a request whose needs are not declared and met.
 
-A `Need` is a required permission, and `On` finds the resources for one in a request. A client's
+A `Need` is a required permission, and `ResourcePermission` finds the resources for one in a request. A client's
 `proof` is the authenticated identity of its key.
 
 A shard is one of a node's broker processes.
@@ -24,14 +24,19 @@ import msgspec
 from aegis_cluster import versions
 from aegis_cluster.basics.names import is_pattern
 from aegis_cluster.broker.acl.audit_text import changes_of
-from aegis_cluster.broker.acl.permissions import DECLARED, OPERATING, On, RequestNeeds
-from aegis_cluster.broker.acl.producer_owners import Owners
+from aegis_cluster.broker.acl.permissions import (
+    OPERATING,
+    REQUEST_PERMISSIONS,
+    RequestPermissions,
+    ResourcePermission,
+)
+from aegis_cluster.broker.acl.producer_owners import ProducerOwners
 from aegis_cluster.broker.acl.reply_filters import Visibility
 from aegis_cluster.broker.delayed.checks import read_batch
 from aegis_cluster.broker.groups.readers import with_reader, without_reader
 from aegis_cluster.broker.majority import not_caught_up
 from aegis_cluster.broker.network.clients import UNKNOWN
-from aegis_cluster.broker.network.exchange import refusal
+from aegis_cluster.broker.network.exchange import error_result
 from aegis_cluster.errors import Forbidden, InvalidBatch, NotReady, PeerViolation, TopicExists
 from aegis_cluster.ids import DELAYED_TOPIC, LogId
 from aegis_cluster.security.acl.authorizer import AccessResult, AuditEvent
@@ -65,12 +70,12 @@ STARTING_MS: Final = 3_000
 """How long a shard without rules of its own waits for them, before it helps to repair a cluster."""
 ALLOWED_KEPT_MAX: Final = 200_000
 NAME_KEPT_CHARS_MAX: Final = 255
-_READ: Final = On(Operation.READ, Kind.TOPIC, lambda log: [log])
+_READ: Final = ResourcePermission(Operation.READ, Kind.TOPIC, lambda log: [log])
 _WRITE: Final = _READ._replace(operation=Operation.WRITE)
 _DELETE: Final = _READ._replace(operation=Operation.DELETE)
 _CONNECT: Final = Need(Operation.ALL, Kind.CLUSTER)
 _AS_GATEWAY: Final = Need(Operation.CLUSTER_ACTION, Kind.CLUSTER)
-_UNDECLARED: Final = RequestNeeds(for_gateways=True)
+_UNDECLARED: Final = RequestPermissions(for_gateways=True)
 
 
 class Authorization:
@@ -81,7 +86,7 @@ class Authorization:
         self._authorizer = env.authorizer
         self._metadata = metadata
         self._clients = clients
-        self._owners = Owners(env)
+        self._owners = ProducerOwners(env)
         self._started_ms = env.now_ms
         self._index = -1
         self._version = -1
@@ -92,8 +97,8 @@ class Authorization:
         self._allowed: set[tuple[Caller, Operation, Kind, object]] = set()
         """Accesses that the rules have allowed since the metadata has last changed."""
         self._waiting: dict[Exchange, Request[Any]] = {}
-        env.parts.authorization = self
-        env.parts.register(
+        env.registry.authorization = self
+        env.registry.register(
             on_metadata=self.metadata_changed, sizes={"acl_decisions": lambda: len(self._allowed)}
         )
 
@@ -134,7 +139,9 @@ class Authorization:
             self._version = table.acls.version
             for exchange, request in list(self._waiting.items()):
                 try:
-                    self._check(exchange.client, request, DECLARED[type(request)].needs, request)
+                    self._check(
+                        exchange.client, request, REQUEST_PERMISSIONS[type(request)].needs, request
+                    )
                 except Forbidden as error:
                     exchange.end(error)
 
@@ -145,7 +152,7 @@ class Authorization:
         it is answered. Raises `Forbidden`, `NotReady`."""
         client = exchange.client
         table = self._env.table
-        declared = DECLARED.get(type(request), _UNDECLARED)
+        declared = REQUEST_PERMISSIONS.get(type(request), _UNDECLARED)
         mode = table.acls.mode
         audits = declared.audits
         is_audited = declared.is_audited or (audits and mode is not Mode.OFF and audits(request))
@@ -177,7 +184,9 @@ class Authorization:
         self._follow(exchange, request, declared)
         return True
 
-    def _check_request(self, client: Client, request: Request[Any], declared: RequestNeeds) -> None:
+    def _check_request(
+        self, client: Client, request: Request[Any], declared: RequestPermissions
+    ) -> None:
         """Raise unless the needs of the request as a whole are met."""
         caller = client.caller
         table = self._env.table
@@ -246,7 +255,7 @@ class Authorization:
                 user=caller.user,
             )
 
-    def _report_if_existing(self, caller: Caller, name: str, creating: On) -> None:
+    def _report_if_existing(self, caller: Caller, name: str, creating: ResourcePermission) -> None:
         """Programs make sure of a topic by creating it, which needs no ACL if it is there."""
         table = self._env.table
         if name in table.topics:
@@ -257,7 +266,9 @@ class Authorization:
             if not may_create and decide(table.acls.rules, caller, seeing).is_allowed:
                 raise TopicExists(f"Topic {name!r} exists already.", topic=name)
 
-    def _check(self, client: Client, request: Request[Any], needs: Iterable[On], of: Any) -> None:
+    def _check(
+        self, client: Client, request: Request[Any], needs: Iterable[ResourcePermission], of: Any
+    ) -> None:
         """Raise `Forbidden` unless the needs of a request, or of one of its items, are met."""
         caller = client.caller
         allowed = self._allowed
@@ -268,7 +279,9 @@ class Authorization:
                 ):
                     self._require(caller, request.api.name, on, name)
 
-    def _require(self, caller: Caller, request: str, on: On, resource: str | int) -> None:
+    def _require(
+        self, caller: Caller, request: str, on: ResourcePermission, resource: str | int
+    ) -> None:
         name = resource if isinstance(resource, str) else self._topic_of(LogId(resource))
         if name is None:
             return  # there is no replica here, and the handler says so
@@ -306,7 +319,7 @@ class Authorization:
         return None if partition is None else partition.name.topic
 
     def _admit_items(
-        self, exchange: Exchange, request: Request[Any], declared: RequestNeeds
+        self, exchange: Exchange, request: Request[Any], declared: RequestPermissions
     ) -> bool:
         """Take the refused items out of a request, and put their errors into its reply."""
         items = getattr(request, declared.items)
@@ -319,7 +332,7 @@ class Authorization:
                 else:
                     self._check(exchange.client, request, declared.each, item)
             except (Forbidden, InvalidBatch) as error:
-                refused[slot] = refusal(error)
+                refused[slot] = error_result(error)
         if not refused:
             return True
         if len(refused) == len(items):
@@ -336,7 +349,9 @@ class Authorization:
 
     # ---- replies
 
-    def _follow(self, exchange: Exchange, request: Request[Any], declared: RequestNeeds) -> None:
+    def _follow(
+        self, exchange: Exchange, request: Request[Any], declared: RequestPermissions
+    ) -> None:
         caller = exchange.client.caller
         is_enforced = self._env.table.acls.mode is Mode.ENFORCE
         # A group heartbeat carries its user, so that its patterns match only readable topics.

@@ -9,7 +9,7 @@ import logging
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.metadata.requests import with_index
+from aegis_cluster.broker.metadata.requests import reply_with_log_index
 from aegis_cluster.cluster.acls import KeyUsers, has_administrator
 from aegis_cluster.cluster.users import issue_key, revoke_keys
 from aegis_cluster.errors import Refused
@@ -37,7 +37,7 @@ class KeyRequests:
         self._controller = controller
         self._seen: object = None
         self._warned: set[str] = set()
-        env.parts.register(
+        env.registry.register(
             handlers={AskKeys: self._ask, IssueKey: self._issue, RevokeKeys: self._revoke},
             jobs=[] if env.context.shard else [(LOOK_MS, self._warn)],
         )
@@ -49,9 +49,10 @@ class KeyRequests:
     def _issue(self, exchange: Exchange, request: IssueKey) -> None:
         if not is_key_name(request.user):
             raise Refused(f"{request.user!r} cannot name a key.")
-        # `with_index` replies with the log index of the committed change.
+        # `reply_with_log_index` replies with the log index of the committed change.
         self._controller.submit(
-            lambda table: issue_key(table, request.user, request.public), with_index(exchange)
+            lambda table: issue_key(table, request.user, request.public),
+            reply_with_log_index(exchange),
         )
 
     def _revoke(self, exchange: Exchange, request: RevokeKeys) -> None:
@@ -62,7 +63,8 @@ class KeyRequests:
                 " another administrator, or with --keep-keys."
             )
         self._controller.submit(
-            lambda table: revoke_keys(table, request.user, request.keys), with_index(exchange)
+            lambda table: revoke_keys(table, request.user, request.keys),
+            reply_with_log_index(exchange),
         )
 
     def _warn(self) -> None:

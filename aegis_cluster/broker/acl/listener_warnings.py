@@ -21,7 +21,7 @@ class ListenerWarnings:
         self._env = env
         self._mode = Mode.OFF
         if env.context.shard == 0:
-            env.parts.register(tick=self._look)
+            env.registry.register(tick=self._look)
 
     def _look(self) -> None:
         before = self._mode

@@ -57,7 +57,7 @@ ALTER = Operation.ALTER
 DELETE = Operation.DELETE
 
 
-class On(NamedTuple):
+class ResourcePermission(NamedTuple):
     """An operation on the resources that `names` finds in a request. A number is a log id, and
     stands for its topic; None and `UNSET` stand for nothing.
 
@@ -72,7 +72,7 @@ class On(NamedTuple):
     for_any: bool = False
 
 
-class RequestNeeds(NamedTuple):
+class RequestPermissions(NamedTuple):
     """The needs of one type of request.
 
     items: the field with a list whose items are refused one by one; each: what an item needs.
@@ -88,9 +88,9 @@ class RequestNeeds(NamedTuple):
     operates: `OPERATE` is enough, unless an ACL is about `ADMINISTER`.
     """
 
-    needs: tuple[On, ...] = ()
+    needs: tuple[ResourcePermission, ...] = ()
     items: str = ""
-    each: tuple[On, ...] = ()
+    each: tuple[ResourcePermission, ...] = ()
     reply_filter: reply_filters.ReplyFilter | None = None
     is_audited: bool = False
     waits: bool = False
@@ -101,27 +101,29 @@ class RequestNeeds(NamedTuple):
     operates: bool = False
 
 
-def _cluster(operation: Operation) -> On:
-    return On(operation, Kind.CLUSTER, lambda _: [CLUSTER_NAME])
+def _cluster(operation: Operation) -> ResourcePermission:
+    return ResourcePermission(operation, Kind.CLUSTER, lambda _: [CLUSTER_NAME])
 
 
-def _on(operation: Operation, kind: Kind, field: str) -> On:
-    return On(operation, kind, lambda request: [getattr(request, field)])
+def _on(operation: Operation, kind: Kind, field: str) -> ResourcePermission:
+    return ResourcePermission(operation, kind, lambda request: [getattr(request, field)])
 
 
-def _topic(operation: Operation, field: str) -> On:
+def _topic(operation: Operation, field: str) -> ResourcePermission:
     return _on(operation, Kind.TOPIC, field)
 
 
-def _group(operation: Operation) -> On:
+def _group(operation: Operation) -> ResourcePermission:
     return _on(operation, Kind.GROUP, "group")
 
 
-def _id(operation: Operation) -> On:
+def _id(operation: Operation) -> ResourcePermission:
     return _on(operation, Kind.TRANSACTIONAL_ID, "transactional_id")
 
 
-def _queue(operation: Operation, on_topic: Operation = READ) -> tuple[On, On]:
+def _queue(
+    operation: Operation, on_topic: Operation = READ
+) -> tuple[ResourcePermission, ResourcePermission]:
     return _on(operation, Kind.QUEUE, "name"), _topic(on_topic, "topic")
 
 
@@ -165,7 +167,9 @@ def _logs_with_deletions(append: events.Append) -> list[int]:
     return [append.log for stream in append.streams if stream.marks and stream.hides_events]
 
 
-def _consumer(on_own: Operation, on_read: Operation, on_written: Operation) -> tuple[On, ...]:
+def _consumer(
+    on_own: Operation, after_read_index: Operation, on_written: Operation
+) -> tuple[ResourcePermission, ...]:
     """The needs on a reporting consumer's group or queue, and on its topic."""
 
     def read(request: Any) -> list[str]:
@@ -178,28 +182,28 @@ def _consumer(on_own: Operation, on_read: Operation, on_written: Operation) -> t
         return lambda r: [getattr(r.subject, field)] if r.subject.kind in kinds else []
 
     return (
-        On(on_own, Kind.GROUP, of(reports.IN_GROUP, "name")),
-        On(on_own, Kind.QUEUE, of(("queue",), "name")),
-        On(on_read, Kind.TOPIC, read),
-        On(on_written, Kind.TOPIC, of(reports.WRITERS, "topic")),
+        ResourcePermission(on_own, Kind.GROUP, of(reports.IN_GROUP, "name")),
+        ResourcePermission(on_own, Kind.QUEUE, of(("queue",), "name")),
+        ResourcePermission(after_read_index, Kind.TOPIC, read),
+        ResourcePermission(on_written, Kind.TOPIC, of(reports.WRITERS, "topic")),
     )
 
 
 OPERATING: Final = (_cluster(WRITE),)
 _ADMINISTER: Final = (_cluster(ALTER),)
-_ADMIN_CHANGE: Final = RequestNeeds(_ADMINISTER, is_audited=True)
+_ADMIN_CHANGE: Final = RequestPermissions(_ADMINISTER, is_audited=True)
 _NODE_CHANGE: Final = _ADMIN_CHANGE._replace(operates=True)
-_AS_CLUSTER: Final = RequestNeeds((_cluster(Operation.CLUSTER_ACTION),))
+_AS_CLUSTER: Final = RequestPermissions((_cluster(Operation.CLUSTER_ACTION),))
 """The permission for what only gateways and backups ask."""
-_SEE_QUOTAS: Final = RequestNeeds((_cluster(Operation.DESCRIBE_CONFIGS),))
-_CONSUME: Final = RequestNeeds(_queue(READ))
+_SEE_QUOTAS: Final = RequestPermissions((_cluster(Operation.DESCRIBE_CONFIGS),))
+_CONSUME: Final = RequestPermissions(_queue(READ))
 
-DECLARED: Final[dict[type[Request[Any]], RequestNeeds]] = {
+REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
     # ---- topics
-    records.AskMetadata: RequestNeeds(repairs=True),  # its handler leaves out what is hidden
+    records.AskMetadata: RequestPermissions(repairs=True),  # its handler leaves out what is hidden
     # Creates an internal topic unless it exists.
-    records.HaveInternalTopic: RequestNeeds(),
-    records.CreateTopic: RequestNeeds(
+    records.HaveInternalTopic: RequestPermissions(),
+    records.CreateTopic: RequestPermissions(
         (
             _topic(Operation.CREATE, "name")._replace(
                 instead=(Need(Operation.CREATE, Kind.CLUSTER),)
@@ -207,19 +211,21 @@ DECLARED: Final[dict[type[Request[Any]], RequestNeeds]] = {
         ),
         is_audited=True,
     ),
-    records.AlterTopic: RequestNeeds(
+    records.AlterTopic: RequestPermissions(
         (
-            On(ALTER, Kind.TOPIC, _resized_topics),
-            On(Operation.ALTER_CONFIGS, Kind.TOPIC, lambda r: [r.name] if r.settings else []),
+            ResourcePermission(ALTER, Kind.TOPIC, _resized_topics),
+            ResourcePermission(
+                Operation.ALTER_CONFIGS, Kind.TOPIC, lambda r: [r.name] if r.settings else []
+            ),
         ),
         is_audited=True,
     ),
-    records.DeleteTopic: RequestNeeds((_topic(DELETE, "name"),), is_audited=True),
-    records.ChangeTopics: RequestNeeds(),  # each change is authorized as a request of its own
+    records.DeleteTopic: RequestPermissions((_topic(DELETE, "name"),), is_audited=True),
+    records.ChangeTopics: RequestPermissions(),  # each change is authorized as a request of its own
     # ---- records
-    records.InitProducer: RequestNeeds(
+    records.InitProducer: RequestPermissions(
         (
-            On(
+            ResourcePermission(
                 WRITE,
                 Kind.TOPIC,
                 lambda _: [ANY],
@@ -228,147 +234,172 @@ DECLARED: Final[dict[type[Request[Any]], RequestNeeds]] = {
             ),
         )
     ),
-    records.Produce: RequestNeeds((_id(WRITE),), "batches", (_topic(WRITE, "log_id"),)),
-    records.Fetch: RequestNeeds(),  # it asks `Authorization.check_read` at each look at a partition
-    records.ListOffsets: RequestNeeds((), "logs", (On(DESCRIBE, Kind.TOPIC, lambda log: [log]),)),
-    records.DeleteRecords: RequestNeeds((_topic(DELETE, "log"),), is_audited=True),
-    records.RestoreBatches: RequestNeeds((_topic(WRITE, "log"),)),
-    records.DescribeProducers: RequestNeeds((_topic(READ, "log"),)),
-    feeds.ReadFeed: RequestNeeds((_topic(READ, "log"),)),
-    feeds.FenceFeed: RequestNeeds((_topic(WRITE, "log"),)),
-    feeds.AppendToFeed: RequestNeeds((_topic(WRITE, "log"),)),
-    events.AppendEvents: RequestNeeds(
+    records.Produce: RequestPermissions((_id(WRITE),), "batches", (_topic(WRITE, "log_id"),)),
+    records.Fetch: RequestPermissions(),  # it asks `Authorization.check_read` at each look at a partition
+    records.ListOffsets: RequestPermissions(
+        (), "logs", (ResourcePermission(DESCRIBE, Kind.TOPIC, lambda log: [log]),)
+    ),
+    records.DeleteRecords: RequestPermissions((_topic(DELETE, "log"),), is_audited=True),
+    records.RestoreBatches: RequestPermissions((_topic(WRITE, "log"),)),
+    records.DescribeProducers: RequestPermissions((_topic(READ, "log"),)),
+    feeds.ReadFeed: RequestPermissions((_topic(READ, "log"),)),
+    feeds.FenceFeed: RequestPermissions((_topic(WRITE, "log"),)),
+    feeds.AppendToFeed: RequestPermissions((_topic(WRITE, "log"),)),
+    events.AppendEvents: RequestPermissions(
         (),
         "appends",
-        (_topic(WRITE, "log"), _id(WRITE), On(DELETE, Kind.TOPIC, _logs_with_deletions)),
+        (
+            _topic(WRITE, "log"),
+            _id(WRITE),
+            ResourcePermission(DELETE, Kind.TOPIC, _logs_with_deletions),
+        ),
         audits=lambda r: any(map(_logs_with_deletions, r.appends)),
     ),
-    events.ReadStream: RequestNeeds((_topic(READ, "log"),)),
-    events.ReadStreams: RequestNeeds((On(READ, Kind.TOPIC, _logs_of_items),)),
-    events.ReadPrefix: RequestNeeds((_topic(READ, "log"),)),
-    events.ListStreams: RequestNeeds((_topic(READ, "log"),)),
-    events.AskStamps: RequestNeeds(
-        (On(READ, Kind.TOPIC, _logs_with_watermarks), On(DESCRIBE, Kind.TOPIC, _logs_of_items))
+    events.ReadStream: RequestPermissions((_topic(READ, "log"),)),
+    events.ReadStreams: RequestPermissions((ResourcePermission(READ, Kind.TOPIC, _logs_of_items),)),
+    events.ReadPrefix: RequestPermissions((_topic(READ, "log"),)),
+    events.ListStreams: RequestPermissions((_topic(READ, "log"),)),
+    events.AskStamps: RequestPermissions(
+        (
+            ResourcePermission(READ, Kind.TOPIC, _logs_with_watermarks),
+            ResourcePermission(DESCRIBE, Kind.TOPIC, _logs_of_items),
+        )
     ),
-    events.ReserveStamps: RequestNeeds((On(WRITE, Kind.TOPIC, _logs_of_items),)),
+    events.ReserveStamps: RequestPermissions(
+        (ResourcePermission(WRITE, Kind.TOPIC, _logs_of_items),)
+    ),
     # Its handler asks for `delete` if the message is another user's.
-    delayed.CancelLater: RequestNeeds((_topic(WRITE, "topic"),), is_audited=True),
-    delayed.ListLater: RequestNeeds((_topic(READ, "topic"),)),
-    delayed.CountLater: RequestNeeds(reply_filter=reply_filters.waiting),
+    delayed.CancelLater: RequestPermissions((_topic(WRITE, "topic"),), is_audited=True),
+    delayed.ListLater: RequestPermissions((_topic(READ, "topic"),)),
+    delayed.CountLater: RequestPermissions(reply_filter=reply_filters.waiting),
     # ---- groups and leases
-    groups.Beat: RequestNeeds((_group(READ), On(READ, Kind.TOPIC, _named_topics)), waits=True),
-    groups.LeaveGroup: RequestNeeds((_group(READ),)),
-    groups.CommitOffsets: RequestNeeds(
-        (_group(READ), On(READ, Kind.TOPIC, _committed_topics)),
+    groups.Beat: RequestPermissions(
+        (_group(READ), ResourcePermission(READ, Kind.TOPIC, _named_topics)), waits=True
+    ),
+    groups.LeaveGroup: RequestPermissions((_group(READ),)),
+    groups.CommitOffsets: RequestPermissions(
+        (_group(READ), ResourcePermission(READ, Kind.TOPIC, _committed_topics)),
         producer=lambda r: r.producer_id,
         audits=lambda r: not r.member,
     ),
-    groups.AskOffsets: RequestNeeds(
+    groups.AskOffsets: RequestPermissions(
         (
             _group(DESCRIBE),
-            On(DESCRIBE, Kind.TOPIC, lambda r: [row.topic for row in r.partitions or ()]),
+            ResourcePermission(
+                DESCRIBE, Kind.TOPIC, lambda r: [row.topic for row in r.partitions or ()]
+            ),
         ),
         reply_filter=reply_filters.positions,
     ),
-    groups.DescribeGroup: RequestNeeds((_group(DESCRIBE),), reply_filter=reply_filters.group),
-    groups.DescribeGroups: RequestNeeds(reply_filter=reply_filters.described_groups),
-    groups.DeleteGroup: RequestNeeds((_group(DELETE),), is_audited=True),
-    groups.ListGroups: RequestNeeds(reply_filter=reply_filters.groups),
-    hosted.AskConfigs: RequestNeeds((_group(Operation.DESCRIBE_CONFIGS),)),
-    hosted.ChangeConfigs: RequestNeeds((_group(Operation.ALTER_CONFIGS),), is_audited=True),
+    groups.DescribeGroup: RequestPermissions((_group(DESCRIBE),), reply_filter=reply_filters.group),
+    groups.DescribeGroups: RequestPermissions(reply_filter=reply_filters.described_groups),
+    groups.DeleteGroup: RequestPermissions((_group(DELETE),), is_audited=True),
+    groups.ListGroups: RequestPermissions(reply_filter=reply_filters.groups),
+    hosted.AskConfigs: RequestPermissions((_group(Operation.DESCRIBE_CONFIGS),)),
+    hosted.ChangeConfigs: RequestPermissions((_group(Operation.ALTER_CONFIGS),), is_audited=True),
     hosted.AskMembers: _AS_CLUSTER,
     hosted.KeepMembers: _AS_CLUSTER,
     hosted.CommitHosted: _AS_CLUSTER,
-    reports.SendReport: RequestNeeds(_consumer(READ, READ, WRITE)),
-    reports.ForgetReports: RequestNeeds(_consumer(DELETE, ALTER, ALTER), is_audited=True),
-    reports.ListReports: RequestNeeds(reply_filter=reply_filters.reports),
-    records.LeaseAction: RequestNeeds((_on(READ, Kind.GROUP, "name"),)),
+    reports.SendReport: RequestPermissions(_consumer(READ, READ, WRITE)),
+    reports.ForgetReports: RequestPermissions(_consumer(DELETE, ALTER, ALTER), is_audited=True),
+    reports.ListReports: RequestPermissions(reply_filter=reply_filters.reports),
+    records.LeaseAction: RequestPermissions((_on(READ, Kind.GROUP, "name"),)),
     # ---- queues
-    subscriptions.OpenSubscription: RequestNeeds(
+    subscriptions.OpenSubscription: RequestPermissions(
         (
             *_queue(READ),
-            On(ALTER, Kind.QUEUE, lambda r: [r.name] if r.mode == "update" else []),
-            On(WRITE, Kind.TOPIC, _dead_letter),
+            ResourcePermission(ALTER, Kind.QUEUE, lambda r: [r.name] if r.mode == "update" else []),
+            ResourcePermission(WRITE, Kind.TOPIC, _dead_letter),
         ),
         audits=lambda r: r.mode == "update",
         reply_filter=reply_filters.dead_letter,
     ),
-    subscriptions.PollSubscription: RequestNeeds(
+    subscriptions.PollSubscription: RequestPermissions(
         _queue(READ), reply_filter=reply_filters.dead_letter, waits=True
     ),
     subscriptions.ReportMessages: _CONSUME,
     subscriptions.SettleMessages: _CONSUME,
-    subscriptions.SettleDeadLetters: RequestNeeds(_queue(READ), producer=lambda r: r.producer),
+    subscriptions.SettleDeadLetters: RequestPermissions(
+        _queue(READ), producer=lambda r: r.producer
+    ),
     subscriptions.LeaveSubscription: _CONSUME,
     subscription_admin.ListParked: _CONSUME,
-    subscription_admin.ReplayParked: RequestNeeds(_queue(READ), is_audited=True),
-    subscription_admin.ReplayLetters: RequestNeeds(
+    subscription_admin.ReplayParked: RequestPermissions(_queue(READ), is_audited=True),
+    subscription_admin.ReplayLetters: RequestPermissions(
         (*_queue(READ), _topic(READ, "log")), is_audited=True, producer=_republisher
     ),
-    subscription_admin.DismissParked: RequestNeeds(_queue(READ), is_audited=True),
-    subscription_admin.DismissLetters: RequestNeeds(
+    subscription_admin.DismissParked: RequestPermissions(_queue(READ), is_audited=True),
+    subscription_admin.DismissLetters: RequestPermissions(
         (*_queue(READ), _topic(READ, "log")), is_audited=True
     ),
-    subscription_admin.PurgeSubscription: RequestNeeds(_queue(READ), is_audited=True),
-    subscription_admin.ResetSubscription: RequestNeeds(_queue(READ), is_audited=True),
-    subscription_admin.DescribeSubscription: RequestNeeds(
+    subscription_admin.PurgeSubscription: RequestPermissions(_queue(READ), is_audited=True),
+    subscription_admin.ResetSubscription: RequestPermissions(_queue(READ), is_audited=True),
+    subscription_admin.DescribeSubscription: RequestPermissions(
         (
-            On(DESCRIBE, Kind.QUEUE, lambda r: [] if r.of_group is True else [r.name]),
-            On(DESCRIBE, Kind.GROUP, lambda r: [r.name] if r.of_group is True else []),
+            ResourcePermission(
+                DESCRIBE, Kind.QUEUE, lambda r: [] if r.of_group is True else [r.name]
+            ),
+            ResourcePermission(
+                DESCRIBE, Kind.GROUP, lambda r: [r.name] if r.of_group is True else []
+            ),
             _topic(DESCRIBE, "topic"),
         ),
         reply_filter=reply_filters.dead_letter,
     ),
-    subscription_admin.DeleteSubscription: RequestNeeds(_queue(DELETE, DESCRIBE), is_audited=True),
-    subscription_admin.ListSubscriptions: RequestNeeds(reply_filter=reply_filters.queues),
+    subscription_admin.DeleteSubscription: RequestPermissions(
+        _queue(DELETE, DESCRIBE), is_audited=True
+    ),
+    subscription_admin.ListSubscriptions: RequestPermissions(reply_filter=reply_filters.queues),
     # ---- tasks; their handlers refuse a log that is not the first of the topic
-    tasks.UseTasks: RequestNeeds((_topic(WRITE, "topic"),)),
-    tasks.EnqueueTasks: RequestNeeds((_topic(WRITE, "topic"),)),
-    tasks.ChangeValues: RequestNeeds((_topic(WRITE, "topic"),)),
-    tasks.BindTasks: RequestNeeds((_on(READ, Kind.QUEUE, "queue"), _topic(READ, "topic"))),
-    tasks.AskTasks: RequestNeeds((_topic(READ, "topic"),)),
-    tasks.WatchTasks: RequestNeeds((_topic(READ, "topic"),), waits=True),
-    tasks.EndTask: RequestNeeds(
+    tasks.UseTasks: RequestPermissions((_topic(WRITE, "topic"),)),
+    tasks.EnqueueTasks: RequestPermissions((_topic(WRITE, "topic"),)),
+    tasks.ChangeValues: RequestPermissions((_topic(WRITE, "topic"),)),
+    tasks.BindTasks: RequestPermissions((_on(READ, Kind.QUEUE, "queue"), _topic(READ, "topic"))),
+    tasks.AskTasks: RequestPermissions((_topic(READ, "topic"),)),
+    tasks.WatchTasks: RequestPermissions((_topic(READ, "topic"),), waits=True),
+    tasks.EndTask: RequestPermissions(
         (_topic(WRITE, "topic"), _topic(READ, "topic")), audits=lambda r: r.state == "cancelled"
     ),
-    tasks.CancelTasks: RequestNeeds(
+    tasks.CancelTasks: RequestPermissions(
         (_topic(WRITE, "topic"), _topic(READ, "topic")), is_audited=True
     ),
-    tasks.ResolveTask: RequestNeeds(
+    tasks.ResolveTask: RequestPermissions(
         (_topic(WRITE, "topic"), _topic(READ, "topic")), is_audited=True
     ),
-    tasks.ListTasks: RequestNeeds((_topic(READ, "topic"),)),
-    tasks.ListOutcomes: RequestNeeds((_topic(READ, "topic"),)),
-    tasks.ListRemoved: RequestNeeds((_topic(READ, "topic"),)),
+    tasks.ListTasks: RequestPermissions((_topic(READ, "topic"),)),
+    tasks.ListOutcomes: RequestPermissions((_topic(READ, "topic"),)),
+    tasks.ListRemoved: RequestPermissions((_topic(READ, "topic"),)),
     tasks.NoteProgress: _CONSUME,
     # ---- transactions
-    transactions.BeginProducer: RequestNeeds((_id(WRITE),)),
-    transactions.JoinTransaction: RequestNeeds((_id(WRITE), On(WRITE, Kind.TOPIC, _joined))),
-    transactions.EndTransaction: RequestNeeds((_id(WRITE),)),
-    transactions.ReleaseProducer: RequestNeeds((_id(WRITE),)),
-    transactions.AbortTransaction: RequestNeeds((_id(WRITE),), is_audited=True),
-    transactions.DescribeTransaction: RequestNeeds(
+    transactions.BeginProducer: RequestPermissions((_id(WRITE),)),
+    transactions.JoinTransaction: RequestPermissions(
+        (_id(WRITE), ResourcePermission(WRITE, Kind.TOPIC, _joined))
+    ),
+    transactions.EndTransaction: RequestPermissions((_id(WRITE),)),
+    transactions.ReleaseProducer: RequestPermissions((_id(WRITE),)),
+    transactions.AbortTransaction: RequestPermissions((_id(WRITE),), is_audited=True),
+    transactions.DescribeTransaction: RequestPermissions(
         (_id(DESCRIBE),), reply_filter=reply_filters.transaction
     ),
-    transactions.ListTransactions: RequestNeeds(),  # its handler makes pages of what is not hidden
+    transactions.ListTransactions: RequestPermissions(),  # its handler makes pages of what is not hidden
     # ---- the cluster
-    records.AskStatus: RequestNeeds(reply_filter=reply_filters.status, repairs=True),
-    records.AskNodeState: RequestNeeds(repairs=True),
+    records.AskStatus: RequestPermissions(reply_filter=reply_filters.status, repairs=True),
+    records.AskNodeState: RequestPermissions(repairs=True),
     # The view is the agreed list of live nodes.
-    records.AskView: RequestNeeds(reply_filter=reply_filters.view, repairs=True),
+    records.AskView: RequestPermissions(reply_filter=reply_filters.view, repairs=True),
     records.StepDown: _NODE_CHANGE._replace(repairs=True),
     # Completes an upgrade, after which no downgrade is possible.
     records.Finalize: _NODE_CHANGE,
     joining.AddNode: _NODE_CHANGE,
-    bootstrap.AskBootstrapStatus: RequestNeeds((_cluster(DESCRIBE),), repairs=True),
-    bootstrap.BootstrapCluster: RequestNeeds(_ADMINISTER, repairs=True),
-    moves.AskMoves: RequestNeeds((_cluster(DESCRIBE),), reply_filter=reply_filters.moves),
+    bootstrap.AskBootstrapStatus: RequestPermissions((_cluster(DESCRIBE),), repairs=True),
+    bootstrap.BootstrapCluster: RequestPermissions(_ADMINISTER, repairs=True),
+    moves.AskMoves: RequestPermissions((_cluster(DESCRIBE),), reply_filter=reply_filters.moves),
     moves.ChangeNode: _NODE_CHANGE,
     moves.Rebalance: _NODE_CHANGE,
     moves.Reassign: _NODE_CHANGE,
     moves.LimitMoves: _NODE_CHANGE,
     moves.ElectPreferred: _NODE_CHANGE,
-    recovery.AskInventory: RequestNeeds(_ADMINISTER, repairs=True),
+    recovery.AskInventory: RequestPermissions(_ADMINISTER, repairs=True),
     recovery.RecoverLogs: _ADMIN_CHANGE._replace(repairs=True),
     # A backup suspends retention (pin), pauses the logs (hold), and takes a consistent cut.
     backups.PinLogs: _AS_CLUSTER,
@@ -381,23 +412,23 @@ DECLARED: Final[dict[type[Request[Any]], RequestNeeds]] = {
     # ---- users and rules
     users.SetUser: _ADMIN_CHANGE,
     users.RemoveUser: _ADMIN_CHANGE,
-    users.AskUsers: RequestNeeds((_cluster(DESCRIBE),), reply_filter=reply_filters.users),
-    users.AskKeys: RequestNeeds((_cluster(DESCRIBE),)),
+    users.AskUsers: RequestPermissions((_cluster(DESCRIBE),), reply_filter=reply_filters.users),
+    users.AskKeys: RequestPermissions((_cluster(DESCRIBE),)),
     users.IssueKey: _ADMIN_CHANGE,
     users.RevokeKeys: _ADMIN_CHANGE,
     tokens.AddToken: _ADMIN_CHANGE,
     tokens.RemoveToken: _ADMIN_CHANGE,
-    tokens.AskTokens: RequestNeeds(_ADMINISTER),
+    tokens.AskTokens: RequestPermissions(_ADMINISTER),
     acls.ChangeRules: _ADMIN_CHANGE,
     acls.SetMode: _ADMIN_CHANGE,
-    acls.AskAcls: RequestNeeds((_cluster(DESCRIBE),)),
-    acls.CheckAcls: RequestNeeds(),
-    acls.ChangeGrants: RequestNeeds(_ADMINISTER),
-    acls.AskGrants: RequestNeeds((_cluster(DESCRIBE),)),
-    quotas.ChangeQuotas: RequestNeeds((_cluster(Operation.ALTER_CONFIGS),), is_audited=True),
+    acls.AskAcls: RequestPermissions((_cluster(DESCRIBE),)),
+    acls.CheckAcls: RequestPermissions(),
+    acls.ChangeGrants: RequestPermissions(_ADMINISTER),
+    acls.AskGrants: RequestPermissions((_cluster(DESCRIBE),)),
+    quotas.ChangeQuotas: RequestPermissions((_cluster(Operation.ALTER_CONFIGS),), is_audited=True),
     quotas.AskQuotas: _SEE_QUOTAS,
     quotas.AskUsages: _SEE_QUOTAS,
     # Charges bytes to a quota.
-    quotas.BookBytes: RequestNeeds(for_gateways=True),
-    audit.RecordAudit: RequestNeeds(for_gateways=True),
+    quotas.BookBytes: RequestPermissions(for_gateways=True),
+    audit.RecordAudit: RequestPermissions(for_gateways=True),
 }

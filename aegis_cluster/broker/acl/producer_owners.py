@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.transactions.leaders import Leaders
+from aegis_cluster.broker.transactions.leaders import LeaderCache
 from aegis_cluster.errors import AegisError, NotReady, ProducerFenced
 from aegis_cluster.ids import TRANSACTIONS_TOPIC, LogId
 from aegis_cluster.wire.messages.base import read
@@ -28,19 +28,19 @@ ASK_MS: Final = 1_000
 KEPT_MAX: Final = 20_000
 
 
-class Owners:
+class ProducerOwners:
     """The owners of producer ids that one shard has learnt from the coordinators of
     transactions."""
 
     def __init__(self, env: Environment) -> None:
         self._env = env
-        self._leaders = Leaders(env)
+        self._leaders = LeaderCache(env)
         self._names: dict[int, str] = {}
         self._asking: set[tuple[Query, LogId]] = set()
         self._unknown_in: dict[Query, set[LogId]] = {}
         """The logs without the producer, by user, because a user that names a producer before it
         exists must not lock out its owner."""
-        env.parts.register(sizes={"producer_owners": lambda: len(self._names)})
+        env.registry.register(sizes={"producer_owners": lambda: len(self._names)})
 
     def of(self, user: str, producer: int) -> str:
         """Return a producer's transactional id. Raises `ProducerFenced` if it has none, and

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.broker.acl.client_keys import KeyRequests, keys_of
-from aegis_cluster.broker.metadata.requests import with_index
+from aegis_cluster.broker.metadata.requests import reply_with_log_index
 from aegis_cluster.cluster import acls as decisions
 from aegis_cluster.errors import NotReady
 from aegis_cluster.ids import METADATA_LOG
@@ -44,7 +44,7 @@ class AclRequests:
         self._metadata = metadata
         self._controller = controller
         KeyRequests(env, controller)
-        env.parts.register(
+        env.registry.register(
             handlers={
                 ChangeRules: self._change,
                 SetMode: self._set_mode,
@@ -60,10 +60,10 @@ class AclRequests:
         added = request.added
         removed = request.removed
         key_users = self._key_users(exchange.client)
-        # `with_index` replies with the log index of the committed change.
+        # `reply_with_log_index` replies with the log index of the committed change.
         self._controller.submit(
             lambda table: decisions.change_rules(table, added, removed, key_users),
-            with_index(exchange),
+            reply_with_log_index(exchange),
         )
 
     def _set_mode(self, exchange: Exchange, request: SetMode) -> None:
@@ -73,7 +73,7 @@ class AclRequests:
             lambda table: decisions.set_mode(
                 table, mode, key_users, without_keys=request.without_keys
             ),
-            with_index(exchange),
+            reply_with_log_index(exchange),
         )
 
     def _key_users(self, client: Client) -> decisions.KeyUsers | None:
@@ -125,7 +125,7 @@ class AclRequests:
     def _change_grants(self, exchange: Exchange, request: ChangeGrants) -> None:
         self._controller.submit(
             lambda table: decisions.change_grants(table, request.added, request.removed),
-            with_index(exchange),
+            reply_with_log_index(exchange),
         )
 
     def _ask_grants(self, exchange: Exchange, request: AskGrants) -> None:

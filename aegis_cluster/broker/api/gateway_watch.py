@@ -38,10 +38,10 @@ class GatewayWatch:
         self._is_silent = False
         self.tables: dict[str, int] = {}
         """The entries of the gateway's tables at its last call."""
-        env.parts.register(handlers={AskNodeState: self._ask})
+        env.registry.register(handlers={AskNodeState: self._ask})
 
     def _ask(self, exchange: Exchange, request: AskNodeState) -> None:
-        if request.asker == self._env.here.node and exchange.client.caller.is_trusted:
+        if request.asker == self._env.own_peer_key.node and exchange.client.caller.is_trusted:
             self._called()
             self.tables = request.tables or {}
         else:

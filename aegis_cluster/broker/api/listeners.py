@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.clients import Clients
     from aegis_cluster.broker.network.exchange import Handler
     from aegis_cluster.broker.network.violations import ViolationLog
-    from aegis_cluster.broker.quotas.delays import Delays
+    from aegis_cluster.broker.quotas.delays import QuotaThrottle
     from aegis_cluster.security.acl.model import Caller
     from aegis_cluster.wire.protocol import Part
 
@@ -127,12 +127,12 @@ class ClientListeners(_Listeners):
     """The control and data listeners of one shard."""
 
     def __init__(
-        self, env: Environment, violations: ViolationLog, clients: Clients, delays: Delays
+        self, env: Environment, violations: ViolationLog, clients: Clients, delays: QuotaThrottle
     ) -> None:
-        super().__init__(env, env.parts.handlers, violations)
+        super().__init__(env, env.registry.handlers, violations)
         self._clients = clients
         self._delays = delays
-        env.parts.register(sizes={"connections": clients.count})
+        env.registry.register(sizes={"connections": clients.count})
 
     def handle(
         self, listener: Listener, origin: bytes, message: Sequence[Part], proof: str = ""
@@ -157,8 +157,8 @@ class ClientListeners(_Listeners):
 
     def _name(self, client: Client, named: Caller | None) -> None:
         client.named = named
-        if self._env.parts.authorization is not None:
-            self._env.parts.authorization.identify(client)
+        if self._env.registry.authorization is not None:
+            self._env.registry.authorization.identify(client)
 
     def _count(self, api: Api, exchange: Exchange, size: int) -> None:
         if self._env.table.quotas:
@@ -184,7 +184,7 @@ class PeerListener(_Listeners):
         release: Callable[[], int],
         rollback_detector: RollbackDetector,
     ) -> None:
-        super().__init__(env, env.parts.peer_handlers, violations)
+        super().__init__(env, env.registry.peer_handlers, violations)
         self._rollback_detector = rollback_detector
         self._release = release
         self._peers: OrderedDict[bytes, Client] = OrderedDict()
@@ -229,7 +229,9 @@ class PeerListener(_Listeners):
         self._rollback_detector.check(hello.node, marks_in(fields))
         return [self._rollback_detector.show(hello.node, hello.shard)]
 
-    def answer_here(self, api: Api, fields: list[Any], done: Done, parts: Sequence[Part]) -> None:
+    def handle_locally(
+        self, api: Api, fields: list[Any], done: Done, parts: Sequence[Part]
+    ) -> None:
         """Handle a call of this shard to itself; see `Environment.call`."""
         client = Client(Listener.PEERS, b"")
         request = Request(api, API_VERSION, 0, 0, fields, list(parts))

@@ -11,8 +11,8 @@ from aegis_cluster import versions
 from aegis_cluster.broker.api.table_sizes import table_sizes
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.majority import missing_majority, wanted_voters
-from aegis_cluster.broker.metadata.initial_members import unstarted
-from aegis_cluster.broker.replica.replicas import LEFT
+from aegis_cluster.broker.metadata.initial_members import unregistered_members
+from aegis_cluster.broker.replica.replicas import REPLICA_REMOVED
 from aegis_cluster.errors import Corruption
 from aegis_cluster.ids import NodeId
 from aegis_cluster.limits import MIB, OPEN_TRANSACTIONS_PER_PARTITION_MAX
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.maintenance.compaction import Compaction
     from aegis_cluster.broker.maintenance.scrub import Scrub
-    from aegis_cluster.broker.metadata.finalizing import Finalizing
+    from aegis_cluster.broker.metadata.finalizing import UpgradeFinalizer
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.network.violations import ViolationLog
     from aegis_cluster.broker.replica.partition import Partition
@@ -39,7 +39,7 @@ class StatusRequests:
     """Answers status requests."""
 
     env: Environment
-    finalizing: Finalizing
+    finalizing: UpgradeFinalizer
     violations: ViolationLog
     scrub: Scrub
     compaction: Compaction
@@ -47,7 +47,7 @@ class StatusRequests:
     gateway: GatewayWatch
 
     def __post_init__(self) -> None:
-        self.env.parts.register(handlers={AskStatus: self.handle})
+        self.env.registry.register(handlers={AskStatus: self.handle})
 
     def handle(self, exchange: Exchange, request: AskStatus) -> None:
         env = self.env
@@ -84,17 +84,19 @@ class StatusRequests:
             # The nodes that should vote in the metadata log.
             "keepers": wanted_voters(env),
             # The initial members that have never registered.
-            "unstarted": [[info.node, info.name] for info in unstarted(env)],
+            "unstarted": [[info.node, info.name] for info in unregistered_members(env)],
             "unlinked": _unlinked(env),
             "states": [[node, state.value] for node, state in sorted(env.table.states.items())],
         }
         asked = map(env.partitions.get, sorted(env.partitions if logs is None else set(logs)))
         replicas = list(
-            # `LEFT` marks a replica that was removed from its partition.
-            self._reports(p for p in asked if p is not None and p.integrity.damage != LEFT)
+            # `REPLICA_REMOVED` marks a replica that was removed from its partition.
+            self._reports(
+                p for p in asked if p is not None and p.integrity.damage != REPLICA_REMOVED
+            )
         )
-        linked = sorted({key.node for key in env.links.ups()})
-        problems = env.parts.report() if logs is None or env.store.space.is_full else []
+        linked = sorted({key.node for key in env.links.connected_peers()})
+        problems = env.registry.report() if logs is None or env.store.space.is_full else []
         exchange.reply([identity, linked, replicas, problems, [] if logs is None else None])
 
     def _reports(self, partitions: Iterable[Partition]) -> Iterator[ReplicaReport]:
@@ -106,9 +108,11 @@ class StatusRequests:
             timeline = partition.applier.timeline
             state = partition.state
             end = report.high_watermark
-            # `serving`: the replica leads, and has applied an entry of its own term.
+            # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
             is_read = (
-                partition.serving and not partition.is_internal and tail_bytes < TAIL_BYTES_MAX
+                partition.is_ready_leader
+                and not partition.is_internal
+                and tail_bytes < TAIL_BYTES_MAX
             )
             # Find where the records end, if only transaction markers or removed records follow.
             if is_read and state.may_end_with_marker and timeline.tail[1] != end:
@@ -135,7 +139,7 @@ def _replica_status(partition: Partition) -> ReplicaReport:
         topic=partition.name.topic,
         partition=partition.name.partition,
         role=replica.role.value,
-        serving=partition.serving,
+        serving=partition.is_ready_leader,
         term=replica.term,
         leader=replica.leader.node if replica.leader else NodeId(0),
         commit_index=replica.commit_index,

@@ -26,7 +26,7 @@ def register(env: Environment, line: SupervisorChannel | None) -> None:
             raise NotReady("This node runs without a supervisor, so it has no cluster view.")
         line.pass_on(exchange, env.now_ms)
 
-    env.parts.register(
+    env.registry.register(
         handlers={AskView: pass_on, LeaseAction: pass_on},
         tick=None if line is None else lambda: line.expire(env.now_ms),
     )

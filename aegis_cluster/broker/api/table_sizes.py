@@ -61,7 +61,7 @@ def table_sizes(env: Environment) -> dict[str, int]:
         # Frames are log entries.
         cached_frames=len(env.store.cache),
     )
-    sizes.update({name: count() for name, count in env.parts.sizes.items()})
+    sizes.update({name: count() for name, count in env.registry.sizes.items()})
     for partition in env.partitions.values():
         _count(partition.state, sizes)
         sizes["terms"] += len(partition.applier.timeline.spans)

@@ -6,7 +6,7 @@ one of each source. Unlike a producer, a source is never forgotten.
 
 The rule it protects: an outbox batch is appended once, however often and late it is sent.
 
-A `Ship` request carries the batch, and a `Note` is the metadata stored in a frame (its annotation).
+A `Ship` request carries the batch, and a `DelayAnnotation` is the metadata stored in a frame (its annotation).
 
 A shard is one of a node's broker processes.
 """
@@ -16,9 +16,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.broker.delayed.commands import Note, decode_note
+from aegis_cluster.broker.delayed.commands import DelayAnnotation, decode_note
 from aegis_cluster.broker.replica.state_machine import SliceLoader, StateMachine
-from aegis_cluster.broker.transactions.leaders import Leaders
+from aegis_cluster.broker.transactions.leaders import LeaderCache
 from aegis_cluster.errors import AegisError, Unavailable
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex
 from aegis_cluster.wire.batch import batch_header, with_append_time
@@ -29,7 +29,7 @@ from aegis_cluster.wire.messages.delayed import Shipped
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.exchange import Exchange
-    from aegis_cluster.broker.replica.frames import Stamp
+    from aegis_cluster.broker.replica.frames import AppendPosition
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.state_machine import Restore
     from aegis_cluster.ids import ProducerId
@@ -42,7 +42,7 @@ SHIP_TIMEOUT_MS: Final = 2_000
 _KEY: Final = b"arrived"
 
 
-class Arrivals(StateMachine):
+class ReceivedBatchIndexes(StateMachine):
     """The term and index of the last outbox batch that one log has got from each source.
 
     The term comes first, because a recovery from a lost majority may use an index again.
@@ -95,15 +95,15 @@ def receive(
     partition: Partition,
     exchange: Exchange,
     ship: Ship,
-    append: Callable[[Note], tuple[LogIndex, int]],
+    append: Callable[[DelayAnnotation], tuple[LogIndex, int]],
 ) -> None:
     """Call `append` unless the log has the outbox batch, and answer once that is committed. It gets
     the note for its frame, and returns the index and first offset of that. Raises `Refused`."""
-    arrivals = partition.state.of(Arrivals)
+    arrivals = partition.state.of(ReceivedBatchIndexes)
     index = arrivals.index_of(ship)
     offset = None
     if index is None:
-        index, offset = append(Note(arrived=(ship.source, ship.term, ship.index)))
+        index, offset = append(DelayAnnotation(arrived=(ship.source, ship.term, ship.index)))
         arrivals.appended(ship, index)
 
     def answer() -> None:
@@ -113,7 +113,9 @@ def receive(
     partition.on_commit(index, answer, exchange.refuse)
 
 
-def append_to_topic(env: Environment, partition: Partition, batch: bytes, note: Note) -> Stamp:
+def append_to_topic(
+    env: Environment, partition: Partition, batch: bytes, note: DelayAnnotation
+) -> AppendPosition:
     """Append messages that are due. They were checked against their topic when they were
     published, so a stricter setting since then does not refuse them."""
     if stamps_append_time(env.settings_of(partition.log_id)):
@@ -126,7 +128,7 @@ class BatchForwarder:
 
     def __init__(self, env: Environment) -> None:
         self._env = env
-        self._leaders = Leaders(env)
+        self._leaders = LeaderCache(env)
 
     def send(self, ship: Ship, batch: bytes, done: Callable[[AegisError | Shipped], None]) -> None:
         """Try once. `done` gets a reply if the batch is committed."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from aegis_cluster import versions
-from aegis_cluster.broker.delayed.commands import Note
+from aegis_cluster.broker.delayed.commands import DelayAnnotation
 from aegis_cluster.broker.delayed.staged import NAMED_TASK
 from aegis_cluster.broker.records.produce import check_takes_messages
 from aegis_cluster.errors import (
@@ -50,7 +50,7 @@ def read_batch(batch: bytes) -> tuple[str, list[Schedule]]:
         ) from error
 
 
-def admit(env: Environment, partition: Partition, batch: bytes) -> Note:
+def admit(env: Environment, partition: Partition, batch: bytes) -> DelayAnnotation:
     """Return the metadata for the batch's log entry. Raises `Refused`."""
     if env.store.space.is_full:  # the reserved space is for delivering and cancelling
         raise DiskFull(
@@ -76,7 +76,7 @@ def admit(env: Environment, partition: Partition, batch: bytes) -> Note:
         else:
             check_schedule(topic, schedule)
     # A topic's identity is the id of its first log, which no later topic reuses.
-    return Note(target=topic.identity, topic=name)
+    return DelayAnnotation(target=topic.identity, topic=name)
 
 
 def _check_staged(env: Environment, topic: TopicInfo, schedule: Schedule) -> None:

@@ -13,14 +13,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.broker.delayed.commands import Moment, decode_note
+from aegis_cluster.broker.delayed.commands import ClockReading, decode_note
 from aegis_cluster.broker.machine_clock import UTC
 from aegis_cluster.broker.replica.log_time import OFF_MS
 from aegis_cluster.broker.replica.state_machine import SliceLoader, StateMachine
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.machine_clock import MachineClock
-    from aegis_cluster.broker.replica.log_time import LogTime
+    from aegis_cluster.broker.replica.log_time import LogClock
     from aegis_cluster.broker.replica.state_machine import Restore
     from aegis_cluster.ids import ProducerId
     from aegis_cluster.wire.batch import BatchHeader
@@ -40,7 +40,7 @@ class DelayStateMachine(StateMachine):
     deleted."""
 
     def __init__(self) -> None:
-        self.moment = Moment()
+        self.moment = ClockReading()
         self.time_ms = 0
         self.dropped = 0
 
@@ -65,16 +65,16 @@ class DelayStateMachine(StateMachine):
 
         def add(chunk: list[Any]) -> None:
             moment, loaded.time_ms, loaded.dropped = chunk
-            loaded.moment = Moment(*moment)
+            loaded.moment = ClockReading(*moment)
 
         return SliceLoader(add, lambda: vars(self).update(vars(loaded)))
 
 
-class LivedClock:
+class ElapsedClock:
     """The clock of one leader, which has applied all frames of earlier ones."""
 
     def __init__(
-        self, state_machine: DelayStateMachine, time: LogTime, machine: MachineClock
+        self, state_machine: DelayStateMachine, time: LogClock, machine: MachineClock
     ) -> None:
         self._machine = machine
         self.noted = state_machine.moment
@@ -84,7 +84,7 @@ class LivedClock:
         )
         self._ahead_ms = state_machine.moment.lived_ms + passed_ms - machine.steady_ms()
 
-    def now(self) -> Moment:
+    def now(self) -> ClockReading:
         machine = self._machine
         noted = self.noted
         wall_ms = machine.wall_ms()
@@ -95,7 +95,7 @@ class LivedClock:
         if is_kept and noted.is_kept and missed_ms >= OFF_MS:  # beyond the tolerated clock skew
             self._ahead_ms += missed_ms
             lived_ms += missed_ms
-        return Moment(lived_ms, wall_ms, is_kept)
+        return ClockReading(lived_ms, wall_ms, is_kept)
 
     def skip(self, ms: int) -> None:
         """Let time pass at once, for a test of an application."""
@@ -109,13 +109,13 @@ class LivedClock:
         passed_ms = now.lived_ms - noted.lived_ms
         return passed_ms >= NOTE_MS or now.wall_ms - noted.wall_ms - passed_ms >= OFF_MS
 
-    def note(self) -> Moment:
+    def note(self) -> ClockReading:
         """Return the time for a frame."""
         self.noted = self.now()
         return self.noted
 
 
-class Due(NamedTuple):
+class DueTime(NamedTuple):
     """When a message is due, on this clock.
 
     doubted_ms: the time of day that it waits for, if the leader's clock was far behind the client's
@@ -127,16 +127,16 @@ class Due(NamedTuple):
     least_ms: int = 0
 
 
-def due_of(schedule: Schedule, stored: Moment) -> Due:
+def due_of(schedule: Schedule, stored: ClockReading) -> DueTime:
     """A time of day becomes a delay, by the leader's clock if NTP keeps that. Otherwise the
     client's clock may be the right one, so the longer delay counts."""
     begin_ms = stored.lived_ms + ROUNDING_MS
     at_ms = schedule.at_ms
     if at_ms is None:
-        return Due(begin_ms + schedule.delay_ms)
+        return DueTime(begin_ms + schedule.delay_ms)
     by_leader_ms = max(0, at_ms - stored.wall_ms)
     if stored.is_kept:
-        return Due(begin_ms + by_leader_ms)
+        return DueTime(begin_ms + by_leader_ms)
     if by_leader_ms < schedule.delay_ms + OFF_MS:
-        return Due(begin_ms + max(by_leader_ms, schedule.delay_ms))
-    return Due(begin_ms + by_leader_ms, at_ms, begin_ms + schedule.delay_ms)
+        return DueTime(begin_ms + max(by_leader_ms, schedule.delay_ms))
+    return DueTime(begin_ms + by_leader_ms, at_ms, begin_ms + schedule.delay_ms)

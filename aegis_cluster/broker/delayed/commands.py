@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.layout import Bytes
 
 
-class Moment(NamedTuple):
+class ClockReading(NamedTuple):
     """A moment on two clocks.
 
     lived_ms: the log's replicated monotonic clock.
@@ -35,7 +35,7 @@ class Moment(NamedTuple):
     is_kept: bool = False
 
 
-class Note(msgspec.Struct, frozen=True, omit_defaults=True):
+class DelayAnnotation(msgspec.Struct, frozen=True, omit_defaults=True):
     """The metadata of a frame (log entry), or the payload of one that only notes the time.
 
     target, topic: of the `Schedule` records in the frame; without them it has the commands below.
@@ -44,7 +44,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     has_task_rows: its records store task results, and are never delivered.
     """
 
-    moment: Moment | None = None
+    moment: ClockReading | None = None
     target: LogId | None = None
     topic: str = ""
     dropped: int = 0
@@ -55,10 +55,10 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.msgpack.encode(self)
 
 
-_NOTES: Final = msgspec.msgpack.Decoder(Note)
+_NOTES: Final = msgspec.msgpack.Decoder(DelayAnnotation)
 
 
-def decode_note(data: Bytes) -> Note:
+def decode_note(data: Bytes) -> DelayAnnotation:
     """The annotations of event stores and CDC topics give an empty note."""
     return _NOTES.decode(data)
 
@@ -106,12 +106,12 @@ class TimetableEntry(NamedTuple):
     least_ms: int = 0
 
 
-class Keep(Command, frozen=True, tag="keep"):
+class CopyForward(Command, frozen=True, tag="keep"):
     """A copy of a message, so that the log before this frame can be deleted."""
 
     entry: TimetableEntry
 
 
-Decision = Send | Sent | Cancel | Keep
+Decision = Send | Sent | Cancel | CopyForward
 
 CODEC: Final = CommandCodec(Decision, versions.LATER_COMMANDS)

@@ -22,7 +22,7 @@ from aegis_cluster.wire.task_header import header_in
 from aegis_cluster.wire.task_records import Departure
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.delayed.commands import Moment, TimetableEntry
+    from aegis_cluster.broker.delayed.commands import ClockReading, TimetableEntry
     from aegis_cluster.broker.delayed.timetable import Timetable
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     Headers = Sequence[tuple[str, bytes | None]]
 
 
-class Leaving(NamedTuple):
+class DepartingTask(NamedTuple):
     """The message of a named task that is being delivered or cancelled.
 
     place: its index in the outbox batch.
@@ -46,7 +46,7 @@ class Leaving(NamedTuple):
 
 def leaving(
     timetable: Timetable, messages: Iterable[tuple[TimetableEntry, Headers]]
-) -> list[Leaving]:
+) -> list[DepartingTask]:
     """Return those of the messages that are named tasks."""
     named = []
     for place, (entry, headers) in enumerate(messages):
@@ -54,12 +54,15 @@ def leaving(
         if headers and (header := header_in(headers)) is not None and header.terms.name:
             key = key_named(header.terms.name)
             until_ms = timetable.name_known_until(entry.target, key)
-            named.append(Leaving(key, (entry.due_ms, entry.id), place, until_ms))
+            named.append(DepartingTask(key, (entry.due_ms, entry.id), place, until_ms))
     return named
 
 
 def batch_for(
-    tasks: Iterable[Leaving], topic: TopicInfo, now: Moment, arrival: tuple[LogId, Shipped] | None
+    tasks: Iterable[DepartingTask],
+    topic: TopicInfo,
+    now: ClockReading,
+    arrival: tuple[LogId, Shipped] | None,
 ) -> bytes:
     """Return a batch with the departures of these tasks, which are kept as long as their names.
 

@@ -33,7 +33,7 @@ AGAIN_MS: Final = 1_000
 log = logging.getLogger(__name__)
 
 
-class Follower:
+class TimetableReplica:
     """One open replica and its timetable."""
 
     def __init__(self, env: Environment, partition: Partition, timetable: Timetable) -> None:
@@ -148,8 +148,8 @@ class Follower:
         if isinstance(error, IndexDamaged):
             log.info("The timetable of %s is built again from its log: %s.", name, error)
             self.reached = 0
-            # `serving`: the replica leads, and has applied an entry of its own term.
-            if isinstance(error, HoldsDeleted) and self.partition.serving:
+            # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
+            if isinstance(error, HoldsDeleted) and self.partition.is_ready_leader:
                 self.dropped = [*(self.dropped or ()), *error.targets]
         else:
             self.problem = str(error)

@@ -44,7 +44,7 @@ class OutboxSender:
         self._batch_forwarder = batch_forwarder
         self._under_way: set[LogId] = set()
         self._create_ms = 0
-        env.parts.register(jobs=[(EVERY_MS, self._look)])
+        env.registry.register(jobs=[(EVERY_MS, self._look)])
 
     def _look(self) -> None:
         later = self._env.table.topics.get(DELAYED_TOPIC)

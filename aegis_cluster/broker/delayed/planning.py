@@ -16,15 +16,15 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.broker.delayed.commands import Cancel, Keep, Send, Sent
-from aegis_cluster.broker.delayed.departures import Leaving, leaving
+from aegis_cluster.broker.delayed.commands import Cancel, CopyForward, Send, Sent
+from aegis_cluster.broker.delayed.departures import DepartingTask, leaving
 from aegis_cluster.broker.delayed.timetable import CANCELLED, FILED, SENDING, STAGED, within
 from aegis_cluster.limits import KIB, MIB, TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages.delayed import SCHEDULE
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.delayed.commands import Decision, Moment, TimetableEntry
+    from aegis_cluster.broker.delayed.commands import ClockReading, Decision, TimetableEntry
     from aegis_cluster.broker.delayed.timetable import TargetTopic, Timetable
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.batch import Row
@@ -60,7 +60,7 @@ class RoundInputs(NamedTuple):
     horizon: the log before this offset should become unnecessary.
     """
 
-    now: Moment
+    now: ClockReading
     routes: Mapping[LogId, Route]
     cancels: Sequence[CancelLater]
     arrived: Collection[LogId]
@@ -85,7 +85,7 @@ class DueBatch(NamedTuple):
 
     first: TimetableEntry
     batch: bytes
-    tasks: Sequence[Leaving] = ()
+    tasks: Sequence[DepartingTask] = ()
 
 
 @dataclass(slots=True)
@@ -108,7 +108,7 @@ class RoundPlan:
     next_ms: int = NEVER
     foreign: set[int] = field(default_factory=set)
     """The cancellations of `RoundInputs.only_own` that name another user's message."""
-    cancelled_tasks: dict[LogId, list[Leaving]] = field(default_factory=dict)
+    cancelled_tasks: dict[LogId, list[DepartingTask]] = field(default_factory=dict)
     """By target, the named tasks whose messages the commands cancel."""
     staged: list[list[TimetableEntry]] = field(default_factory=list)
     """The tasks to forward now, by topic."""
@@ -122,7 +122,7 @@ def plan_round(timetable: Timetable, inputs: RoundInputs) -> RoundPlan:
         if route is not None and route.logs and len(route.logs) != known.partitions:
             timetable.sort_by(target, len(route.logs))
     # Copies come first, so that the other commands of the frame change them.
-    plan.commands += map(Keep, within(timetable.before(inputs.horizon), KEEP_BYTES))
+    plan.commands += map(CopyForward, within(timetable.before(inputs.horizon), KEEP_BYTES))
     for target, route in inputs.routes.items():
         if not route.logs and (filed := timetable.with_task_rows(target)):
             plan.commands.append(Cancel(filed))
@@ -204,7 +204,7 @@ def _ship(timetable: Timetable, inputs: RoundInputs, plan: RoundPlan) -> set[Log
     return busy
 
 
-def _row_of(entry: TimetableEntry, now: Moment) -> Row:
+def _row_of(entry: TimetableEntry, now: ClockReading) -> Row:
     schedule = SCHEDULE.decode(entry.schedule)
     timestamp_ms = max(0, now.wall_ms) if schedule.timestamp_ms is None else schedule.timestamp_ms
     return timestamp_ms, schedule.key, schedule.value, schedule.headers

@@ -1,9 +1,9 @@
 """Handles the requests about delayed messages, which `wire.messages.delayed` declares.
 
-Delayed messages wait in the internal topic `__later+`. Each replica has a `Follower` that indexes
+Delayed messages wait in the internal topic `__later+`. Each replica has a `TimetableReplica` that indexes
 them by due time in a timetable (SQLite), on the monotonic clock `lived_ms`. The timetable also
 stores task rows: the states and results that coordinators have flushed. `Ship` delivers a batch
-from one log to another exactly once, and a `Note` is the metadata of a log entry.
+from one log to another exactly once, and a `DelayAnnotation` is the metadata of a log entry.
 
 A shard is one of a node's broker processes.
 """
@@ -22,8 +22,8 @@ from msgspec.structs import replace
 from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.delayed import arrivals, checks, task_rows
 from aegis_cluster.broker.delayed.arrivals import BatchForwarder
-from aegis_cluster.broker.delayed.commands import Note
-from aegis_cluster.broker.delayed.follower import Follower
+from aegis_cluster.broker.delayed.commands import DelayAnnotation
+from aegis_cluster.broker.delayed.follower import TimetableReplica
 from aegis_cluster.broker.delayed.outbox import OutboxSender
 from aegis_cluster.broker.delayed.scheduler import Scheduler
 from aegis_cluster.broker.delayed.timetable import Timetable
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.machine_clock import MachineClock
     from aegis_cluster.broker.network.exchange import Exchange
-    from aegis_cluster.broker.replica.frames import Stamp
+    from aegis_cluster.broker.replica.frames import AppendPosition
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
     from aegis_cluster.ids import LogId, LogIndex
@@ -62,10 +62,10 @@ class DelayRequests(Coordinators[Scheduler]):
         self._subscriptions = subscriptions
         self._batch_forwarder = BatchForwarder(env)
         self.outbox_sender = OutboxSender(env, subscriptions, self._batch_forwarder)
-        self._followers: dict[LogId, Follower] = {}
+        self._followers: dict[LogId, TimetableReplica] = {}
         self._absent: set[LogId] = set()
         """The logs that have no replica here, and no timetable any more."""
-        env.parts.register(
+        env.registry.register(
             handlers={
                 messages.CancelLater: self.passes(Scheduler.cancel),
                 messages.ListLater: self._list,
@@ -92,12 +92,12 @@ class DelayRequests(Coordinators[Scheduler]):
 
     # ---- timetables
 
-    def _follower(self, partition: Partition) -> Follower:
+    def _follower(self, partition: Partition) -> TimetableReplica:
         log_id = partition.log_id
         follower = self._followers.get(log_id)
         if follower is None or follower.partition is not partition:
             timetable = self._timetable(log_id) if follower is None else follower.timetable
-            follower = self._followers[log_id] = Follower(self._env, partition, timetable)
+            follower = self._followers[log_id] = TimetableReplica(self._env, partition, timetable)
             self._absent.discard(log_id)
         return follower
 
@@ -120,7 +120,7 @@ class DelayRequests(Coordinators[Scheduler]):
 
     # ---- messages
 
-    def take(self, partition: Partition, batch: bytes, header: BatchHeader) -> Stamp:
+    def take(self, partition: Partition, batch: bytes, header: BatchHeader) -> AppendPosition:
         """Append a client's batch to a partition that this shard leads. Raises `Refused`."""
         scheduler = self.leading(partition)
         scheduler.check_capacity()
@@ -130,7 +130,7 @@ class DelayRequests(Coordinators[Scheduler]):
         partition = self._env.leader(ship.log)
         batch = bytes(take_part(exchange.parts, 0, "batch"))
 
-        def append(note: Note) -> tuple[LogIndex, int]:
+        def append(note: DelayAnnotation) -> tuple[LogIndex, int]:
             if partition.name.topic == DELAYED_TOPIC:
                 topic, target = ship.target or (SUBSCRIPTIONS_TOPIC, ship.source)
                 scheduler = self.leading(partition)
@@ -158,8 +158,10 @@ class DelayRequests(Coordinators[Scheduler]):
         if self._env.store.space.is_full:  # the reserved space is for delivering and cancelling
             raise DiskFull(f"The disk of the node that leads {partition.name} is full.")
         scheduler.check_capacity()
-        note = Note(target=request.target, topic=request.topic, has_task_rows=True)
-        scheduler.answer_at(scheduler.take(batch, batch_header(batch), note).index, exchange, [])
+        note = DelayAnnotation(target=request.target, topic=request.topic, has_task_rows=True)
+        scheduler.reply_on_commit(
+            scheduler.take(batch, batch_header(batch), note).index, exchange, []
+        )
 
     def _find(self, exchange: Exchange, request: tasks.FindRows) -> None:
         scheduler = self.leading(self._env.leader(request.log))
@@ -261,8 +263,10 @@ def _answer(scheduler: Scheduler, exchange: Exchange, read: Callable[[Timetable]
         else:
             exchange.reply(reply)
 
-    # `on_read` first confirms the leadership (Raft's read index).
-    scheduler.partition.on_read(partial(scheduler.follower.run, read, done), exchange.refuse)
+    # `after_read_index` first confirms the leadership (Raft's read index).
+    scheduler.partition.after_read_index(
+        partial(scheduler.follower.run, read, done), exchange.refuse
+    )
 
 
 def _delete(timetable: Timetable) -> None:

@@ -2,7 +2,7 @@
 
 The timetable indexes the messages by due time, on the monotonic clock `lived_ms`. A target is a
 destination topic, and an outbox batch has the due messages for one of its partitions. A frame is a
-log entry, and a `Note` its metadata.
+log entry, and a `DelayAnnotation` its metadata.
 
 It works in rounds, one at a time:
 
@@ -29,10 +29,10 @@ from msgspec.structs import replace
 
 from aegis_cluster.broker.command_log import Coordinator
 from aegis_cluster.broker.delayed import departures, planning
-from aegis_cluster.broker.delayed.clock import DelayStateMachine, LivedClock
-from aegis_cluster.broker.delayed.commands import CODEC, Note
+from aegis_cluster.broker.delayed.clock import DelayStateMachine, ElapsedClock
+from aegis_cluster.broker.delayed.commands import CODEC, DelayAnnotation
 from aegis_cluster.broker.delayed.planning import NEVER, RoundInputs, Route
-from aegis_cluster.broker.delayed.space import Space
+from aegis_cluster.broker.delayed.space import SpaceReclaimer
 from aegis_cluster.broker.delayed.staged import Forwarder
 from aegis_cluster.errors import AegisError, Refused, Throttled
 from aegis_cluster.ids import is_internal_topic
@@ -43,14 +43,14 @@ from aegis_cluster.wire.messages.delayed import Ship, Shipped
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.delayed.arrivals import BatchForwarder
-    from aegis_cluster.broker.delayed.departures import Leaving
-    from aegis_cluster.broker.delayed.follower import Follower
+    from aegis_cluster.broker.delayed.departures import DepartingTask
+    from aegis_cluster.broker.delayed.follower import TimetableReplica
     from aegis_cluster.broker.delayed.planning import DueBatch, RoundPlan
     from aegis_cluster.broker.delayed.timetable import TargetTopic
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.machine_clock import MachineClock
     from aegis_cluster.broker.network.exchange import Exchange
-    from aegis_cluster.broker.replica.frames import Stamp
+    from aegis_cluster.broker.replica.frames import AppendPosition
     from aegis_cluster.ids import LogId, LogIndex
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.messages.delayed import CancelLater
@@ -84,7 +84,7 @@ class Scheduler(Coordinator[Any]):
     def __init__(
         self,
         env: Environment,
-        follower: Follower,
+        follower: TimetableReplica,
         batch_forwarder: BatchForwarder,
         machine: MachineClock,
     ) -> None:
@@ -92,11 +92,11 @@ class Scheduler(Coordinator[Any]):
         partition = follower.partition
         super().__init__(partition, partition.state.of(DelayStateMachine))
         self.follower = follower
-        self.clock = LivedClock(self.state_machine, partition.time, machine)
+        self.clock = ElapsedClock(self.state_machine, partition.time, machine)
         self._failing: dict[LogId, Failing] = {}
         self._env = env
         self._batch_forwarder = batch_forwarder
-        self._space = Space(partition)
+        self._space = SpaceReclaimer(partition)
         self._forwarder = Forwarder(env, self.hurry)
         self._targets: dict[LogId, TargetTopic] = {}
         self._gone: set[LogId] = set()
@@ -122,7 +122,7 @@ class Scheduler(Coordinator[Any]):
         if sum(count for _, count in unread) >= UNREAD_MESSAGES_MAX:
             raise Throttled("Delayed messages come faster than they are sorted.")
 
-    def take(self, batch: bytes, header: BatchHeader, note: Note) -> Stamp:
+    def take(self, batch: bytes, header: BatchHeader, note: DelayAnnotation) -> AppendPosition:
         """Append checked `Schedule` records for the target in the note. Raises `Refused`."""
         stamp = self.partition.append(
             batch, header, replace(note, moment=self.clock.note()).encode()
@@ -138,8 +138,8 @@ class Scheduler(Coordinator[Any]):
 
         if (decision := self._may_delete(exchange, request)).rule and not decision.is_allowed:
             self._env.authorizer.require(exchange.client.caller, request.api.name, _need(request))
-        # `on_read` first confirms the leadership (Raft's read index).
-        self.partition.on_read(confirmed, exchange.refuse)
+        # `after_read_index` first confirms the leadership (Raft's read index).
+        self.partition.after_read_index(confirmed, exchange.refuse)
 
     def _may_delete(self, exchange: Exchange, request: CancelLater) -> AclDecision:
         acls = self._env.table.acls
@@ -185,7 +185,7 @@ class Scheduler(Coordinator[Any]):
         if self._targets and self.clock.is_note_due:
             with suppress(Refused):  # the next tick tries again
                 # A position entry has no records, only data for the state machines.
-                self.partition.append_position(Note(self.clock.note()).encode())
+                self.partition.append_state_entry(DelayAnnotation(self.clock.note()).encode())
 
     def hurry(self) -> None:
         """Look for due messages without waiting for the next tick."""
@@ -198,7 +198,9 @@ class Scheduler(Coordinator[Any]):
         self._look_ms = 0
         with suppress(Refused):  # the next tick tries again
             count = sum(target.waiting for target in targets)
-            self.partition.append_position(Note(self.clock.note(), dropped=count).encode())
+            self.partition.append_state_entry(
+                DelayAnnotation(self.clock.note(), dropped=count).encode()
+            )
             self.follower.dropped = None
             for target in targets:
                 _warn_of_drop(target)
@@ -290,7 +292,7 @@ class Scheduler(Coordinator[Any]):
         try:
             for target, tasks in plan.cancelled_tasks.items():
                 self._note_departures(target, tasks, None)
-            note = Note(self.clock.note(), dropped=plan.dropped)
+            note = DelayAnnotation(self.clock.note(), dropped=plan.dropped)
             stamp = self.partition.append(
                 batch, batch_header(batch), note.encode(), frees_space=True
             )
@@ -353,7 +355,7 @@ class Scheduler(Coordinator[Any]):
         self._batch_forwarder.send(ship, due_batch.batch, done)
 
     def _note_departures(
-        self, target: LogId, tasks: Sequence[Leaving], arrival: tuple[LogId, Shipped] | None
+        self, target: LogId, tasks: Sequence[DepartingTask], arrival: tuple[LogId, Shipped] | None
     ) -> None:
         """Record where the messages of tasks with ids were delivered, or that they were cancelled.
         A full disk accepts these departures, since they take less space than the messages that they
@@ -361,7 +363,7 @@ class Scheduler(Coordinator[Any]):
         if tasks and (topic := self._env.topic_of(target)) is not None:
             moment = self.clock.note()
             batch = departures.batch_for(tasks, topic, moment, arrival)
-            note = Note(moment, target=target, topic=topic.name, has_task_rows=True)
+            note = DelayAnnotation(moment, target=target, topic=topic.name, has_task_rows=True)
             self.partition.append(batch, batch_header(batch), note.encode(), frees_space=True)
 
 

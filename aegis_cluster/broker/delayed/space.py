@@ -1,7 +1,7 @@
 """Decides when a log of delayed messages (the topic `__later+`) deletes its old segments.
 
 The idea: segments go as soon as no message needs them. If a few messages for next year keep a log
-at more than twice the size of what waits, they are copied to its end first (`Keep`). So each byte
+at more than twice the size of what waits, they are copied to its end first (`CopyForward`). So each byte
 is copied about once for each byte that is freed.
 """
 
@@ -25,7 +25,7 @@ SLACK_MS: Final = 86_400_000
 """Once the oldest segment has this age, `SLACK_BYTES` no longer applies."""
 
 
-class Space:
+class SpaceReclaimer:
     """Reclaims the space of one log, on its leader."""
 
     def __init__(self, partition: Partition) -> None:

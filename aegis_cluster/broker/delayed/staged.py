@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
-from aegis_cluster.broker.transactions.leaders import Leaders
+from aegis_cluster.broker.transactions.leaders import LeaderCache
 from aegis_cluster.errors import AegisError, NotReady, SubscriptionNotFound
 from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC
 from aegis_cluster.wire.messages.delayed import SCHEDULE
@@ -48,7 +48,7 @@ class Forwarder:
         """The records whose tasks are stored, until a round has removed them."""
         self._env = env
         self._wake = wake
-        self._leaders = Leaders(env)
+        self._leaders = LeaderCache(env)
         self._in_flight: set[LogId] = set()
         self._queues: dict[LogId, str] = {}
         """By topic, the queue that keeps the states of its tasks."""

@@ -15,7 +15,7 @@ lost, damaged or from another log is built again.
 Only the shard's helper thread uses it. All calls raise `IndexDamaged` and `IndexUnavailable`.
 
 A target is a destination topic, `spread` the hash that selects a partition, and `lived_ms` the
-log's monotonic clock. A `Note` is a frame's metadata, and `Keep` copies a message to the log's end.
+log's monotonic clock. A `DelayAnnotation` is a frame's metadata, and `CopyForward` copies a message to the log's end.
 `STAGED` entries are tasks of transactions, and `FILED` ones store task results. If the leader's
 clock seemed wrong, `doubted` is the requested time of day, and `least` the earliest due time.
 
@@ -35,7 +35,7 @@ from aegis_cluster.broker.delayed import clock, ordering, task_rows
 from aegis_cluster.broker.delayed.commands import (
     CODEC,
     Cancel,
-    Keep,
+    CopyForward,
     Send,
     Sent,
     TimetableEntry,
@@ -63,7 +63,7 @@ from aegis_cluster.wire.partitioner import partition_for
 if TYPE_CHECKING:
     import sqlite3
 
-    from aegis_cluster.broker.delayed.commands import Decision, Note
+    from aegis_cluster.broker.delayed.commands import Decision, DelayAnnotation
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.messages.delayed import Schedule
@@ -73,7 +73,7 @@ OPEN, WAITING, SENDING, CANCELLED, FILED, STAGED = range(6)
 CHUNK_BYTES: Final = 128 * KIB
 """The bytes of a log in one read. The helper thread serves readers in between."""
 ENTRY_BYTES: Final = 64
-"""About what a `Keep` takes in the log beside its `Schedule` and the name of its topic."""
+"""About what a `CopyForward` takes in the log beside its `Schedule` and the name of its topic."""
 FORGOTTEN_AT_ONCE: Final = 2_000
 SPREAD: Final = 2**31
 STAGED_SPREAD: Final = -1
@@ -257,7 +257,7 @@ class Timetable:
             self._decided(db, header, offset, CODEC.decode(value or b""), note)
 
     def _schedule(
-        self, db: sqlite3.Connection, header: FrameHeader, batch: memoryview, note: Note
+        self, db: sqlite3.Connection, header: FrameHeader, batch: memoryview, note: DelayAnnotation
     ) -> None:
         target = note.target
         moment = note.moment
@@ -356,7 +356,7 @@ class Timetable:
         header: FrameHeader,
         offset: int,
         command: Decision,
-        note: Note,
+        note: DelayAnnotation,
     ) -> None:
         """Apply a command. It may name messages from before the start of the log."""
         match command:
@@ -378,13 +378,13 @@ class Timetable:
                     " WHERE id = ?",
                     [(note.moment.lived_ms, message) for message in messages],
                 )
-            case Keep(entry):
+            case CopyForward(entry):
                 self._insert(db, [(offset, entry)], None)
                 schedule = SCHEDULE.decode(entry.schedule) if entry.state == WAITING else None
                 if schedule is not None and schedule.at_ms is not None:
                     self._put_in_order(db, [(entry, schedule)])
 
-    def _time_is(self, db: sqlite3.Connection, note: Note) -> None:
+    def _time_is(self, db: sqlite3.Connection, note: DelayAnnotation) -> None:
         """Forget old cancels, and follow a leader's clock that is further than an earlier one."""
         if note.moment is None:
             return

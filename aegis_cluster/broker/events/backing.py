@@ -61,7 +61,7 @@ class RowBudget:
         self.changes_per_step = min(CHANGES_PER_STEP, self.changed_rows)
 
 
-class Backing:
+class TableStorage:
     """Connects the tables of one partition to its files and to the shard's budget.
 
     may_write: whether runs may be written now: the cluster's upgrade to their format is finalized,

@@ -5,7 +5,7 @@ get it. The *local* form names the runs (SSTables) in the partition's directory,
 rows that have changed since. Its size does not depend on the number of streams.
 
 Events are *hidden* once their stream is deleted or truncated, until compaction removes them. A
-slice is one chunk of a snapshot, and `Backing` provides the files and the memory budget.
+slice is one chunk of a snapshot, and `TableStorage` provides the files and the memory budget.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from aegis_cluster.broker.events.known_ids import KnownIds
 from aegis_cluster.broker.events.rows import (
     NOTHING_HIDDEN,
     AppendedEvents,
-    Prepared,
+    PreparedAppends,
     RemovableEvents,
     StreamSettings,
     StreamState,
@@ -31,7 +31,7 @@ from aegis_cluster.storage.files.runs import key_of_name, name_of_key
 from aegis_cluster.wire.event_frames import StreamEvents, stamp_at
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.events.backing import Backing
+    from aegis_cluster.broker.events.backing import TableStorage
     from aegis_cluster.ids import ProducerId
     from aegis_cluster.storage.types import RunRef
 
@@ -45,13 +45,13 @@ _RUNS: Final = "runs"
 _HIDING: Final = "hiding"
 
 
-class Committed:
+class CommittedStreams:
     """The committed state.
 
     remembered: the number of recent event ids that `known` keeps for deduplication.
     """
 
-    def __init__(self, backing: Backing | None, remembered: int) -> None:
+    def __init__(self, backing: TableStorage | None, remembered: int) -> None:
         self.stamp = 0  # the highest hybrid logical timestamp of an append
         # A `DiskDict` is an LSM tree, whose memtable is `changed`.
         self.streams: DiskDict[str, StreamState] = DiskDict(
@@ -66,7 +66,7 @@ class Committed:
         """The events that compaction may remove, by state and settings, for each stream that has
         hidden anything."""
         self.known = KnownIds(backing, remembered)
-        self.prepared: dict[ProducerId, Prepared] = {}
+        self.prepared: dict[ProducerId, PreparedAppends] = {}
         """The prepared appends of open transactions, by producer."""
         self.held: set[str] = set()
         """The streams in `prepared`."""
@@ -114,11 +114,11 @@ class Committed:
         before_ms = {name: times[ms] for name, (_, ms) in rows if ms is not None}
         return Hidden(below, before_ms, runs, times)
 
-    def prepare(self, producer: ProducerId, prepared: Prepared) -> None:
+    def prepare(self, producer: ProducerId, prepared: PreparedAppends) -> None:
         self.prepared[producer] = prepared
         self.held.update(events.stream for events in prepared.streams)
 
-    def end(self, producer: ProducerId) -> Prepared | None:
+    def end(self, producer: ProducerId) -> PreparedAppends | None:
         """Remove and return what a producer has prepared, and release its streams."""
         prepared = self.prepared.pop(producer, None)
         if prepared is not None:
@@ -202,7 +202,7 @@ class Committed:
         elif kind == _PREPARED:
             for producer, streams, *stamp in rows:
                 events = tuple(StreamEvents(*fields) for fields in streams)
-                self.prepare(producer, Prepared(events, *stamp))
+                self.prepare(producer, PreparedAppends(events, *stamp))
         elif kind in (_STREAMS, _SETTINGS, _HIDING, _KNOWN):
             for row in rows:
                 self._add_row(kind, row)

@@ -23,7 +23,7 @@ from aegis_cluster.errors import Corruption
 from aegis_cluster.storage.files.runs import RANKS_END, find
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.events.backing import Backing
+    from aegis_cluster.broker.events.backing import TableStorage
     from aegis_cluster.storage.files.runs import RunWriter, SortedRun
 
 K = TypeVar("K")
@@ -70,7 +70,7 @@ class DiskDict(Generic[K, V]):
 
     def __init__(
         self,
-        backing: Backing | None,
+        backing: TableStorage | None,
         encode_key: Callable[[K], bytes],
         decode_value: Callable[[Any], V],
         *,
@@ -205,7 +205,7 @@ class DiskDict(Generic[K, V]):
         self._trim_cache(0)
         return len(self.runs) > runs
 
-    def _write_changed(self, backing: Backing, limit: int) -> None:
+    def _write_changed(self, backing: TableStorage, limit: int) -> None:
         self._backlog = len(self.changed)
         if not backing.may_write:
             return
@@ -226,7 +226,7 @@ class DiskDict(Generic[K, V]):
         self._may_merge = True
         backing.unsaved_rows += len(rows)
 
-    def _merge(self, backing: Backing) -> None:
+    def _merge(self, backing: TableStorage) -> None:
         """Continue the merge of the newest runs, so that small ones never wait for a large one."""
         if not backing.may_write:
             self._merges.clear()
@@ -243,7 +243,7 @@ class DiskDict(Generic[K, V]):
                 self._finish_merge(backing)
         backing.files.delete_unused()
 
-    def _begin_merge(self, backing: Backing) -> None:
+    def _begin_merge(self, backing: TableStorage) -> None:
         if not self._merges:
             self.runs = [run for run in self.runs if run.last_rank >= self.lowest_rank]
         first_free = self.runs.index(self._merges[-1].runs[-1]) + 1 if self._merges else 0
@@ -257,7 +257,7 @@ class DiskDict(Generic[K, V]):
         if len(chosen) > 1 and backing.can_spare(sum([run.ref.index_position for run in chosen])):
             self._merges.append(_Merge(chosen, backing.files.create(), self.lowest_rank))
 
-    def _finish_merge(self, backing: Backing) -> None:
+    def _finish_merge(self, backing: TableStorage) -> None:
         merge = self._merges.pop()
         start = self.runs.index(merge.runs[0])
         self.runs[start : start + len(merge.runs)] = [backing.files.finish(merge.writer)]

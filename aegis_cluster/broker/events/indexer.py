@@ -1,7 +1,7 @@
 """Updates a shard's stream index from its logs, and reads streams through it.
 
 The index maps the versions of event streams to frames (log entries). A frame's annotation lists its
-streams, and a `Span` is the consecutive events of one stream in one frame. The chain is the log's
+streams, and a `VersionSpan` is the consecutive events of one stream in one frame. The chain is the log's
 running hash, and a `GAP` frame replaces those that compaction has removed.
 
 The idea: the index is only updated from the log, never from memory. A helper thread reads a chunk
@@ -22,7 +22,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.broker.events.stream_index import Span, StreamIndex
+from aegis_cluster.broker.events.stream_index import StreamIndex, VersionSpan
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.index_file import IndexDamaged, IndexUnavailable
 from aegis_cluster.errors import AegisError, Corruption, NotReady, OffsetOutOfRange, Throttled
@@ -45,7 +45,7 @@ from aegis_cluster.wire.frame import (
 from aegis_cluster.wire.layout import CONTROL_BIT, TRANSACTIONAL_BIT, batch_header
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.integrity import ReadLater
+    from aegis_cluster.broker.replica.integrity import RunInThread
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.storage.log.partition_log import PartitionLog
 
@@ -82,7 +82,7 @@ class StreamFrames(NamedTuple):
     complete: false if something was left out because of the size limit.
     """
 
-    spans: list[Span]
+    spans: list[VersionSpan]
     complete: bool
 
 
@@ -107,7 +107,7 @@ class Indexer:
     """
 
     def __init__(
-        self, partitions: Mapping[LogId, Partition], read_later: ReadLater, path: str | None
+        self, partitions: Mapping[LogId, Partition], read_later: RunInThread, path: str | None
     ) -> None:
         self._partitions = partitions
         self._read_later = read_later
@@ -360,7 +360,9 @@ def _is_replaced(log: PartitionLog, done: int, chain: bytes | None) -> bool:
     return header.index == done and header.chain != chain
 
 
-def _indexed(log: PartitionLog, data: bytes, header: FrameHeader, position: int) -> list[Span]:
+def _indexed(
+    log: PartitionLog, data: bytes, header: FrameHeader, position: int
+) -> list[VersionSpan]:
     """Return the events that a frame adds to streams.
 
     Events of a transaction count once its marker is written, so a marker returns the committed
@@ -377,14 +379,14 @@ def _indexed(log: PartitionLog, data: bytes, header: FrameHeader, position: int)
     return _spans_of(log.read(LogIndex(committed), LogIndex(committed), 1).data)
 
 
-def _spans_of(data: bytes, position: int = 0) -> list[Span]:
+def _spans_of(data: bytes, position: int = 0) -> list[VersionSpan]:
     """Return the events in one frame, by its annotation."""
     header = decode_header(data, position)
     offset = int.from_bytes(frame_payload(data, header, position)[:8], "big")
     spans = []
     for stream, first, ids, _ in decode_annotation(frame_annotation(data, header, position)):
         if count := len(ids) // EVENT_ID_BYTES:  # otherwise it is only a condition of a transaction
-            spans.append(Span(stream, first, count, header.index, offset))
+            spans.append(VersionSpan(stream, first, count, header.index, offset))
             offset += count
     return spans
 
@@ -414,7 +416,7 @@ def find_all(frames: Frames, reads: list[VersionRange], index: StreamIndex) -> l
 
 
 def _find(index: StreamIndex, frames: Frames, wanted: VersionRange) -> StreamFrames:
-    spans: list[Span] = []
+    spans: list[VersionSpan] = []
     log = frames.log
     log_id = frames.log.log_id
     if wanted.not_before_ms and not wanted.backwards:
@@ -469,14 +471,14 @@ def _without_old(
     return wanted._replace(low=low, not_before_ms=0)
 
 
-def _is_old(log: PartitionLog, span: Span, not_before_ms: int) -> bool:
+def _is_old(log: PartitionLog, span: VersionSpan, not_before_ms: int) -> bool:
     if span.frame < log.first_index:
         return True
     frame = _frame_of(log, span)
     return frame is None or decode_header(frame).time_ms < not_before_ms
 
 
-def _check_next(spans: list[Span], span: Span, wanted: VersionRange) -> None:
+def _check_next(spans: list[VersionSpan], span: VersionSpan, wanted: VersionRange) -> None:
     """Raise `IndexDamaged` if versions are missing between two spans."""
     if spans:
         gap = spans[-1].first - span.last if wanted.backwards else span.first - spans[-1].last
@@ -485,7 +487,7 @@ def _check_next(spans: list[Span], span: Span, wanted: VersionRange) -> None:
 
 
 def _check_ends(
-    spans: list[Span], log: PartitionLog, wanted: VersionRange, *, complete: bool
+    spans: list[VersionSpan], log: PartitionLog, wanted: VersionRange, *, complete: bool
 ) -> None:
     """Raise `IndexDamaged` if versions are missing at either end.
 
@@ -508,7 +510,7 @@ def _check_ends(
         raise IndexDamaged(f"versions {wanted.low}-{wanted.high} of {wanted.stream!r} are missing")
 
 
-def _frame_of(log: PartitionLog, span: Span, data: bytes | None = None) -> bytes | None:
+def _frame_of(log: PartitionLog, span: VersionSpan, data: bytes | None = None) -> bytes | None:
     """Return the frame of a span, or None if compaction has removed it.
 
     data: the frame, if it was read for another stream.

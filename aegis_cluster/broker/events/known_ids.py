@@ -18,7 +18,7 @@ from aegis_cluster.storage.files.runs import key_of_rank
 from aegis_cluster.wire.event_frames import EVENT_ID_BYTES
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.events.backing import Backing
+    from aegis_cluster.broker.events.backing import TableStorage
 
 _MERGED_ROWS_MAX: Final = 4_096
 """Runs (SSTables) of ids soon expire as a whole, so they are only merged to have fewer files."""
@@ -85,7 +85,7 @@ class _Checksums:
 class KnownIds:
     """The newest appends, as long as they have at most `capacity` events together."""
 
-    def __init__(self, backing: Backing | None, capacity: int) -> None:
+    def __init__(self, backing: TableStorage | None, capacity: int) -> None:
         # An LSM tree, whose sort key ("rank") is the number of an append's first event. Each
         # `AppendedEvents` has the stream and the event ids of one append.
         self.appends: DiskDict[int, AppendedEvents] = DiskDict(

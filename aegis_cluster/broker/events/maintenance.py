@@ -1,6 +1,6 @@
 """Flushes and merges the LSM trees of event stores in the background.
 
-The trees hold the versions and settings of streams. A `Backing` connects those of one partition to
+The trees hold the versions and settings of streams. A `TableStorage` connects those of one partition to
 their runs (SSTables), and to the shard's memory budget.
 
 A shard is one of a node's broker processes.
@@ -15,7 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.broker.events.backing import Backing, RowBudget
+from aegis_cluster.broker.events.backing import RowBudget, TableStorage
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.errors import Corruption
 
@@ -44,7 +44,7 @@ class TableMaintenance:
         self._env = env
         self._release = release
         self.budget = RowBudget(env.context.memory_share)
-        env.parts.register(tick=self._tick)
+        env.registry.register(tick=self._tick)
 
     def attach(self, partition: Partition) -> None:
         """Connect a replica to its files, before its snapshot is loaded."""
@@ -53,7 +53,7 @@ class TableMaintenance:
         for state_machine in partition.state.noted.values():
             if isinstance(state_machine, EventStateMachine):
                 files = store.logs.get(partition.log_id).runs
-                backing = Backing(
+                backing = TableStorage(
                     partition.log_id,
                     files,
                     self.budget,
@@ -107,4 +107,4 @@ def _report_damage(
         return
     if integrity.is_alone and log.first_index == 1 and "path" in error.details:
         files.set_aside(str(error.details["path"]))  # the next start computes the state again
-    integrity.damage_met(error)
+    integrity.record_corruption(error)

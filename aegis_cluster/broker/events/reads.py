@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.broker.events.indexer import Frames, VersionRange, find_all, frames_of_prefix
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.index_file import IndexDamaged
-from aegis_cluster.broker.network.exchange import refusal
+from aegis_cluster.broker.network.exchange import error_result
 from aegis_cluster.errors import AegisError, Corruption, OffsetOutOfRange, StreamHeld
 from aegis_cluster.wire.event_frames import NO_STREAM, SETTINGS_PREFIX
 
@@ -86,7 +86,7 @@ class Reads:
         # An open transaction holds (locks) the streams that it has appended to.
         if state_machine.is_held(name):
             # The transaction may be committed already, and a client may have seen that elsewhere.
-            return refusal(StreamHeld(f"Stream {name!r} is held by a transaction; ask again."))
+            return error_result(StreamHeld(f"Stream {name!r} is held by a transaction; ask again."))
         last, before, deleted = _head(state_machine, name)
         state = state_machine.stream(name)
         settings = state_machine.settings(name)

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.events.indexer import StreamFrames
-from aegis_cluster.broker.events.stream_index import Span
+from aegis_cluster.broker.events.stream_index import VersionSpan
 from aegis_cluster.ids import LogIndex
 from aegis_cluster.wire.event_frames import EVENT_ID_BYTES
 
@@ -31,18 +31,18 @@ class RecentSpans:
 
     def __init__(self, at_most: int) -> None:
         self._at_most = at_most
-        self._spans: dict[tuple[str, int], Span] = {}
+        self._spans: dict[tuple[str, int], VersionSpan] = {}
 
     def appended(self, numbered: Sequence[StreamEvents], frame: int, offset: int) -> None:
         spans = []
         # `first` is the version of the first event, and `ids` are the concatenated event ids.
         for stream, first, ids, _ in numbered:
             if count := len(ids) // EVENT_ID_BYTES:
-                spans.append(Span(stream, first, count, frame, offset))
+                spans.append(VersionSpan(stream, first, count, frame, offset))
                 offset += count
         self.add(spans)
 
-    def add(self, spans: Sequence[Span]) -> None:
+    def add(self, spans: Sequence[VersionSpan]) -> None:
         if len(self._spans) >= self._at_most:
             self._spans = dict(list(self._spans.items())[-self._at_most // 2 :])
         for span in spans[:SPANS_PER_READ]:
@@ -50,7 +50,7 @@ class RecentSpans:
 
     def find(self, frames: Frames, wanted: VersionRange) -> StreamFrames | None:
         """Return all wanted versions; None unless their spans and frames are in memory."""
-        spans: list[Span] = []
+        spans: list[VersionSpan] = []
         version = wanted.low
         log = frames.log
         while version <= wanted.high:

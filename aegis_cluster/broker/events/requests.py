@@ -24,10 +24,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.broker.events.indexer import Indexer
 from aegis_cluster.broker.events.reads import Reads, list_streams, read_prefix
 from aegis_cluster.broker.events.recent import RecentSpans
-from aegis_cluster.broker.events.rows import Prepared
+from aegis_cluster.broker.events.rows import PreparedAppends
 from aegis_cluster.broker.events.sequencer import Sequencer
 from aegis_cluster.broker.events.table import EventStateMachine
-from aegis_cluster.broker.network.exchange import Results, refusal
+from aegis_cluster.broker.network.exchange import ResultCollector, error_result
 from aegis_cluster.broker.records.produce import ProduceCall, check_batch
 from aegis_cluster.errors import (
     AegisError,
@@ -110,7 +110,7 @@ class EventRequests:
         self._led: dict[LogId, _LeaderState] = {}
         self._newest: dict[str, int] = {}
         """By topic, the highest stamp of the replicas here. It is looked up once in a tick."""
-        env.parts.register(
+        env.registry.register(
             handlers={
                 AppendEvents: self._append,
                 ReserveStamps: self._reserve,
@@ -153,9 +153,9 @@ class EventRequests:
         return self._env.leader(log_id), settings.max_message_bytes
 
     def _lead(self, partition: Partition) -> _LeaderState:
-        # `serving`: the replica leads, and has applied an entry of its own term.
-        if not partition.serving:
-            raise partition.integrity.unable()
+        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
+        if not partition.is_ready_leader:
+            raise partition.integrity.not_serving_error()
         led = self._led.get(partition.log_id)
         if led is not None and led.sequencer.is_current:
             return led
@@ -189,11 +189,11 @@ class EventRequests:
                 stamp = self._lead(partition).sequencer.reserve(after, item.hold_ms)
                 results.append([0, stamp, partition.high_watermark])
             except AegisError as error:
-                results.append(refusal(error))
+                results.append(error_result(error))
         exchange.reply([results])
 
     def _stamps(self, exchange: Exchange, request: AskStamps) -> None:
-        call = Results(len(request.items), lambda results: exchange.reply([results]))
+        call = ResultCollector(len(request.items), lambda results: exchange.reply([results]))
 
         def settle(slot: int, partition: Partition) -> None:
             call.settle(
@@ -208,8 +208,8 @@ class EventRequests:
                 if item.stamp:
                     self._lead(partition).sequencer.seal(item.stamp, answer, refuse)
                 else:
-                    # `on_read` first confirms the leadership (Raft's read index).
-                    partition.on_read(answer, refuse)
+                    # `after_read_index` first confirms the leadership (Raft's read index).
+                    partition.after_read_index(answer, refuse)
             except AegisError as error:
                 refuse(error)
 
@@ -265,7 +265,9 @@ class EventRequests:
         header = append.header
         sequence_check = partition.state.producers.decide(header)
         if sequence_check.error is not None:
-            append.answer(refusal(sequence_check.error), sequence_check.wait_for, is_proposer=False)
+            append.answer(
+                error_result(sequence_check.error), sequence_check.wait_for, is_proposer=False
+            )
             return
         producer = ProducerId(header.producer_id)
         prepared = partition.state.of(EventStateMachine).prepared_by(producer)
@@ -313,7 +315,7 @@ class EventRequests:
         state_machine.appended(
             decision.numbered, index=index, offset=offset, time_ms=time_ms, producer=producer
         )
-        result = _result(Prepared(decision.numbered, index, offset, time_ms), stamp)
+        result = _result(PreparedAppends(decision.numbered, index, offset, time_ms), stamp)
         append.answer(result, index, is_proposer=True)
 
     # ---- reads
@@ -333,7 +335,7 @@ class EventRequests:
 
     def _read_many(self, exchange: Exchange, request: ReadStreams) -> None:
         parts = [b""] * len(request.items)
-        call = Results(len(parts), lambda results: exchange.reply([results], parts))
+        call = ResultCollector(len(parts), lambda results: exchange.reply([results], parts))
         share = EVENT_READ_BYTES_MAX // len(parts)
 
         def answer(slot: int, results: list[list[Any]], frames: bytes) -> None:
@@ -361,7 +363,9 @@ class EventRequests:
         refuse: Callable[[AegisError], None],
     ) -> None:
         set_aside = partial(self._set_aside, exchange)
-        partition.on_read(partial(reads.run, asked, self._indexer, refuse, set_aside), refuse)
+        partition.after_read_index(
+            partial(reads.run, asked, self._indexer, refuse, set_aside), refuse
+        )
 
     def _read_prefix(self, exchange: Exchange, request: ReadPrefix) -> None:
         partition, _ = self._partition(request.log)
@@ -371,7 +375,7 @@ class EventRequests:
     def _list(self, exchange: Exchange, request: ListStreams) -> None:
         partition, _ = self._partition(request.log)
         answer = partial(list_streams, self._indexer, partition, exchange, request)
-        partition.on_read(answer, exchange.refuse)
+        partition.after_read_index(answer, exchange.refuse)
 
     def _set_aside(self, exchange: Exchange, size: int) -> None:
         self._clients.set_aside(exchange.client, size)
@@ -399,13 +403,13 @@ class _Appending(NamedTuple):
 def _answer_of(decision: AppendDecision, stamp: int) -> list[Any]:
     """Return the result for a repeated or refused append."""
     if decision.error is not None:
-        return refusal(decision.error)
+        return error_result(decision.error)
     known = decision.known
     versions = [[events.first, events.last] for events in known]
     return [0, [events.offset for events in known], known[0].time_ms, versions, True, stamp]
 
 
-def _result(prepared: Prepared, stamp: int) -> list[Any]:
+def _result(prepared: PreparedAppends, stamp: int) -> list[Any]:
     """Return the result for events that were appended now or earlier by the same transaction."""
     offsets = []
     versions = []

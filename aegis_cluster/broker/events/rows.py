@@ -50,7 +50,7 @@ class StreamSettings(NamedTuple):
         return last + 1 if self.deleted or self.tombstone else self.first_shown(last)
 
 
-NOTHING_SET: Final = StreamSettings()
+DEFAULT_STREAM_SETTINGS: Final = StreamSettings()
 
 
 class RemovableEvents(NamedTuple):
@@ -85,7 +85,7 @@ class AppendedEvents(NamedTuple):
         return self.first + len(self.ids) // EVENT_ID_BYTES - 1
 
 
-class Prepared(NamedTuple):
+class PreparedAppends(NamedTuple):
     """The events that one transaction has appended here, in one frame. Streams without event ids
     only have their expected version checked."""
 

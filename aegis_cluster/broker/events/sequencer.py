@@ -71,8 +71,8 @@ class Sequencer:
     @property
     def is_current(self) -> bool:
         partition = self.partition
-        # `serving`: the replica leads, and has applied an entry of its own term.
-        return partition.serving and partition.replica.term == self._term
+        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
+        return partition.is_ready_leader and partition.replica.term == self._term
 
     def _now(self) -> int:
         return stamp_at(self.partition.time.wall_ms())
@@ -138,7 +138,7 @@ class Sequencer:
             return not may_wait
         try:
             if not self.is_current:
-                raise self.partition.integrity.unable()
+                raise self.partition.integrity.not_serving_error()
             turn.work()
         except AegisError as error:
             if may_wait and isinstance(error, StreamHeld):
@@ -168,6 +168,6 @@ class Sequencer:
     ) -> None:
         if stamp > self._written + LEAD:
             # A position entry has no records, only data for the state machines.
-            self.written(stamp, self.partition.append_position(encode_seal(stamp)))
+            self.written(stamp, self.partition.append_state_entry(encode_seal(stamp)))
         self._closed = max(self._closed, stamp)
         self.partition.on_commit(self._written_at, answer, refuse, is_proposer=False)

@@ -44,7 +44,7 @@ CREATE TABLE progress (grp INTEGER PRIMARY KEY, frame INTEGER);
 """
 
 
-class Span(NamedTuple):
+class VersionSpan(NamedTuple):
     """`count` versions of one stream from `first` on, in one frame from `offset` on."""
 
     stream: str
@@ -81,7 +81,7 @@ class StreamIndex:
             stored = connection.execute(sql, (log_id, frame)).fetchone()
             return None if stored is None else bytes(stored[0])
 
-    def add(self, log_id: LogId, spans: Iterable[Span], *, upto: int, chain: bytes) -> None:
+    def add(self, log_id: LogId, spans: Iterable[VersionSpan], *, upto: int, chain: bytes) -> None:
         """Add the spans of the frames up to `upto`, in one transaction."""
         rows = [(log_id, *span) for span in spans]
         with self.file.opened() as connection, connection:
@@ -131,7 +131,7 @@ class StreamIndex:
 
     def spans(
         self, log_id: LogId, stream: str, low: int, high: int, *, backwards: bool
-    ) -> Iterator[Span]:
+    ) -> Iterator[VersionSpan]:
         """Yield the spans of versions low … high (inclusive), in this order or backwards."""
         order = "DESC" if backwards else "ASC"
         with self.file.opened() as connection:
@@ -143,7 +143,7 @@ class StreamIndex:
                 {"log": log_id, "stream": stream, "low": low, "high": high},
             )
             for row in rows:
-                yield Span(*row)
+                yield VersionSpan(*row)
 
     def remove(self, log_id: LogId, removed: Sequence[tuple[str, int, int]]) -> None:
         """Delete the oldest spans of streams, each up to the one with this version and frame."""

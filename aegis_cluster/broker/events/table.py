@@ -18,12 +18,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from aegis_cluster.broker.events.committed import Committed
+from aegis_cluster.broker.events.committed import CommittedStreams
 from aegis_cluster.broker.events.known_ids import keys_of
 from aegis_cluster.broker.events.rows import (
-    NOTHING_SET,
+    DEFAULT_STREAM_SETTINGS,
     AppendedEvents,
-    Prepared,
+    PreparedAppends,
     StreamSettings,
     StreamState,
 )
@@ -57,7 +57,7 @@ from aegis_cluster.wire.event_frames import (
 from aegis_cluster.wire.layout import CONTROL_BIT, TRANSACTIONAL_BIT
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.events.backing import Backing
+    from aegis_cluster.broker.events.backing import TableStorage
     from aegis_cluster.broker.replica.state_machine import Restore
     from aegis_cluster.storage.compaction.job import Hidden
     from aegis_cluster.wire.batch import BatchHeader
@@ -113,18 +113,18 @@ class EventStateMachine:
         self._streams_max = streams_max
         self.remembered = remembered
         # The files and the memory budget of the tables, which are LSM trees.
-        self.backing: Backing | None = None
-        self._table = Committed(None, remembered)
+        self.backing: TableStorage | None = None
+        self._table = CommittedStreams(None, remembered)
         self._ahead: dict[str, StreamState] = {}
         self._ahead_settings: dict[str, tuple[StreamSettings, LogIndex]] = {}
         self._ahead_known: dict[bytes, AppendedEvents] = {}
-        self._ahead_prepared: dict[ProducerId, Prepared] = {}
+        self._ahead_prepared: dict[ProducerId, PreparedAppends] = {}
         self._ahead_held: set[str] = set()
 
-    def attach(self, backing: Backing) -> None:
+    def attach(self, backing: TableStorage) -> None:
         """Let the tables use the disk. Call this before anything is loaded or applied."""
         self.backing = backing
-        self._table = Committed(backing, self.remembered)
+        self._table = CommittedStreams(backing, self.remembered)
 
     def maintain(self) -> bool:
         """Do a step of writing or merging the tables, and return whether more is due."""
@@ -165,7 +165,7 @@ class EventStateMachine:
 
     def settings(self, name: str) -> StreamSettings:
         """Return the committed settings of a stream."""
-        return self._table.settings.get(name) or NOTHING_SET
+        return self._table.settings.get(name) or DEFAULT_STREAM_SETTINGS
 
     @property
     def hidden_events(self) -> int:
@@ -189,7 +189,7 @@ class EventStateMachine:
         """Whether a committed append to this stream belongs to an open transaction."""
         return name in self._table.held
 
-    def prepared_by(self, producer: ProducerId) -> Prepared | None:
+    def prepared_by(self, producer: ProducerId) -> PreparedAppends | None:
         """Return what a producer's open transaction has appended here, committed or not."""
         return self._ahead_prepared.get(producer) or self._table.prepared.get(producer)
 
@@ -338,7 +338,9 @@ class EventStateMachine:
         producer: set for a transaction's append.
         """
         if producer is not None:
-            self._ahead_prepared[producer] = Prepared(tuple(numbered), index, offset, time_ms)
+            self._ahead_prepared[producer] = PreparedAppends(
+                tuple(numbered), index, offset, time_ms
+            )
             self._ahead_held.update(events.stream for events in numbered)
             return
         for events in numbered:
@@ -376,12 +378,12 @@ class EventStateMachine:
             return
         offset = RecordOffset(batch.base_offset)
         if batch.attributes & TRANSACTIONAL_BIT:
-            prepared = Prepared(tuple(streams), header.index, offset, header.time_ms)
+            prepared = PreparedAppends(tuple(streams), header.index, offset, header.time_ms)
             self._prepare(ProducerId(batch.producer_id), prepared)
             return
         self._apply_all(streams, header.index, offset, header.time_ms)
 
-    def _prepare(self, producer: ProducerId, prepared: Prepared) -> None:
+    def _prepare(self, producer: ProducerId, prepared: PreparedAppends) -> None:
         invariant(producer not in self._table.prepared, "a transaction appends once in a partition")
         for events in prepared.streams:
             if events.stream in self._table.held:
@@ -455,19 +457,19 @@ class EventStateMachine:
         return _local_state(self._table)
 
     def loader(self) -> SliceLoader:
-        table = Committed(self.backing, self.remembered)
+        table = CommittedStreams(self.backing, self.remembered)
         writes_runs = self.backing is not None and self.backing.may_write
         local_state = partial(_local_state, table) if writes_runs else None
         return SliceLoader(table.add, partial(self.replace, table), local_state)
 
-    def replace(self, table: Committed) -> None:
+    def replace(self, table: CommittedStreams) -> None:
         """Replace the state with that of a snapshot."""
         table.finish_loading()
         self._table = table
         self.leadership_lost()
 
 
-def _local_state(table: Committed) -> LocalState:
+def _local_state(table: CommittedStreams) -> LocalState:
     return LocalState(table.local_slices(SLICE_ROWS), table.runs)
 
 

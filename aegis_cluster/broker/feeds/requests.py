@@ -35,7 +35,7 @@ class FeedRequests:
     def __init__(self, env: Environment, clients: Clients) -> None:
         self._env = env
         self._clients = clients
-        env.parts.register(
+        env.registry.register(
             handlers={FenceFeed: self._fence, AppendToFeed: self._append, ReadFeed: self._read}
         )
 
@@ -51,8 +51,8 @@ class FeedRequests:
     def _read(self, exchange: Exchange, request: ReadFeed) -> None:
         partition, _ = self._of(request.log)
         feed = partition.state.of(FeedTable)
-        # `on_read` first confirms the leadership (Raft's read index).
-        partition.on_read(lambda: exchange.reply(feed.committed), exchange.refuse)
+        # `after_read_index` first confirms the leadership (Raft's read index).
+        partition.after_read_index(lambda: exchange.reply(feed.committed), exchange.refuse)
 
     def _fence(self, exchange: Exchange, request: FenceFeed) -> None:
         partition, _ = self._of(request.log)
@@ -64,7 +64,7 @@ class FeedRequests:
             return
         if point is not None:
             # A position entry has no records, only data for the state machines.
-            feed.appended(point, partition.append_position(point.encode()))
+            feed.appended(point, partition.append_state_entry(point.encode()))
         partition.on_commit(
             feed.ahead_index,
             lambda: exchange.reply([*feed.committed, feed.moved_in != partition.replica.term]),
@@ -88,7 +88,7 @@ class FeedRequests:
             _refuse(partition, feed, exchange, refusal)
             return
         if header is None:
-            index = partition.append_position(point.encode())
+            index = partition.append_state_entry(point.encode())
             result = [NO_OFFSET, partition.time.now()]
         else:
             appended = partition.append(batch, header, point.encode())

@@ -72,14 +72,14 @@ class OffsetToCommit(NamedTuple):
         return shared_partition(self.topic, self.partition)
 
 
-class Note(NamedTuple):
+class OffsetMetadata(NamedTuple):
     """The metadata that a Kafka client stores with an offset."""
 
     leader_epoch: int
     text: str
 
 
-NO_NOTE: Final = Note(-1, "")
+NO_OFFSET_METADATA: Final = OffsetMetadata(-1, "")
 
 
 class PutMember(Command, frozen=True, tag="put_member"):
@@ -124,12 +124,12 @@ class CommitOffsets(Command, frozen=True, tag="commit_offsets"):
     session: str
     number: int
     positions: tuple[OffsetToCommit, ...]
-    notes: tuple[Note, ...] = ()
+    notes: tuple[OffsetMetadata, ...] = ()
     # An empty last field is not stored, so that older releases can read the command.
     omits_empty_end = True
 
 
-class PendOffsets(Command, frozen=True, tag="pend_offsets"):
+class AddPendingOffsets(Command, frozen=True, tag="pend_offsets"):
     """Offsets that are committed with a transaction, if it is; see `CommitOffsets`."""
 
     group: str
@@ -138,7 +138,7 @@ class PendOffsets(Command, frozen=True, tag="pend_offsets"):
     producer: ProducerId
     epoch: int
     positions: tuple[OffsetToCommit, ...]
-    notes: tuple[Note, ...] = ()
+    notes: tuple[OffsetMetadata, ...] = ()
     omits_empty_end = True
 
 
@@ -170,7 +170,7 @@ class ForgetTopics(Command, frozen=True, tag="forget_topics"):
     topics: tuple[str, ...]
 
 
-class NoteUnused(Command, frozen=True, tag="note_unused"):
+class MarkGroupEmpty(Command, frozen=True, tag="note_unused"):
     """The group has no members now; see `expiry`."""
 
     group: str
@@ -183,7 +183,7 @@ class Configure(Command, frozen=True, tag="configure"):
     changes: dict[str, str | None]
 
 
-class KeepReport(Command, frozen=True, tag="keep_report"):
+class StoreReport(Command, frozen=True, tag="keep_report"):
     """The last status report and error (fault) of a consumer, which `subject` identifies.
 
     times: of the report, of the last change of its offsets, and of the fault.
@@ -202,7 +202,9 @@ class DropReport(Command, frozen=True, tag="drop_report"):
 
 
 GroupChange = PutMember | DropMember | SetTarget | ChangeMembers | ForgetTopics
-GroupCommand = GroupChange | CommitOffsets | PendOffsets | DropGroup | NoteUnused | Configure
+GroupCommand = (
+    GroupChange | CommitOffsets | AddPendingOffsets | DropGroup | MarkGroupEmpty | Configure
+)
 
 
 def _typed(_: type[Partitions], by_topic: Any) -> Partitions:
@@ -216,7 +218,7 @@ def _plain(value: Partitions | msgspec.Struct) -> Any:
 
 
 CODEC: Final = CommandCodec(
-    GroupCommand | KeepReport | DropReport, versions.GROUP_COMMANDS, _typed, _plain
+    GroupCommand | StoreReport | DropReport, versions.GROUP_COMMANDS, _typed, _plain
 )
 member_from_fields: Final = partial(msgspec.convert, type=GroupMember, dec_hook=_typed)
 

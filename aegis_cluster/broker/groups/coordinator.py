@@ -3,7 +3,7 @@
 It appends what `decisions` returns, and answers once that is committed.
 
 Hosted members are Kafka clients. A gateway, their host, runs their group protocol and stores the
-result here. `Reports` has the status that consumers report, and `Forgetting` drops the offsets of
+result here. `Reports` has the status that consumers report, and `DeletedTopicCleaner` drops the offsets of
 deleted topics.
 """
 
@@ -14,19 +14,19 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.broker.command_log import CoordinatorAhead
+from aegis_cluster.broker.command_log import SpeculativeCoordinator
 from aegis_cluster.broker.groups import decisions, hosted
 from aegis_cluster.broker.groups.commands import (
+    AddPendingOffsets,
     ChangeMembers,
     CommitOffsets,
     DropGroup,
-    Note,
+    OffsetMetadata,
     OffsetToCommit,
-    PendOffsets,
 )
 from aegis_cluster.broker.groups.decisions import SeenState, Topics
 from aegis_cluster.broker.groups.expiry import Expiry
-from aegis_cluster.broker.groups.forgetting import Forgetting
+from aegis_cluster.broker.groups.forgetting import DeletedTopicCleaner
 from aegis_cluster.broker.groups.reports import Reports
 from aegis_cluster.broker.groups.sessions import MemberSession, Sessions, deadline_of
 from aegis_cluster.broker.groups.table import GroupStateMachine
@@ -51,7 +51,7 @@ WAIT_SHARE: Final = 3
 """A heartbeat waits for changes for at most the session timeout divided by this."""
 
 
-class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
+class GroupCoordinator(SpeculativeCoordinator[GroupStateMachine]):
     """The groups of one partition, for one term of its leadership.
 
     members_are_dead: the processes of all members in the log have ended.
@@ -72,7 +72,7 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
         self.reports = Reports(
             self.state_machine.table.reports, partition.time, clients_are_gone=members_are_dead
         )
-        self.forgetting = Forgetting(self)
+        self.forgetting = DeletedTopicCleaner(self)
         self.expiry = Expiry(self, self.sessions, self.reports, retention_ms)
         self._topics = Topics({}, LogId(0))
         groups = self.state_machine.table.groups
@@ -163,7 +163,7 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
         positions = tuple(
             OffsetToCommit(*row.topic_partition, row.log, RecordOffset(row.offset)) for row in rows
         )
-        notes = tuple(Note(row.leader_epoch, row.note) for row in rows)
+        notes = tuple(OffsetMetadata(row.leader_epoch, row.note) for row in rows)
         session = request.host if request.member else ""
         command = CommitOffsets(request.group, session, request.number, positions, notes)
         # `serial` numbers the transactions of one producer epoch.
@@ -173,11 +173,11 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
     def _commit(
         self,
         exchange: Exchange,
-        command: CommitOffsets | PendOffsets,
+        command: CommitOffsets | AddPendingOffsets,
         check: Callable[[StoredGroup], None],
         serial: int = 0,
     ) -> None:
-        if isinstance(command, PendOffsets):
+        if isinstance(command, AddPendingOffsets):
             what = f"group {command.group}"
             if not self.accepts(exchange, command.producer, command.epoch, what, serial):
                 return
@@ -186,7 +186,7 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
         except Refused as refusal:
             self.refuse(command.group, exchange, refusal)
             return
-        self.answer_at(self.append(command.group, [command]), exchange, [])
+        self.reply_on_commit(self.append(command.group, [command]), exchange, [])
 
     def delete(self, exchange: Exchange, request: messages.DeleteGroup) -> None:
         """Delete a group without members. Refused with `GroupNotEmpty`. Raises `GroupNotFound`."""
@@ -200,7 +200,7 @@ class GroupCoordinator(CoordinatorAhead[GroupStateMachine]):
         self.sessions.last.pop(group, None)
         if reports := self.reports.forget_group(group):
             self.write(reports)
-        self.answer_at(self.append(group, [DropGroup(group)]), exchange, [])
+        self.reply_on_commit(self.append(group, [DropGroup(group)]), exchange, [])
 
     def keep_members(self, exchange: Exchange, request: KeepMembers, node: int) -> None:
         """Store a gateway's change of members, or confirm that the gateway is still their host.
@@ -373,7 +373,7 @@ def _check_hosted(request: CommitHosted, group: StoredGroup) -> None:
 
 def _in_transaction(
     request: messages.CommitOffsets | CommitHosted, command: CommitOffsets
-) -> CommitOffsets | PendOffsets:
+) -> CommitOffsets | AddPendingOffsets:
     """Return the command as a part of the request's transaction, if there is one."""
     if not isinstance(request.producer_id, int):
         return command
@@ -381,7 +381,7 @@ def _in_transaction(
         raise PeerViolation("A producer that commits offsets has an epoch.")
     about = command.group, command.session, command.number
     producer = ProducerId(request.producer_id), request.producer_epoch
-    return PendOffsets(*about, *producer, command.positions, command.notes)
+    return AddPendingOffsets(*about, *producer, command.positions, command.notes)
 
 
 def _not_empty(group: str, members: int) -> GroupNotEmpty:

@@ -16,11 +16,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.deadlines import Deadlines
-from aegis_cluster.broker.groups.commands import DropGroup, NoteUnused
+from aegis_cluster.broker.groups.commands import DropGroup, MarkGroupEmpty
 from aegis_cluster.errors import Refused
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.command_log import CoordinatorAhead
+    from aegis_cluster.broker.command_log import SpeculativeCoordinator
     from aegis_cluster.broker.groups.reports import Reports
     from aegis_cluster.broker.groups.sessions import Sessions
     from aegis_cluster.broker.groups.table import GroupStateMachine
@@ -40,7 +40,7 @@ class Expiry:
 
     def __init__(
         self,
-        coordinator: CoordinatorAhead[GroupStateMachine],
+        coordinator: SpeculativeCoordinator[GroupStateMachine],
         sessions: Sessions,
         reports: Reports,
         retention_ms: int | None,
@@ -94,7 +94,7 @@ class Expiry:
         if group is None or group.size:
             return True
         if not group.unused_ms:
-            coordinator.append(name, [NoteUnused(name)])
+            coordinator.append(name, [MarkGroupEmpty(name)])
         elif coordinator.partition.time.age(group.unused_ms) < self._retention_ms:
             self._unused.schedule(name, group.unused_ms)
         elif is_needed(name):

@@ -18,7 +18,7 @@ from aegis_cluster.broker.groups.commands import ForgetTopics
 from aegis_cluster.errors import Refused
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.command_log import CoordinatorAhead
+    from aegis_cluster.broker.command_log import SpeculativeCoordinator
     from aegis_cluster.broker.groups.table import GroupStateMachine, StoredGroup
     from aegis_cluster.ids import LogId
 
@@ -30,10 +30,10 @@ NAMED_MAX: Final = 10_000
 """The logs, and the topics, in one command."""
 
 
-class Forgetting:
+class DeletedTopicCleaner:
     """Scans the groups of one coordinator. A round is one pass over all of them."""
 
-    def __init__(self, coordinator: CoordinatorAhead[GroupStateMachine]) -> None:
+    def __init__(self, coordinator: SpeculativeCoordinator[GroupStateMachine]) -> None:
         self._coordinator = coordinator
         self._left: list[str] = []
         self._is_round_due = True

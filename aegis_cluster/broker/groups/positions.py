@@ -13,7 +13,11 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from aegis_cluster.broker.groups.commands import NO_NOTE, Note, shared_partition
+from aegis_cluster.broker.groups.commands import (
+    NO_OFFSET_METADATA,
+    OffsetMetadata,
+    shared_partition,
+)
 from aegis_cluster.ids import LogId, RecordOffset, TopicPartition
 
 FIELDS: Final = 7
@@ -21,7 +25,7 @@ FIELDS: Final = 7
 _LOG_FIELD: Final = 3
 
 
-class Committed(NamedTuple):
+class CommittedOffset(NamedTuple):
     """A group's committed offset in one partition.
 
     log: the partition's Raft log, which differs if the topic is deleted and created again.
@@ -33,15 +37,17 @@ class Committed(NamedTuple):
     time_ms: int
     session: str
     number: int
-    note: Note = NO_NOTE  # the leader epoch and metadata that a Kafka client commits
+    note: OffsetMetadata = (
+        NO_OFFSET_METADATA  # the leader epoch and metadata that a Kafka client commits
+    )
 
 
-committed: Final[Callable[[tuple[RecordOffset, LogId, int, str, int, Note]], Committed]] = partial(
-    tuple.__new__, Committed
-)
-"""The shortcut for `Committed._make`, which would run Python code for each of a million."""
+committed: Final[
+    Callable[[tuple[RecordOffset, LogId, int, str, int, OffsetMetadata]], CommittedOffset]
+] = partial(tuple.__new__, CommittedOffset)
+"""The shortcut for `CommittedOffset._make`, which would run Python code for each of a million."""
 
-Rows = dict[TopicPartition, Committed]
+Rows = dict[TopicPartition, CommittedOffset]
 
 
 class Positions:
@@ -55,7 +61,7 @@ class Positions:
         self._changes = 0
 
     @property
-    def rows(self) -> Mapping[TopicPartition, Committed]:
+    def rows(self) -> Mapping[TopicPartition, CommittedOffset]:
         """The offsets by partition, for reading only."""
         if self._rows is None:
             assert self._packed is not None
@@ -93,7 +99,7 @@ class Positions:
         return later
 
 
-def pack(rows: Mapping[TopicPartition, Committed]) -> bytes:
+def pack(rows: Mapping[TopicPartition, CommittedOffset]) -> bytes:
     """Pack as [topics, sessions, the fields of all positions], ordered by partition. If there are
     notes, a list of [topic, partition, leader epoch, text] follows."""
     topics: dict[str, int] = {}
@@ -103,7 +109,7 @@ def pack(rows: Mapping[TopicPartition, Committed]) -> bytes:
     for (topic, partition), (offset, log, time_ms, session, number, note) in sorted(rows.items()):
         at = topics.setdefault(topic, len(topics)), sessions.setdefault(session, len(sessions))
         flat += (at[0], partition, offset, log, time_ms, at[1], number)
-        if note != NO_NOTE:
+        if note != NO_OFFSET_METADATA:
             notes.append((topic, partition, *note))
     return bytes(msgpack.packb([list(topics), list(sessions), flat, *([notes] if notes else [])]))
 
@@ -114,12 +120,12 @@ def unpack(packed: bytes) -> Rows:
     fields: Any = zip(*[iter(flat)] * FIELDS, strict=True)
     rows = {
         shared_partition(topics[topic], partition): committed(
-            (offset, log, time_ms, sessions[session], number, NO_NOTE)
+            (offset, log, time_ms, sessions[session], number, NO_OFFSET_METADATA)
         )
         for topic, partition, offset, log, time_ms, session, number in fields
     }
     if later:
         for topic, partition, *note in later[0]:
             key = shared_partition(topic, partition)
-            rows[key] = rows[key]._replace(note=Note(*note))
+            rows[key] = rows[key]._replace(note=OffsetMetadata(*note))
     return rows

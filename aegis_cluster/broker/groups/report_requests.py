@@ -37,7 +37,7 @@ class ReportRequests:
     def __init__(self, env: Environment, coordinators: Coordinators[GroupCoordinator]) -> None:
         self._env = env
         self._coordinators = coordinators
-        env.parts.register(
+        env.registry.register(
             jobs=[(TEND_MS, self._maintain)],
             handlers={
                 messages.SendReport: coordinators.passes(self._on_report),
@@ -57,7 +57,7 @@ class ReportRequests:
         if (index := self._store(coordinator, request.subject)) is None:
             exchange.reply([])
         else:
-            coordinator.answer_at(index, exchange, [])
+            coordinator.reply_on_commit(index, exchange, [])
 
     def _store(self, coordinator: GroupCoordinator, subject: messages.Subject) -> LogIndex | None:
         is_allowed = versions.may_write(versions.REPORTS, self._env.table.release)
@@ -82,7 +82,7 @@ def _forget(
     coordinator: GroupCoordinator, exchange: Exchange, request: messages.ForgetReports
 ) -> None:
     if command := coordinator.reports.forget(request.subject):
-        coordinator.answer_at(coordinator.write([command]).index, exchange, [])
+        coordinator.reply_on_commit(coordinator.write([command]).index, exchange, [])
     else:
         coordinator.read(exchange, list)
 

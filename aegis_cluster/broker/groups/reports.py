@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from aegis_cluster.broker.groups.commands import DropReport, KeepReport
+from aegis_cluster.broker.groups.commands import DropReport, StoreReport
 from aegis_cluster.errors import Misuse, Refused
 from aegis_cluster.limits import (
     CONNECTOR_SILENT_S,
@@ -30,7 +30,7 @@ from aegis_cluster.limits import (
 from aegis_cluster.wire.messages.reports import ENDED, IN_GROUP, SILENT, Reported
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.log_time import LogTime
+    from aegis_cluster.broker.replica.log_time import LogClock
     from aegis_cluster.wire.messages.reports import Fault, Report, Subject
 
 SILENT_MS: Final = round(1_000 * CONNECTOR_SILENT_S)
@@ -68,7 +68,7 @@ class _ReportingConsumer:
     last: _Process | None = None
     fault: Fault | None = None
     fault_ms: int = 0
-    stored: KeepReport | None = None
+    stored: StoreReport | None = None
     stored_ms: int = 0
     is_inherited: bool = False
     outputs: tuple[str, ...] = ()
@@ -79,7 +79,7 @@ class Reports:
     """The consumers of one coordinator. Times are those of its log."""
 
     def __init__(
-        self, stored: Mapping[Subject, KeepReport], time: LogTime, *, clients_are_gone: bool
+        self, stored: Mapping[Subject, StoreReport], time: LogClock, *, clients_are_gone: bool
     ) -> None:
         self._time = time
         self._began_ms = time.now()
@@ -203,12 +203,12 @@ class Reports:
         """Return the consumers whose summary may change without another report."""
         return list(self._active)
 
-    def to_store(self, subject: Subject) -> KeepReport | None:
+    def to_store(self, subject: Subject) -> StoreReport | None:
         """Return the summary that the log should get now, if any."""
         consumer = self._consumers[subject]
         report, heard_ms, moved_ms = self._shown(consumer) or (None, 0, 0)
         times = heard_ms, moved_ms, consumer.fault_ms
-        kept = KeepReport(subject, report, consumer.fault, times, consumer.outputs)
+        kept = StoreReport(subject, report, consumer.fault, times, consumer.outputs)
         if (before := consumer.stored) is None:
             return kept
         if kept == before:
@@ -223,7 +223,7 @@ class Reports:
         is_early = consumer.processes and self._time.age(consumer.stored_ms) < interval_ms
         return None if is_same and is_early else kept
 
-    def stored(self, kept: KeepReport) -> None:
+    def stored(self, kept: StoreReport) -> None:
         consumer = self._consumers[kept.subject]
         consumer.stored_ms = self._time.now()
         consumer.stored = kept

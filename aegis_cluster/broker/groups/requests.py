@@ -20,7 +20,7 @@ from aegis_cluster import versions
 from aegis_cluster.basics.changes import ChangeCursor
 from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.broker.command_log import Coordinators
-from aegis_cluster.broker.groups.commands import NO_NOTE, Configure
+from aegis_cluster.broker.groups.commands import NO_OFFSET_METADATA, Configure
 from aegis_cluster.broker.groups.coordinator import GroupCoordinator
 from aegis_cluster.broker.groups.decisions import SubscribedTopic, Topics
 from aegis_cluster.broker.groups.readers import without_reader
@@ -36,7 +36,7 @@ from aegis_cluster.wire.protocol import take_part
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
-    from aegis_cluster.broker.groups.positions import Committed
+    from aegis_cluster.broker.groups.positions import CommittedOffset
     from aegis_cluster.broker.groups.table import GroupStateMachine, StoredGroup
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
@@ -56,7 +56,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         self._acl_version = 0
         self._follower = ChangeCursor()  # a cursor in the metadata's list of changes
         ReportRequests(env, self)
-        env.parts.register(
+        env.registry.register(
             handlers={
                 # A member's heartbeat.
                 messages.Beat: self.passes(GroupCoordinator.beat),
@@ -150,7 +150,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         ):
             raise ConfigError(f"A group has at most {GROUP_CONFIGS_MAX} configs.")
         index = coordinator.append(group, [Configure(group, request.changes)])
-        coordinator.answer_at(index, exchange, [])
+        coordinator.reply_on_commit(index, exchange, [])
 
     def _members(
         self, coordinator: GroupCoordinator, request: hosted.AskMembers
@@ -187,7 +187,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
             for row in rows:
                 partition = TopicPartition(*row[:2])
                 row += (
-                    *(committed[partition].note if row[2] >= 0 else NO_NOTE),
+                    *(committed[partition].note if row[2] >= 0 else NO_OFFSET_METADATA),
                     partition in pending,
                     row[2] >= 0 and not committed[partition].session,
                 )
@@ -207,7 +207,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
 
     def _position_in(
         self,
-        committed: Mapping[TopicPartition, Committed],
+        committed: Mapping[TopicPartition, CommittedOffset],
         group: StoredGroup | None,
         partition: TopicPartition,
     ) -> tuple[int, int]:

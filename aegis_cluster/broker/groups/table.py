@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from aegis_cluster.broker.command_log import StateMachineAhead
+from aegis_cluster.broker.command_log import SpeculativeStateMachine
 from aegis_cluster.broker.groups.commands import (
     CODEC,
-    NO_NOTE,
+    NO_OFFSET_METADATA,
+    AddPendingOffsets,
     ChangeMembers,
     CommitOffsets,
     Configure,
@@ -28,19 +29,18 @@ from aegis_cluster.broker.groups.commands import (
     GroupChange,
     GroupCommand,
     GroupMember,
-    KeepReport,
-    Note,
-    NoteUnused,
+    MarkGroupEmpty,
+    OffsetMetadata,
     OffsetToCommit,
     Partitions,
-    PendOffsets,
     PutMember,
     SetTarget,
+    StoreReport,
     member_from_fields,
     member_to_fields,
 )
 from aegis_cluster.broker.groups.hosted import NONE_HOSTED, HostedMembers
-from aegis_cluster.broker.groups.positions import Committed, Positions, committed
+from aegis_cluster.broker.groups.positions import CommittedOffset, Positions, committed
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import LogId, ProducerId, TopicPartition
 from aegis_cluster.limits import KIB
@@ -68,7 +68,7 @@ class Pending:
     """The offsets that one transaction will commit, by group and partition."""
 
     epoch: int
-    positions: dict[tuple[str, TopicPartition], Committed] = field(default_factory=dict)
+    positions: dict[tuple[str, TopicPartition], CommittedOffset] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -179,7 +179,7 @@ class GroupTable:
         """The configs by the names of groups, which need not exist. A change replaces all of a
         group's."""
         # The last status report of each consumer, for monitoring.
-        self.reports: dict[Subject, KeepReport] = {}
+        self.reports: dict[Subject, StoreReport] = {}
 
     def get(self, name: str) -> StoredGroup:
         """Return the group without its offsets, or an empty one."""
@@ -189,7 +189,7 @@ class GroupTable:
         self, state: StoredGroup, commands: Sequence[GroupCommand], time_ms: int
     ) -> StoredGroup:
         """Return the group after these commands, without offsets, which no decision needs."""
-        others = (CommitOffsets, PendOffsets, NoteUnused, Configure)
+        others = (CommitOffsets, AddPendingOffsets, MarkGroupEmpty, Configure)
         changes = [each for each in commands if not isinstance(each, others)]
         if changes:
             state = state.copy()
@@ -200,7 +200,7 @@ class GroupTable:
                 state.apply(command)
         return state
 
-    def apply(self, command: GroupCommand | KeepReport | DropReport, time_ms: int) -> None:
+    def apply(self, command: GroupCommand | StoreReport | DropReport, time_ms: int) -> None:
         """Apply one committed command.
 
         time_ms: the append time of its frame (log entry).
@@ -208,7 +208,7 @@ class GroupTable:
         match command:
             case CommitOffsets():
                 self._commit(command, time_ms)
-            case PendOffsets():
+            case AddPendingOffsets():
                 self._pend(command, time_ms)
             case DropGroup(name):
                 self.groups.pop(name, None)
@@ -216,13 +216,13 @@ class GroupTable:
                 self._drop_pending(name, self.pending_partitions(name))
             case ForgetTopics():
                 self._forget(command)
-            case NoteUnused(name):
+            case MarkGroupEmpty(name):
                 self.get(name).unused_ms = time_ms
             case Configure(name, changes):
                 merged = self.configs.pop(name, {}) | changes
                 if configs := {key: text for key, text in merged.items() if text is not None}:
                     self.configs[name] = configs
-            case KeepReport(subject):
+            case StoreReport(subject):
                 self.reports[subject] = command
             case DropReport(subject):
                 self.reports.pop(subject, None)
@@ -253,7 +253,7 @@ class GroupTable:
         if not session or command.notes:
             self._drop_pending(command.group, {row.topic_partition for row in command.positions})
 
-    def positions(self, group: str) -> Mapping[TopicPartition, Committed]:
+    def positions(self, group: str) -> Mapping[TopicPartition, CommittedOffset]:
         """Return the committed offsets of a group by partition."""
         positions = self._positions.get(group)
         return {} if positions is None else positions.rows
@@ -271,12 +271,12 @@ class GroupTable:
             for partition in [key for key, row in rows.items() if row.log in gone]:
                 del rows[partition]
 
-    def _positions_to_change(self, group: str) -> dict[TopicPartition, Committed]:
+    def _positions_to_change(self, group: str) -> dict[TopicPartition, CommittedOffset]:
         if group not in self._positions:
             self._positions[group] = Positions()
         return self._positions[group].to_change()
 
-    def _pend(self, command: PendOffsets, time_ms: int) -> None:
+    def _pend(self, command: AddPendingOffsets, time_ms: int) -> None:
         self.group(command.group)
         pending = self.pending.get(command.producer)
         if pending is None or pending.epoch < command.epoch:
@@ -286,7 +286,7 @@ class GroupTable:
         for row, note in _noted(command):
             before = pending.positions.get((command.group, row.topic_partition))
             if before is None or not _is_late(before, command):
-                pending.positions[command.group, row.topic_partition] = Committed(
+                pending.positions[command.group, row.topic_partition] = CommittedOffset(
                     row.offset, row.log, time_ms, command.session, command.number, note
                 )
 
@@ -352,7 +352,7 @@ class GroupTable:
             self.configs |= values[0]
             return
         if kind == REPORTS:
-            self.apply(msgspec.convert(values[0], KeepReport), 0)
+            self.apply(msgspec.convert(values[0], StoreReport), 0)
             return
         if kind == PENDING:
             producer, epoch, rows = values
@@ -364,7 +364,7 @@ class GroupTable:
         self._positions.update({name: Positions(packed) for name, packed in values[0]})
 
 
-class GroupStateMachine(StateMachineAhead[GroupTable]):
+class GroupStateMachine(SpeculativeStateMachine[GroupTable]):
     """The groups of one partition of `__groups`."""
 
     def __init__(self) -> None:
@@ -391,7 +391,7 @@ class GroupStateMachine(StateMachineAhead[GroupTable]):
 def _slices(
     groups: list[StoredGroup],
     positions: list[tuple[str, Callable[[], bytes]]],
-    pending: list[tuple[ProducerId, int, list[tuple[tuple[str, TopicPartition], Committed]]]],
+    pending: list[tuple[ProducerId, int, list[tuple[tuple[str, TopicPartition], CommittedOffset]]]],
 ) -> Iterator[list[Any]]:
     for some in _cut(groups, SLICE_GROUPS, lambda group: group.hosted.state_bytes):
         yield [GROUPS, list(map(_group_to_fields, some))]
@@ -419,21 +419,25 @@ def _cut(rows: Iterable[T], count: int, size_of: Callable[[T], int]) -> Iterator
         yield part
 
 
-def _noted(command: CommitOffsets | PendOffsets) -> Iterator[tuple[OffsetToCommit, Note]]:
-    return zip(command.positions, command.notes or repeat(NO_NOTE), strict=False)
+def _noted(
+    command: CommitOffsets | AddPendingOffsets,
+) -> Iterator[tuple[OffsetToCommit, OffsetMetadata]]:
+    return zip(command.positions, command.notes or repeat(NO_OFFSET_METADATA), strict=False)
 
 
-def _pending_to_fields(position: Committed) -> list[Any]:
+def _pending_to_fields(position: CommittedOffset) -> list[Any]:
     *fields, note = position
-    return fields if note == NO_NOTE else [*fields, *note]
+    return fields if note == NO_OFFSET_METADATA else [*fields, *note]
 
 
-def _pending_from_fields(fields: list[Any]) -> Committed:
+def _pending_from_fields(fields: list[Any]) -> CommittedOffset:
     offset, log, time_ms, session, number, *note = fields
-    return Committed(offset, log, time_ms, session, number, Note(*note) if note else NO_NOTE)
+    return CommittedOffset(
+        offset, log, time_ms, session, number, OffsetMetadata(*note) if note else NO_OFFSET_METADATA
+    )
 
 
-def _is_late(before: Committed, command: CommitOffsets | PendOffsets) -> bool:
+def _is_late(before: CommittedOffset, command: CommitOffsets | AddPendingOffsets) -> bool:
     """Whether the same process has already committed something newer."""
     same = bool(command.session) and before.session == command.session
     return same and command.number <= before.number

@@ -39,7 +39,7 @@ class Registry(Protocol):
     def remove(self, client: Client) -> None: ...
 
 
-class Aging:
+class IdleEviction:
     """Ages cached frames, then connections every hour and replicas every day, in small steps.
 
     registries: the connections of clients and of peers.
@@ -51,7 +51,7 @@ class Aging:
         self._connections: list[tuple[Registry, Client]] = []
         self._logs: list[LogId] = []
         self._has_old_frames = False
-        env.parts.register(
+        env.registry.register(
             jobs=[
                 (GENERATION_MS, self._begin_generation),
                 (HOUR_MS, self._begin_hour),

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from aegis_cluster import versions
-from aegis_cluster.broker.metadata.requests import with_index
-from aegis_cluster.broker.replica.snapshots import encode_package
+from aegis_cluster.broker.metadata.requests import reply_with_log_index
+from aegis_cluster.broker.replica.snapshots import encode_transfer_header
 from aegis_cluster.cluster.metadata import Command, NoteFailedBackup, SetLastBackup
 from aegis_cluster.errors import Corruption, NotReady, StorageFailed, Throttled
 from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.replicas import ReplicaManager
-    from aegis_cluster.broker.replica.snapshots import Package
+    from aegis_cluster.broker.replica.snapshots import SnapshotTransferHeader
     from aegis_cluster.storage.types import ReadResult
 
 PIN_MS = 15_000
@@ -61,7 +61,7 @@ CHUNK_BYTES: Final = MIB // 8
 class _CapturedState:
     """A captured state, and the last chunk of it that was sent."""
 
-    package: Package  # the snapshot's header; the slices are its chunks
+    package: SnapshotTransferHeader  # the snapshot's header; the slices are its chunks
     slices: Iterator[bytes]
     number: int = -1
     chunk: bytes = b""
@@ -69,7 +69,7 @@ class _CapturedState:
 
     def move_to(self, number: int) -> None:
         if number == self.number + 1 and not self.is_last:
-            parts = [] if number else [encode_package(self.package)]
+            parts = [] if number else [encode_transfer_header(self.package)]
             size = 0
             while size < CHUNK_BYTES and (data := next(self.slices, None)) is not None:
                 parts.append(data)
@@ -111,7 +111,7 @@ class Backups:
         self._clients = clients
         self._pins: dict[str, _Pin] = {}
         self._serial = zlib.crc32(env.context.boot_id.encode()) << 24
-        env.parts.register(
+        env.registry.register(
             handlers={
                 PinLogs: self._pin,
                 HoldLogs: self._hold,
@@ -128,10 +128,10 @@ class Backups:
         command: Command = NoteFailedBackup()
         if not request.has_failed:
             command = SetLastBackup(max(1, self._replicas.clock.wall_ms() - request.age_ms))
-        # `with_index` replies with the log index of the committed change.
+        # `reply_with_log_index` replies with the log index of the committed change.
         self._controller.submit(
             lambda table: command if command.version <= table.release else None,
-            with_index(exchange),
+            reply_with_log_index(exchange),
         )
 
     # ---- pins and holds
@@ -180,7 +180,7 @@ class Backups:
             if pin.held_until_ms is not None and pin.held_until_ms <= now_ms:
                 pin.held_until_ms = None
         self._env.is_pinned = bool(self._pins)
-        self._env.awaits_cut = any(pin.cuts_until_ms > now_ms for pin in self._pins.values())
+        self._env.awaits_backup_cut = any(pin.cuts_until_ms > now_ms for pin in self._pins.values())
         self._replicas.hold(any(pin.held_until_ms is not None for pin in self._pins.values()))
 
     # ---- the cut
@@ -212,15 +212,15 @@ class Backups:
                 continue
             # Followers report their terms too: a majority of them proves who the leader is.
             cut.terms[log_id] = partition.replica.term
-            # `serving`: the replica leads, and has applied an entry of its own term.
-            if are_alike or partition.serving:
+            # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
+            if are_alike or partition.is_ready_leader:
                 pin.trusted[log_id] = (partition, self._installs(log_id), partition.applied)
-            if partition.serving:
+            if partition.is_ready_leader:
                 try:
                     cut.led.append(_cut_of(partition, is_settled=are_alike))
                     pin.states[log_id] = _CapturedState(*partition.capture())
                 except Corruption as error:
-                    partition.integrity.damage_met(error)
+                    partition.integrity.record_corruption(error)
         if METADATA_LOG in pin.states:
             cut.all_logs = [p.log_id for topic in table.topics.values() for p in topic.partitions]
         return cut
@@ -257,7 +257,7 @@ class Backups:
             if result is not None:
                 exchange.reply([self._trusted_to(request, partition)], [result.data])
             elif partition.integrity.damage is not None:
-                exchange.refuse(partition.integrity.unable())
+                exchange.refuse(partition.integrity.not_serving_error())
             else:
                 exchange.refuse(partition.log.out_of_range(first, last))
 

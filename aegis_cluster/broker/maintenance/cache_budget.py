@@ -32,7 +32,7 @@ class CacheBudget:
         self._env = env
         self._producers = producers
         self._rows = rows
-        env.parts.register(jobs=[(EVERY_MS, self._resize)])
+        env.registry.register(jobs=[(EVERY_MS, self._resize)])
 
     def _resize(self) -> None:
         env = self._env

@@ -36,12 +36,12 @@ from aegis_cluster.broker.maintenance.compaction_state import (
 )
 from aegis_cluster.broker.maintenance.scavenging import (
     RARELY_MS,
-    Closed,
+    ClosedSegments,
     hides_events,
     is_worth_a_pass,
 )
 from aegis_cluster.broker.replica.ages import age_from, age_of
-from aegis_cluster.broker.replica.check_rotation import CheckRotation
+from aegis_cluster.broker.replica.check_rotation import StaggeredCheck
 from aegis_cluster.errors import CorruptRecord, OffsetOutOfRange
 from aegis_cluster.ids import LogIndex, RecordOffset
 from aegis_cluster.limits import COMPACTION_MEMORY_BYTES, INDEX_INTERVAL_BYTES
@@ -58,7 +58,7 @@ from aegis_cluster.wire.kafka_configs import (
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.broker.replica.settled import Settled
+    from aegis_cluster.broker.replica.settled import AgreedCompaction
     from aegis_cluster.ids import LogId
     from aegis_cluster.storage.compaction.job import Rewritten, SegmentSpec
     from aegis_cluster.storage.log.segment import Segment
@@ -110,7 +110,7 @@ class _Pass:
     job: CompactionJob
     segments: dict[LogIndex, Segment]
     hidden_events: int
-    settled: Settled
+    settled: AgreedCompaction
 
 
 class Compaction:
@@ -124,7 +124,7 @@ class Compaction:
     ) -> None:
         self._env = env
         self._on_removed = on_removed
-        self._rotation = CheckRotation(env.partitions)
+        self._rotation = StaggeredCheck(env.partitions)
         self._states: dict[LogId, CompactionState] = {}
         self._queued: set[LogId] = set()
         """The replicas to look at, as soon as no pass runs."""
@@ -140,7 +140,7 @@ class Compaction:
         """At a stop, the replicas that still need a pass."""
         self.had_overdue = False
         """Whether the stop has found any."""
-        env.parts.register(jobs=[(EVERY_MS, self.tick)], overdue=self._catch_up)
+        env.registry.register(jobs=[(EVERY_MS, self.tick)], overdue=self._catch_up)
 
     def tick(self) -> None:
         """Look at the next share of the replicas, and run the passes that are due."""
@@ -223,7 +223,7 @@ class Compaction:
         """Whether the log has yet to get the result of the last pass."""
         partition = self._env.partitions.get(log_id)
         settings = None if partition is None else self._settings(partition)
-        if partition is None or settings is None or not partition.serving:
+        if partition is None or settings is None or not partition.is_ready_leader:
             return False
         last = self.last_pass(partition)
         return last is not None and (
@@ -371,7 +371,11 @@ class Compaction:
         return bool(specs)
 
     def _start(
-        self, partition: Partition, state: CompactionState, job: CompactionJob, settled: Settled
+        self,
+        partition: Partition,
+        state: CompactionState,
+        job: CompactionJob,
+        settled: AgreedCompaction,
     ) -> None:
         segments = {segment.base_index: segment for segment in partition.log.segments}
         hidden_events = partition.state.of(EventStateMachine).hidden_events
@@ -384,7 +388,7 @@ class Compaction:
         partition: Partition,
         settings: TopicSettings,
         specs: tuple[SegmentSpec, ...],
-        settled: Settled,
+        settled: AgreedCompaction,
     ) -> CompactionJob:
         self._count += 1
         scavenges = not settings.compacts
@@ -410,7 +414,7 @@ class Compaction:
         )
 
     def _shrinking(
-        self, partition: Partition, settings: TopicSettings, settled: Settled
+        self, partition: Partition, settings: TopicSettings, settled: AgreedCompaction
     ) -> Shrinking:
         most = self._env.store.limits.segment_bytes
         kept_ms = settings.retention_ms if settings.deletes else None
@@ -426,7 +430,7 @@ class Compaction:
         state: CompactionState,
         settings: TopicSettings,
         specs: tuple[SegmentSpec, ...],
-        settled: Settled,
+        settled: AgreedCompaction,
     ) -> bool:
         last = state.last
         total = sum(spec.end for spec in specs)
@@ -441,7 +445,9 @@ class Compaction:
             return True
         waited_ms = self._waited_ms(partition, state, specs[-1].after.offset)
         if not settings.compacts:
-            closed = Closed(total, dirty, partition.log.end_offset - partition.log_start_offset)
+            closed = ClosedSegments(
+                total, dirty, partition.log.end_offset - partition.log_start_offset
+            )
             return is_worth_a_pass(
                 partition.state.of(EventStateMachine),
                 closed,

@@ -2,7 +2,7 @@
 
 `compaction` schedules and runs the passes by this state.
 
-`Settled` is what the log records about all replicas: the frames (log entries) that they hold, how
+`AgreedCompaction` is what the log records about all replicas: the frames (log entries) that they hold, how
 far they have compacted, and which tombstones have expired. A cluster writes it only once its
 upgrade is finalized.
 
@@ -17,7 +17,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.broker.replica.ages import all_older
-from aegis_cluster.broker.replica.settled import NOTHING_SETTLED, Settled
+from aegis_cluster.broker.replica.settled import NO_AGREED_COMPACTION, AgreedCompaction
 from aegis_cluster.errors import Corruption
 from aegis_cluster.ids import LogIndex, RecordOffset
 from aegis_cluster.wire.kafka_configs import (
@@ -40,7 +40,7 @@ class LastPass(NamedTuple):
     clean_to: RecordOffset
     last_tombstone: int | None
     unsettled_bytes: int
-    settled: Settled
+    settled: AgreedCompaction
     """The settled state at the beginning of the pass."""
     last_index: LogIndex
     """The end of the segments that it could rewrite."""
@@ -64,9 +64,9 @@ class CompactionState:
     """The number of logically deleted events in an event store at the last pass."""
     wanted_to: int = 0
     """The offset up to which the leader has compacted."""
-    awaited: tuple[LogIndex, Settled] | None = None
+    awaited: tuple[LogIndex, AgreedCompaction] | None = None
     """The index of the snapshot that a due pass waits for, and what is settled in it."""
-    own: Settled = NOTHING_SETTLED
+    own: AgreedCompaction = NO_AGREED_COMPACTION
     """The times of tombstones by this process alone, while the log cannot have them."""
     quiet: tuple[int, int] = (0, 0)
     """The log's end, and since when it is there."""
@@ -83,7 +83,9 @@ def has_old_terms(partition: Partition) -> bool:
     return closed.index >= terms.first_index and terms.term_at(terms.first_index) < closed.term
 
 
-def settled_alone(partition: Partition, state: CompactionState, settings: TopicSettings) -> Settled:
+def settled_alone(
+    partition: Partition, state: CompactionState, settings: TopicSettings
+) -> AgreedCompaction:
     """Return the tombstones that may go in a cluster that is not finalized.
 
     Only a leader removes them then, and only while every member has them. Otherwise, a member
@@ -91,30 +93,30 @@ def settled_alone(partition: Partition, state: CompactionState, settings: TopicS
     """
     last = state.last
     if last is None:
-        return NOTHING_SETTLED
+        return NO_AGREED_COMPACTION
     # `timed` starts the retention of new tombstones, and lets old ones expire.
     state.own = state.own._replace(clean_to=last.clean_to).timed(
         last.last_tombstone, partition.time, settings.tombstone_retention_ms
     )
     closed = partition.log.segments[-1].header.before.index
-    return state.own if all_hold(partition, closed) else NOTHING_SETTLED
+    return state.own if all_hold(partition, closed) else NO_AGREED_COMPACTION
 
 
 def all_hold(partition: Partition, index: LogIndex) -> bool:
     """Whether this replica leads, and knows that every member has the frames up to `index`."""
     others = partition.replica.progress.values()
-    # `serving`: the replica leads, and has applied an entry of its own term.
-    return partition.serving and all(progress.matched >= index for progress in others)
+    # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
+    return partition.is_ready_leader and all(progress.matched >= index for progress in others)
 
 
-def frees_more(last: LastPass, settled: Settled, total: int) -> bool:
+def frees_more(last: LastPass, settled: AgreedCompaction, total: int) -> bool:
     """Whether what was settled since the last pass is worth another one."""
     if frees_tombstones(last, settled):
         return True
     return settled.held > last.settled.held and last.unsettled_bytes * UNSETTLED_SHARE >= total
 
 
-def frees_tombstones(last: LastPass, settled: Settled) -> bool:
+def frees_tombstones(last: LastPass, settled: AgreedCompaction) -> bool:
     return settled.expired_to > last.settled.expired_to and last.last_tombstone is not None
 
 

@@ -41,7 +41,9 @@ def advice_for(env: Environment) -> str:
     for name, size in sizes.most_common():
         topic = env.table.topics.get(name)
         if size >= MIB and topic is not None and (how := _how_to_shrink(topic)):
-            return f"{name} takes about {size // MIB:,} MiB in shard {env.here.shard}. {how}"
+            return (
+                f"{name} takes about {size // MIB:,} MiB in shard {env.own_peer_key.shard}. {how}"
+            )
     return ""
 
 

@@ -71,7 +71,7 @@ class Disks:
         self._was_full = False
         self._holds_back = False
         """Whether any follower gets nothing because its disk is full."""
-        env.parts.register(jobs=[(LOOK_EVERY_MS, self.tick)], report=self.report)
+        env.registry.register(jobs=[(LOOK_EVERY_MS, self.tick)], report=self.report)
 
     # ---- our own disk
 

@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.broker.transactions.leaders import Leaders
+from aegis_cluster.broker.transactions.leaders import LeaderCache
 from aegis_cluster.errors import AegisError, NotLeader, NotReady, PeerViolation
 from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC
 from aegis_cluster.wire.messages.base import read
@@ -58,7 +58,7 @@ class HoldChecker:
     def __init__(self, env: Environment, delete: Callable[[Partition, int | None], bool]) -> None:
         self._env = env
         self._delete = delete
-        self._leaders = Leaders(env)
+        self._leaders = LeaderCache(env)
         self._wanted: dict[LogId, Partition] = {}
         self._held_until_ms: dict[LogId, int] = {}
         self._warn_ms: int | None = None

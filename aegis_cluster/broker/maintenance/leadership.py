@@ -21,7 +21,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.reconcile.members import preferred_of
-from aegis_cluster.broker.replica.check_rotation import CheckRotation
+from aegis_cluster.broker.replica.check_rotation import StaggeredCheck
 from aegis_cluster.wire.messages.moves import Elected, Election, ElectPreferred
 from aegis_cluster.wire.messages.records import StepDown
 
@@ -54,11 +54,11 @@ class Leadership:
         self._env = env
         self._disks = disks
         self._liveness = liveness
-        self._rotation = CheckRotation(env.partitions)  # visits some of the replicas at each check
+        self._rotation = StaggeredCheck(env.partitions)  # visits some of the replicas at each check
         self._steady_since_ms: dict[LogId, int] = {}
         self._slow_since_ms: int | None = None
         self._stepping_down: list[tuple[int, Exchange]] = []
-        env.parts.register(
+        env.registry.register(
             handlers={StepDown: self.step_down, ElectPreferred: self._elect},
             tick=self.tick,
             jobs=[(LOOK_EVERY_MS, self.look)],
@@ -69,18 +69,18 @@ class Leadership:
         is_full = self._env.store.space.is_full
         is_slow = self._is_slow()
         table = self._env.table
-        is_drained = not table.may_lead(self._env.here.node)
+        is_drained = not table.may_lead(self._env.own_peer_key.node)
         left = ORDERED_HANDOVERS_MAX if is_drained or table.moves else HANDOVERS_MAX
         is_lossy = self._liveness.is_lossy_here
-        if self._disks.is_stuck_here or (is_lossy and not self._env.awaits_cut):
+        if self._disks.is_stuck_here or (is_lossy and not self._env.awaits_backup_cut):
             left = len(self._env.partitions)
-        elif self._env.awaits_cut:  # a backup needs stable leaders for a moment
+        elif self._env.awaits_backup_cut:  # a backup needs stable leaders for a moment
             left = 0
         everyone = is_full or is_slow or is_lossy or is_drained
         also = {*self._steady_since_ms, *table.moves}
         for partition in self._rotation.due(everyone=everyone, also=also):
-            # `serving`: the replica leads, and has applied an entry of its own term.
-            if not partition.serving:
+            # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
+            if not partition.is_ready_leader:
                 self._steady_since_ms.pop(partition.log_id, None)
             elif partition.admission.lacks_space:
                 self._leave_full_disk(partition)
@@ -93,7 +93,7 @@ class Leadership:
         table = self._env.table
         if is_slow:
             return "its disk is stuck" if self._disks.is_stuck_here else "its disk is slow"
-        if not table.may_lead(self._env.here.node):
+        if not table.may_lead(self._env.own_peer_key.node):
             return "it is drained"
         if partition.log_id in table.moves:
             return "the partition moves"
@@ -163,7 +163,9 @@ class Leadership:
     def is_passing_on(self, partition: Partition) -> bool:
         """Whether this leader is about to hand over, for a move or because its node is drained."""
         table = self._env.table
-        is_ordered = partition.log_id in table.moves or not table.may_lead(self._env.here.node)
+        is_ordered = partition.log_id in table.moves or not table.may_lead(
+            self._env.own_peer_key.node
+        )
         return is_ordered and self._successor(partition, is_slow=False) is not None
 
     def _may_lead(self, member: Member, partition: Partition) -> bool:
@@ -188,7 +190,7 @@ class Leadership:
     def _hand_to_first(self, log_id: LogId) -> Election:
         partition = self._env.partitions.get(log_id)
         replicas = self._env.replicas_of(log_id)
-        if partition is None or not partition.serving or not replicas:
+        if partition is None or not partition.is_ready_leader or not replicas:
             return Election.NOT_LED
         first = replicas[0]
         if first == self._env.context.me:

@@ -80,7 +80,7 @@ class Liveness:
         self._lossy_shards: set[PeerKey] = set()
         self._loss = PacketLoss(env.now_ms)
         self._late_ms = self._busy_until_ms = env.now_ms - LATE_AGAIN_MS
-        env.parts.register(
+        env.registry.register(
             peer_handlers={ShardState: self._state_heard}, jobs=[(LOOK_EVERY_MS, self._look)]
         )
 
@@ -119,7 +119,7 @@ class Liveness:
     @property
     def is_lossy_alone(self) -> bool:
         """Whether only this node is lossy, so that the others are better off without it."""
-        here = self._env.here.node
+        here = self._env.own_peer_key.node
         return self.is_lossy_here and all(key.node == here for key in self._lossy_shards)
 
     def is_lossy(self, key: PeerKey) -> bool:
@@ -127,10 +127,10 @@ class Liveness:
         return key in self._lossy_shards
 
     def _time_round_trip(self, key: PeerKey, asked_ms: int) -> None:
-        if self.is_busy or key in self._busy_shards or key.node == self._env.here.node:
+        if self.is_busy or key in self._busy_shards or key.node == self._env.own_peer_key.node:
             return  # overload delays replies too
         was_lossy = self.is_lossy_here
-        linked = {other.node for other in self._answered_ms} - {self._env.here.node}
+        linked = {other.node for other in self._answered_ms} - {self._env.own_peer_key.node}
         self._loss.note(key.node, asked_ms, self._env.now_ms, linked)
         if self.is_lossy_here and not was_lossy:
             self._announce_loss()
@@ -156,7 +156,7 @@ class Liveness:
     def link_up(self, key: PeerKey, member: Member) -> None:
         log.info("Linked to node %s, shard %s.", key.node, key.shard)
         self._silent.discard(key)
-        if key != self._env.here:  # a message to this node's earlier incarnation opens one
+        if key != self._env.own_peer_key:  # a message to this node's earlier incarnation opens one
             self._answered_ms[key] = self.clock_ms
             self._announce(key)
         self._replicas.link_up(key, member)

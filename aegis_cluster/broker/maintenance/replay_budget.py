@@ -32,7 +32,7 @@ class ReplayBudget:
         """The replicas that have applied frames since the last check, or wait for a snapshot."""
         self._costs: dict[LogId, int] = {}
         """The `replay_cost` of the replicas for which no snapshot is requested."""
-        env.parts.register(jobs=[(EVERY_MS, self._check)], before_stop=self._before_stop)
+        env.registry.register(jobs=[(EVERY_MS, self._check)], before_stop=self._before_stop)
 
     @property
     def frames(self) -> int:

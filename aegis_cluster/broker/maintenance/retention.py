@@ -32,7 +32,7 @@ from aegis_cluster.basics.changes import ChangeCursor
 from aegis_cluster.broker.maintenance import compaction, scavenging
 from aegis_cluster.broker.maintenance.holds import HoldChecker
 from aegis_cluster.broker.replica.ages import all_older, untouched_for
-from aegis_cluster.broker.replica.check_rotation import CheckRotation
+from aegis_cluster.broker.replica.check_rotation import StaggeredCheck
 from aegis_cluster.errors import AegisError, Corruption, OffsetOutOfRange, PeerViolation, Refused
 from aegis_cluster.ids import METADATA_LOG, RecordOffset
 from aegis_cluster.wire import kafka_configs
@@ -66,7 +66,7 @@ class Retention:
     def __init__(self, env: Environment) -> None:
         self._env = env
         # Spreads a periodic check over time, a share of the replicas in each run.
-        self._rotation = CheckRotation(env.partitions)
+        self._rotation = StaggeredCheck(env.partitions)
         self._follower = ChangeCursor()  # a cursor in the metadata's list of changes
         self._starts = 0
         """On a full disk, the number of such starts."""
@@ -76,7 +76,7 @@ class Retention:
         self._overdue: list[Partition] | None = None
         """At a stop, the replicas that still have something to delete."""
         self._holds = HoldChecker(env, self._delete_aged)
-        env.parts.register(jobs=[(EVERY_MS, self.tick)], overdue=self._delete_overdue)
+        env.registry.register(jobs=[(EVERY_MS, self.tick)], overdue=self._delete_overdue)
 
     def tick(self) -> None:
         is_full = self._env.store.space.is_full
@@ -103,7 +103,7 @@ class Retention:
             partition.keep_time()  # updates the clock by which the log's records age
             self._look_at(partition)
         except Corruption as error:
-            partition.integrity.damage_met(error)
+            partition.integrity.record_corruption(error)
 
     def _delete_overdue(self) -> bool:
         env = self._env
@@ -159,13 +159,13 @@ class Retention:
         if partition.is_internal:
             if not partition.is_table:  # its scheduler moves its start
                 partition.log.roll_bytes = compaction.SEGMENT_BYTES
-            # `serving`: the replica leads, and has applied an entry of its own term.
-            elif partition.serving:
+            # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
+            elif partition.is_ready_leader:
                 self._cut_to_snapshot(partition)
         elif topic is not None and not topic.role.forbids_removal:
             settings = topic.settings
             _set_rolls(partition, settings)
-            if partition.serving and settings.deletes:
+            if partition.is_ready_leader and settings.deletes:
                 self._decide(partition, settings)
         if len(partition.log.segments) > 1:
             self._carry_out(partition, partition.log_start_offset)
@@ -188,13 +188,15 @@ class Retention:
     def _delete_aged(self, partition: Partition, needed: int | None) -> bool:
         """Delete old records below the offset that queues need. Returns whether others remain."""
         topic = self._env.topic_of(partition.log_id)
-        is_usable = self._env.has(partition) and partition.serving and partition.integrity.is_usable
+        is_usable = (
+            self._env.has(partition) and partition.is_ready_leader and partition.integrity.is_usable
+        )
         if topic is None or not (is_usable and topic.settings.deletes):
             return False
         try:
             start = self._wanted_start(partition, topic.settings)
         except Corruption as error:
-            partition.integrity.damage_met(error)
+            partition.integrity.record_corruption(error)
             return False
         if needed is None or needed >= start:
             self._set_start(partition, start)

@@ -24,7 +24,7 @@ RARELY_MS: Final = 24 * 60 * 60_000
 """After this time, any hidden event makes a pass due."""
 
 
-class Closed(NamedTuple):
+class ClosedSegments(NamedTuple):
     """The data that a pass would read.
 
     total: its bytes.
@@ -43,7 +43,7 @@ def hides_events(events: EventStateMachine) -> bool:
 
 
 def is_worth_a_pass(
-    events: EventStateMachine, closed: Closed, *, seen: int, waited_ms: int
+    events: EventStateMachine, closed: ClosedSegments, *, seen: int, waited_ms: int
 ) -> bool:
     """Whether a pass is due.
 

@@ -56,7 +56,7 @@ class Scrub:
         self._checked_bytes = 0
         self._last_bytes = 0
         self._last_ms: int | None = None
-        env.parts.register(jobs=[(SCRUB_EVERY_MS, self.tick)])
+        env.registry.register(jobs=[(SCRUB_EVERY_MS, self.tick)])
 
     def tick(self) -> None:
         """Start the next read if it is due."""

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.maintenance.compaction_state import LastPass
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.broker.replica.settled import Settled
+    from aegis_cluster.broker.replica.settled import AgreedCompaction
     from aegis_cluster.ids import LogId, Member, Term
     from aegis_cluster.wire.protocol import Reply
 
@@ -50,7 +50,7 @@ class _Poll:
     answers: dict[Member, Compacted | None] = field(default_factory=dict)
 
 
-class Settling:
+class CompactionAgreement:
     """Asks and decides for the partitions that this shard leads, and answers for the others."""
 
     def __init__(self, env: Environment, compaction: Compaction) -> None:
@@ -60,7 +60,7 @@ class Settling:
         """Partitions with an open request or an uncommitted frame."""
         self._asked_ms: dict[LogId, tuple[int, int]] = {}
         """When the members were first and last asked for what is not settled yet."""
-        env.parts.register(
+        env.registry.register(
             peer_handlers={AskCompacted: self.handle},
             jobs=[(compaction.every_ms, self.tick)],
             overdue=self.catch_up,
@@ -78,11 +78,11 @@ class Settling:
         # A feature may be written only once the cluster has irreversibly upgraded to its release.
         if not versions.may_write(versions.SETTLED, env.table.release):
             return
-        # `serving`: the replica leads, and has applied an entry of its own term.
+        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
         led = {
             partition.log_id: (partition, local_pass)
             for partition, local_pass in self._compaction.passed()
-            if partition.serving
+            if partition.is_ready_leader
         }
         self._asked_ms = {
             log_id: times for log_id, times in self._asked_ms.items() if log_id in led
@@ -99,7 +99,9 @@ class Settling:
             elif self._may_ask(partition):
                 self._ask(partition, last_pass)
 
-    def _timed(self, partition: Partition, settled: Settled, local_pass: LastPass) -> Settled:
+    def _timed(
+        self, partition: Partition, settled: AgreedCompaction, local_pass: LastPass
+    ) -> AgreedCompaction:
         topic = self._env.topic_of(partition.log_id)
         if topic is None:
             return settled
@@ -161,7 +163,7 @@ class Settling:
         replica = poll.partition.replica
         answers = [answer for answer in poll.answers.values() if answer is not None]
         is_current = (replica.term, replica.membership_index) == (poll.term, poll.changed_at)
-        if len(answers) < len(poll.answers) or not (is_current and partition.serving):
+        if len(answers) < len(poll.answers) or not (is_current and partition.is_ready_leader):
             return
         old = partition.settled
         new = old._replace(
@@ -180,10 +182,10 @@ class Settling:
                 partition, new if local_pass is None else self._timed(partition, new, local_pass)
             )
 
-    def _write(self, partition: Partition, settled: Settled) -> None:
+    def _write(self, partition: Partition, settled: AgreedCompaction) -> None:
         try:
             # A position entry has no records, only data for the state machines.
-            index = partition.append_position(settled.encode())
+            index = partition.append_state_entry(settled.encode())
         except AegisError:
             return  # the next check tries again
         done = partial(self._busy.discard, partition.log_id)

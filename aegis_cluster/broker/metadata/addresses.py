@@ -70,7 +70,7 @@ class AddressKeeper:
         self._untried = {first_shard(-1 - n): at for n, at in enumerate(self._book.listed)}
         """The addresses in the node's file that have not answered yet, under keys of no node."""
         env.addresses |= {n: at for n, at in self._book.nodes.items() if self._stays(n)}
-        env.parts.register(
+        env.registry.register(
             peer_handlers={AskAddresses: self._answer_addresses},
             jobs=[(EVERY_MS, self.tick)],
             on_metadata=self._metadata_changed,
@@ -82,19 +82,23 @@ class AddressKeeper:
         self._try_listed(is_needed=True)
 
     def _stays(self, node: NodeId) -> bool:
-        return node not in self._book.removed or node == self._env.here.node
+        return node not in self._book.removed or node == self._env.own_peer_key.node
 
     def _link(self, node: NodeId) -> None:
         env = self._env
         for key in sorted({first_shard(node), *(k for k in env.links.open() if k.node == node)}):
-            if key != env.here:
+            if key != env.own_peer_key:
                 env.ensure_link(key)
 
     def _claim(self, node: NodeId, address: NodeAddress) -> None:
         """Note that a node is at this address."""
         env = self._env
         self._claims.pop(node, None)
-        if node == env.here.node or not self._stays(node) or env.addresses.get(node) == address:
+        if (
+            node == env.own_peer_key.node
+            or not self._stays(node)
+            or env.addresses.get(node) == address
+        ):
             return
         if env.links.is_up(first_shard(node)):
             self._claims[node] = address
@@ -167,7 +171,7 @@ class AddressKeeper:
         self._metadata.heard_of(request.index)
         reached = [
             Reached(key.node, *address)
-            for key in env.links.ups()
+            for key in env.links.connected_peers()
             if key.shard == 0 and (address := env.addresses.get(key.node)) is not None
         ]
         exchange.reply(Addresses(env.table.index, reached))
@@ -177,7 +181,7 @@ class AddressKeeper:
         self._forget_removed()
         for node, address in list(self._claims.items()):
             self._claim(node, address)
-        keys = [key for key in map(first_shard, sorted(env.addresses)) if key != env.here]
+        keys = [key for key in map(first_shard, sorted(env.addresses)) if key != env.own_peer_key]
         linked = [key for key in keys if env.links.is_up(key)]
         partition = env.partitions.get(METADATA_LOG)
         is_lost = partition is not None and partition.replica.lacks_leader

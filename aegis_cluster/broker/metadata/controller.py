@@ -35,8 +35,8 @@ class Controller:
     def pending_logs(self) -> int:
         """Return the number of new partitions whose commands are not committed yet."""
         partition = self._env.partitions.get(METADATA_LOG)
-        # `serving`: the replica leads, and has applied an entry of its own term.
-        if partition is None or not partition.serving:
+        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
+        if partition is None or not partition.is_ready_leader:
             return 0
         state_machine = partition.state.of(MetadataStateMachine)
         return state_machine.ahead.next_log_id - state_machine.table.next_log_id
@@ -51,7 +51,7 @@ class Controller:
         if partition is None:
             answer(NotLeader("This shard is not the controller.", leader=None), LogIndex(0))
             return
-        if not partition.serving:
+        if not partition.is_ready_leader:
             answer(partition.not_leader(), LogIndex(0))
             return
         state_machine = partition.state.of(MetadataStateMachine)

@@ -43,7 +43,7 @@ def _ignore(_result: Any, _index: LogIndex) -> None:
     """Ignore the result, because a later check tries again."""
 
 
-class Finalizing:
+class UpgradeFinalizer:
     """Keeps this node's data and the metadata log at the same release.
 
     note: durably writes a release to this node's `identity`. It may raise `OSError`.
@@ -60,7 +60,7 @@ class Finalizing:
         self._busy = False
         self._look_at_ms = env.now_ms
         env.links.finalized = self.release
-        env.parts.register(tick=self.tick)
+        env.registry.register(tick=self.tick)
 
     def tick(self) -> None:
         """Update the node's file or the log, whichever is at the older release."""
@@ -158,7 +158,7 @@ class Finalizing:
         programs: list[Running | None] = []
         for number in range(info.shards):
             key = PeerKey(info.node, ShardId(number))
-            if key == self._env.here:
+            if key == self._env.own_peer_key:
                 programs.append(controller.Running(versions.NEWEST, versions.PROGRAM))
                 continue
             self._env.ensure_link(key)  # so that it answers next time

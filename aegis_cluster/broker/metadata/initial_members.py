@@ -29,10 +29,10 @@ def register(env: Environment) -> None:
             BootstrapStatus(context.cluster_id, context.finalized, me, initial_members, [])
         )
 
-    env.parts.register(handlers={AskBootstrapStatus: answer, BootstrapCluster: answer})
+    env.registry.register(handlers={AskBootstrapStatus: answer, BootstrapCluster: answer})
 
 
-def unstarted(env: Environment) -> list[NodeInfo]:
+def unregistered_members(env: Environment) -> list[NodeInfo]:
     """Return the initial members that have never registered. A node that is no initial member
     itself knows only those that vote on `__cluster`, and not their names."""
     table = env.table

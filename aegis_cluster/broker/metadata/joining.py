@@ -6,8 +6,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.metadata.addresses import first_shard
-from aegis_cluster.broker.metadata.initial_members import unstarted
-from aegis_cluster.broker.metadata.requests import with_index
+from aegis_cluster.broker.metadata.initial_members import unregistered_members
+from aegis_cluster.broker.metadata.requests import reply_with_log_index
 from aegis_cluster.cluster import controller, internal_logs
 from aegis_cluster.cluster.joining import admitted
 from aegis_cluster.cluster.metadata import NodeState, SetNodeState
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 EVERY_MS: Final = 250
 
 
-class Joining:
+class JoinRequests:
     """Handles the requests of nodes that are new, or have started again."""
 
     def __init__(self, env: Environment, controller: Controller) -> None:
@@ -37,7 +37,7 @@ class Joining:
         self._controller = controller
         self._sized_at = LogIndex(0)
         """The index of the last table whose internal topics needed no change."""
-        env.parts.register(
+        env.registry.register(
             handlers={AddNode: self._add},
             peer_handlers={RegisterNode: self._register},
             jobs=[(EVERY_MS, self._resize)],
@@ -46,7 +46,7 @@ class Joining:
     def _runs(self, info: NodeInfo) -> bool:
         """Whether a node answers as it is registered."""
         env = self._env
-        is_here = info.node == env.here.node
+        is_here = info.node == env.own_peer_key.node
         # The node's handshake message. Its incarnation identifies its data directory. A shard is
         # one of a node's broker processes.
         hello = env.context.hello if is_here else env.links.greeting(first_shard(info.node))
@@ -69,8 +69,8 @@ class Joining:
                 raise NotReady(f"Node {info.node} runs at {known.host}:{known.base_port}.")
             return controller.register_node(table, info)
 
-        # `with_index` replies with the log index of the committed change.
-        self._controller.submit(decide, with_index(exchange))
+        # `reply_with_log_index` replies with the log index of the committed change.
+        self._controller.submit(decide, reply_with_log_index(exchange))
 
     def _add(self, exchange: Exchange, request: AddNode) -> None:
         info = node_from_fields(request.node)
@@ -79,7 +79,7 @@ class Joining:
 
         def register(table: MetadataTable) -> Command | None:
             nonlocal info, is_new, internal_replicas
-            initial_members = {each.node: each for each in unstarted(self._env)}
+            initial_members = {each.node: each for each in unregistered_members(self._env)}
             info = admitted(
                 table,
                 info,
@@ -122,14 +122,14 @@ class Joining:
         env = self._env
         partition = env.partitions.get(METADATA_LOG)
         table = env.table
-        # `serving`: the replica leads, and has applied an entry of its own term.
-        if partition is None or not partition.serving or table.index == self._sized_at:
+        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
+        if partition is None or not partition.is_ready_leader or table.index == self._sized_at:
             return
         if next(internal_logs.to_resize(table), None) is None:
             self._sized_at = table.index
             return
         # Unfit nodes are unreachable, or have a full disk.
-        down = (table.nodes.keys() - self._running()) | env.unfit_nodes()
+        down = (table.nodes.keys() - self._running()) | env.unreachable_or_full_nodes()
         self._controller.submit(partial(internal_logs.resized, down=down), _ignore)
 
 

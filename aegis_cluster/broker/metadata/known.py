@@ -63,7 +63,7 @@ class Metadata:
         self._asking = False
         self._needed: RecordOffset | None = None
         """The controller's high watermark at some time after this process started."""
-        env.parts.register(tick=self.tick)
+        env.registry.register(tick=self.tick)
 
     def opened(self, partition: Partition) -> None:
         """Use a replica of `__cluster/0` that was opened, possibly again."""
@@ -157,8 +157,8 @@ class Metadata:
         partition = self._env.partitions.get(METADATA_LOG)
         if self.is_fresh or self.reader is not None or partition is None:
             return  # the reader reports this itself
-        # `serving`: the replica leads, and has applied an entry of its own term.
-        if partition.serving or (
+        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
+        if partition.is_ready_leader or (
             self._needed is not None and partition.high_watermark >= self._needed
         ):
             self._caught_up()

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.transport import PeerKey
     from aegis_cluster.broker.reconcile.snapshot_transfer import SnapshotCopies
-    from aegis_cluster.broker.replica.snapshots import Copied
+    from aegis_cluster.broker.replica.snapshots import ReceivedSnapshot
 
 FETCH_WAIT_MS: Final = 2_000
 FETCH_TIMEOUT_MS: Final = 4_000
@@ -67,7 +67,7 @@ class MetadataReader:
             self.env.call(key, request, self._answered, wait_ms=FETCH_TIMEOUT_MS)
 
     def _next_node(self) -> PeerKey | None:
-        keys = [key for key in self.env.links.ups() if key.shard == 0]
+        keys = [key for key in self.env.links.connected_peers() if key.shard == 0]
         return keys[self._candidate % len(keys)] if keys else None
 
     def _answered(self, reply: Reply | AegisError) -> None:
@@ -103,7 +103,7 @@ class MetadataReader:
         state_machine = MetadataStateMachine()
         state = PartitionState(state_machine)
 
-        def done(copied: Copied | AegisError) -> None:
+        def done(copied: ReceivedSnapshot | AegisError) -> None:
             self._asking = False
             if isinstance(copied, AegisError):
                 log.debug("Fetching the metadata failed: %s", copied)

@@ -34,7 +34,7 @@ class NodeRemoved(Exception):
         self.has_served = has_served
 
 
-class Removal:
+class NodeRemovalWatch:
     """Ends a shard whose node was removed, by raising `NodeRemoved` from a tick."""
 
     def __init__(self, env: Environment, metadata: Metadata) -> None:
@@ -43,16 +43,19 @@ class Removal:
         self._has_served = False
         self._why = ""
         self._end_ms = 0
-        env.parts.register(tick=self.tick)
+        env.registry.register(tick=self.tick)
 
     def refused(self, error: AegisError) -> None:
         """Handle another node's refusal of our greeting."""
-        if isinstance(error, WrongCluster) and error.details.get("removed") == self._env.here.node:
+        if (
+            isinstance(error, WrongCluster)
+            and error.details.get("removed") == self._env.own_peer_key.node
+        ):
             self._why = self._why or str(error)
 
     def tick(self) -> None:
         env = self._env
-        info = env.table.removed.get(env.here.node)
+        info = env.table.removed.get(env.own_peer_key.node)
         if info is None:
             # Fresh metadata has caught up with the controller since this process started.
             self._has_served = self._metadata.is_fresh

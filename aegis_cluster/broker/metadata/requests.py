@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
 from aegis_cluster.broker.majority import not_caught_up
-from aegis_cluster.broker.network.exchange import OwnExchange, Results, refusal
+from aegis_cluster.broker.network.exchange import OwnExchange, ResultCollector, error_result
 from aegis_cluster.cluster import controller
 from aegis_cluster.cluster.metadata import GrantProducerIds
 from aegis_cluster.errors import (
@@ -43,7 +43,7 @@ from aegis_cluster.wire.protocol import Api
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.metadata.controller import Answer, Controller
-    from aegis_cluster.broker.metadata.finalizing import Finalizing
+    from aegis_cluster.broker.metadata.finalizing import UpgradeFinalizer
     from aegis_cluster.broker.metadata.known import Metadata
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.records.fetch import Fetches
@@ -76,7 +76,7 @@ class MetadataRequests:
         env: Environment,
         metadata: Metadata,
         controller: Controller,
-        finalizing: Finalizing,
+        finalizing: UpgradeFinalizer,
         fetches: Fetches,
         waiting_replicas: Callable[[], int],
     ) -> None:
@@ -87,7 +87,7 @@ class MetadataRequests:
         self._fetches = fetches
         self._waiting_replicas = waiting_replicas
         self._reads: list[_WaitingRead] = []
-        env.parts.register(
+        env.registry.register(
             handlers={
                 messages.AskMetadata: self._ask,
                 messages.CreateTopic: self._create_topic,
@@ -204,7 +204,7 @@ class MetadataRequests:
         settings = settings_from_fields(fields)
         initial_size = len(self._env.context.initial_members)
         # Unfit nodes are unreachable, or have a full disk.
-        down = self._env.unfit_nodes()
+        down = self._env.unreachable_or_full_nodes()
         self._require_files(name, partitions or 1, replicas)
         self._allow_folders(name, 0, partitions or 1)
 
@@ -224,7 +224,7 @@ class MetadataRequests:
                 down=down,
             )
 
-        self._controller.submit(decide, with_index(exchange))
+        self._controller.submit(decide, reply_with_log_index(exchange))
 
     def _alter_topic(self, exchange: Exchange, request: messages.AlterTopic) -> None:
         name = request.name
@@ -232,7 +232,7 @@ class MetadataRequests:
         changes = request.settings
         replicas = request.replicas if isinstance(request.replicas, int) else None
         settings_with(TopicSettings(), changes)  # checked before anything else
-        down = self._env.unfit_nodes()
+        down = self._env.unreachable_or_full_nodes()
         known = self._env.table.topics.get(name)
         if partitions is not None and known is not None:
             more = partitions - len(known.partitions)
@@ -249,7 +249,7 @@ class MetadataRequests:
                 # Set if the caller may not reduce the topic's retention.
                 must_keep=request.must_keep is True,
             ),
-            with_index(exchange),
+            reply_with_log_index(exchange),
         )
 
     def _delete_topic(self, exchange: Exchange, request: messages.DeleteTopic) -> None:
@@ -258,7 +258,8 @@ class MetadataRequests:
         logs = [each.log_id for each in topic.partitions] if topic else []
         term = max((here[log].replica.term for log in logs if log in here), default=0)
         self._controller.submit(
-            lambda table: controller.delete_topic(table, request.name, term), with_index(exchange)
+            lambda table: controller.delete_topic(table, request.name, term),
+            reply_with_log_index(exchange),
         )
 
     def _change_topics(self, exchange: Exchange, request: messages.ChangeTopics) -> None:
@@ -266,18 +267,18 @@ class MetadataRequests:
         if any(api not in messages.TOPIC_CHANGES for api, _ in request.changes):
             raise PeerViolation("Only changes of topics can be sent together.")
         env = self._env
-        results = Results(len(request.changes), lambda rows: exchange.reply([rows]))
+        results = ResultCollector(len(request.changes), lambda rows: exchange.reply([rows]))
 
         def done(slot: int, reply: Reply | AegisError) -> None:
             results.settle(
-                slot, refusal(reply) if isinstance(reply, AegisError) else [0, *reply.fields]
+                slot, error_result(reply) if isinstance(reply, AegisError) else [0, *reply.fields]
             )
 
         for slot, (api, fields) in enumerate(request.changes):
             single = exchange.request._replace(api=api, fields=fields)
             inner = OwnExchange(single, exchange.client, env.transport, partial(done, slot))
             try:
-                env.parts.handlers[Api(api)](inner)
+                env.registry.handlers[Api(api)](inner)
             except StorageFailed:
                 raise  # not a reply: it ends the process
             except AegisError as error:
@@ -286,10 +287,10 @@ class MetadataRequests:
     def _internal_topic(self, exchange: Exchange, request: messages.HaveInternalTopic) -> None:
         name = request.name
         initial_size = len(self._env.context.initial_members)
-        down = self._env.unfit_nodes()
+        down = self._env.unreachable_or_full_nodes()
         self._controller.submit(
             lambda table: controller.internal_topic(table, name, initial_size, down),
-            with_index(exchange),
+            reply_with_log_index(exchange),
         )
 
     def _require_files(self, topic: str, partitions: int, replicas: int | None) -> None:
@@ -323,7 +324,7 @@ class MetadataRequests:
     # ---- the cluster's release
 
     def _finalize(self, exchange: Exchange, request: messages.Finalize) -> None:
-        """Finalize the cluster for an operator, or if `Finalizing.begins_for` allows it."""
+        """Finalize the cluster for an operator, or if `UpgradeFinalizer.begins_for` allows it."""
 
         def answer(result: Command | AegisError | None, index: LogIndex) -> None:
             if isinstance(result, AegisError) and not isinstance(result, NotReady):
@@ -380,7 +381,7 @@ def to_list(
     return messages.Listed.ASKED, sorted(table.topics) if request.topics is None else request.topics
 
 
-def with_index(exchange: Exchange) -> Answer:
+def reply_with_log_index(exchange: Exchange) -> Answer:
     """Answer a request with the index of its change, or with the refusal."""
 
     def answer(result: Command | AegisError | None, index: LogIndex) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from aegis_cluster.broker.metadata.requests import with_index
+from aegis_cluster.broker.metadata.requests import reply_with_log_index
 from aegis_cluster.cluster import users
 from aegis_cluster.errors import NotReady
 from aegis_cluster.wire.messages.tokens import AddToken, AskTokens, RemoveToken, Tokens
@@ -27,7 +27,7 @@ class UserRequests:
     def __init__(self, env: Environment, metadata: Metadata, controller: Controller) -> None:
         self._metadata = metadata
         self._controller = controller
-        env.parts.register(
+        env.registry.register(
             handlers={
                 SetUser: self._set,
                 RemoveUser: self._remove,
@@ -39,25 +39,25 @@ class UserRequests:
         )
 
     def _set(self, exchange: Exchange, request: SetUser) -> None:
-        # `with_index` replies with the log index of the committed change.
+        # `reply_with_log_index` replies with the log index of the committed change.
         self._controller.submit(
             lambda table: users.set_user(table, request.user, replace=request.replace),
-            with_index(exchange),
+            reply_with_log_index(exchange),
         )
 
     def _remove(self, exchange: Exchange, request: RemoveUser) -> None:
         self._controller.submit(
-            lambda table: users.remove_user(table, request.name), with_index(exchange)
+            lambda table: users.remove_user(table, request.name), reply_with_log_index(exchange)
         )
 
     def _add_token(self, exchange: Exchange, request: AddToken) -> None:
         self._controller.submit(
-            lambda table: users.add_token(table, request.token), with_index(exchange)
+            lambda table: users.add_token(table, request.token), reply_with_log_index(exchange)
         )
 
     def _remove_token(self, exchange: Exchange, request: RemoveToken) -> None:
         self._controller.submit(
-            lambda table: users.remove_token(table, request.id), with_index(exchange)
+            lambda table: users.remove_token(table, request.id), reply_with_log_index(exchange)
         )
 
     def _ask_tokens(self, exchange: Exchange, request: AskTokens) -> None:

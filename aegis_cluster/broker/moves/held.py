@@ -31,15 +31,15 @@ class LeaderReporter:
     def __init__(self, env: Environment, leadership: Leadership) -> None:
         self._env = env
         self._leadership = leadership
-        env.parts.register(peer_handlers={AskHeld: self._answer})
+        env.registry.register(peer_handlers={AskHeld: self._answer})
 
     def _answer(self, exchange: Exchange, request: AskHeld) -> None:
         env = self._env
         partitions = self._env.partitions
         logs = partitions if request.logs is None else request.logs
         asked = (partitions[log_id] for log_id in logs if log_id in partitions)
-        # `serving`: the replica leads, and has applied an entry of its own term.
-        led = [self._led(partition) for partition in asked if partition.serving]
+        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
+        led = [self._led(partition) for partition in asked if partition.is_ready_leader]
         chunks = [led[start : start + ROWS_MAX] for start in range(0, len(led), ROWS_MAX)]
         ties = [*self._members_among(set(request.leaving))]
         if env.context.me.node in request.drained:

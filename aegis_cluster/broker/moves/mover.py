@@ -51,7 +51,7 @@ class Mover:
         self._intent: object = None
         """The operator's intent that the plan was made for."""
         self._forget()
-        env.parts.register(jobs=[(EVERY_MS, self.tick)])
+        env.registry.register(jobs=[(EVERY_MS, self.tick)])
 
     def _forget(self) -> None:
         self.plan = planner.MovePlan([], {}, set())
@@ -67,8 +67,8 @@ class Mover:
     @property
     def is_controller(self) -> bool:
         partition = self._env.partitions.get(METADATA_LOG)
-        # `serving`: the replica leads, and has applied an entry of its own term.
-        return partition is not None and partition.serving
+        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
+        return partition is not None and partition.is_ready_leader
 
     def tick(self) -> None:
         table = self._env.table

@@ -1,7 +1,7 @@
 """Creates the components of a shard (broker process) that move replicas between nodes.
 
-`Pace` throttles the copying, `LeaderReporter` reports partitions to the controller, and
-`Finalizing` knows which release's features the cluster may use.
+`MoveThrottle` throttles the copying, `LeaderReporter` reports partitions to the controller, and
+`UpgradeFinalizer` knows which release's features the cluster may use.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.maintenance.leadership import Leadership
     from aegis_cluster.broker.metadata.controller import Controller
-    from aegis_cluster.broker.metadata.finalizing import Finalizing
-    from aegis_cluster.broker.replica.move_throttle import Pace
+    from aegis_cluster.broker.metadata.finalizing import UpgradeFinalizer
+    from aegis_cluster.broker.replica.move_throttle import MoveThrottle
 
 
 def register(
     env: Environment,
     controller: Controller,
-    finalizing: Finalizing,
+    finalizing: UpgradeFinalizer,
     leadership: Leadership,
-    pace: Pace,
+    pace: MoveThrottle,
 ) -> None:
     def keep_pace() -> None:
         rate = env.table.move_rate or MOVE_RATE_DEFAULT
         pace.tick(env.now_ms, max(1, rate // env.context.shards))
 
     pace.moves = lambda log_id: log_id in env.table.moves
-    env.parts.register(tick=keep_pace)
+    env.registry.register(tick=keep_pace)
     LeaderReporter(env, leadership)
     collector = ReportCollector(env)
     MoveRequests(env, controller, finalizing, collector, Mover(env, controller, collector))

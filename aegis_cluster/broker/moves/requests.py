@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.broker.metadata.initial_members import unstarted
-from aegis_cluster.broker.metadata.requests import with_index
+from aegis_cluster.broker.metadata.initial_members import unregistered_members
+from aegis_cluster.broker.metadata.requests import reply_with_log_index
 from aegis_cluster.broker.moves.mover import STALLED_MS
 from aegis_cluster.broker.moves.shard_reports import ShardReports
 from aegis_cluster.cluster import moves, planner
@@ -39,7 +39,7 @@ from aegis_cluster.wire.protocol import NUMBER_MAX
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.metadata.controller import Controller, Decide
-    from aegis_cluster.broker.metadata.finalizing import Finalizing
+    from aegis_cluster.broker.metadata.finalizing import UpgradeFinalizer
     from aegis_cluster.broker.moves.mover import Mover
     from aegis_cluster.broker.moves.shard_reports import ReportCollector
     from aegis_cluster.broker.network.exchange import Exchange
@@ -58,7 +58,7 @@ class MoveRequests:
         self,
         env: Environment,
         controller: Controller,
-        finalizing: Finalizing,
+        finalizing: UpgradeFinalizer,
         collector: ReportCollector,
         mover: Mover,
     ) -> None:
@@ -67,7 +67,7 @@ class MoveRequests:
         self._finalizing = finalizing
         self._collector = collector
         self._mover = mover
-        env.parts.register(
+        env.registry.register(
             handlers={
                 ChangeNode: self._change_node,
                 Rebalance: self._rebalance,
@@ -82,7 +82,7 @@ class MoveRequests:
         env = self._env
         if not self._mover.is_controller:
             key = env.controller
-            leader = None if key is None or key == env.here else key.node
+            leader = None if key is None or key == env.own_peer_key else key.node
             raise NotLeader("This shard is not the controller.", leader=leader)
         if env.table.release < self._finalizing.release:  # in a new cluster's first second
             raise NotReady("The controller is still recording the cluster's release.")
@@ -92,9 +92,9 @@ class MoveRequests:
 
     def _change_node(self, exchange: Exchange, request: ChangeNode) -> None:
         table = self._table()
-        up = {key.node for key in self._env.links.ups()}
-        moves.require_finalized(table, table.nodes.keys() - up - {self._env.here.node})
-        initial_member = moves.named(unstarted(self._env), request.name)
+        up = {key.node for key in self._env.links.connected_peers()}
+        moves.require_finalized(table, table.nodes.keys() - up - {self._env.own_peer_key.node})
+        initial_member = moves.named(unregistered_members(self._env), request.name)
         is_taken = moves.named(table.nodes.values(), request.name) is not None
         if initial_member is not None and not is_taken and request.act == "decommission":
             self._decommission_unstarted(exchange, request, initial_member)
@@ -218,16 +218,18 @@ class MoveRequests:
 
     def _limit(self, exchange: Exchange, request: LimitMoves) -> None:
         self._table()
-        # `with_index` replies with the log index of the committed change.
-        self._controller.submit(partial(moves.set_rate, rate=request.rate), with_index(exchange))
+        # `reply_with_log_index` replies with the log index of the committed change.
+        self._controller.submit(
+            partial(moves.set_rate, rate=request.rate), reply_with_log_index(exchange)
+        )
 
     # ---- progress
 
     def _ask_moves(self, exchange: Exchange, request: AskMoves) -> None:
         def collected(reports: ShardReports) -> None:
             # A deposed controller would say that nothing moves.
-            # `on_read` first confirms the leadership (Raft's read index).
-            self._env.leader(METADATA_LOG).on_read(
+            # `after_read_index` first confirms the leadership (Raft's read index).
+            self._env.leader(METADATA_LOG).after_read_index(
                 lambda: exchange.reply(self._moves(reports)), exchange.refuse
             )
 

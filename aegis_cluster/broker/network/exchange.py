@@ -121,7 +121,7 @@ class OwnExchange(Exchange):
         self._done(error)
 
 
-class Results:
+class ResultCollector:
     """Collects the results of a request with several items. `done` gets them all, in order."""
 
     def __init__(self, count: int, done: Callable[[list[list[Any]]], None]) -> None:
@@ -141,10 +141,10 @@ class Results:
             done(self._results)
 
     def refuse(self, slot: int, error: AegisError) -> None:
-        self.settle(slot, refusal(error))
+        self.settle(slot, error_result(error))
 
 
-def refusal(error: AegisError) -> list[Any]:
+def error_result(error: AegisError) -> list[Any]:
     """Return an error as a result: [code, message, details]."""
     code, fields = error_to_reply(error)
     return [int(code), *fields]

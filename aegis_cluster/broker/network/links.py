@@ -180,7 +180,7 @@ class Links:
             if key.node == node and link.state is _UP and link.member is not None
         }
 
-    def ups(self) -> list[PeerKey]:
+    def connected_peers(self) -> list[PeerKey]:
         """Return the links that can carry a call now."""
         return [key for key in self.open() if self.is_up(key)]
 

@@ -453,7 +453,7 @@ class PlainSockets(Sockets):
             line.is_queued = False
         return message
 
-    def clients_gone(self) -> list[tuple[Listener, bytes, bool]]:
+    def disconnected_clients(self) -> list[tuple[Listener, bytes, bool]]:
         gone = self._gone
         self._gone = []
         return gone
@@ -469,8 +469,8 @@ class PlainSockets(Sockets):
     def is_ready(self, fd: int) -> bool:
         return fd in self._ready
 
-    def look_around(self, now_ms: int) -> None:
-        super().look_around(now_ms)
+    def check_connections(self, now_ms: int) -> None:
+        super().check_connections(now_ms)
         now = time.monotonic()
         if now < self._beat_at:
             return

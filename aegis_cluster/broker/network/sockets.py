@@ -198,7 +198,7 @@ class Sockets(ABC):
         """Yield the replies on our own links, at most `limit` for each link."""
 
     @abstractmethod
-    def clients_gone(self) -> Iterable[tuple[Listener, bytes, bool]]:
+    def disconnected_clients(self) -> Iterable[tuple[Listener, bytes, bool]]:
         """Return the clients of the control listener that have disconnected since the last call.
 
         The last value is whether the client had sent nothing for a while before.
@@ -218,7 +218,7 @@ class Sockets(ABC):
     def is_ready(self, fd: int) -> bool:
         """Whether the last `poll` found something to read on this descriptor."""
 
-    def look_around(self, now_ms: int) -> None:
+    def check_connections(self, now_ms: int) -> None:
         """Have `link_events` check all links. Call this regularly."""
         self._peers_due = True
 

@@ -43,7 +43,7 @@ class SupervisorChannel:
         self._numbers = itertools.count(1)
         self._asked: dict[int, tuple[int, Exchange]] = {}
         """The deadline and the client of every request, by its number."""
-        self.show_life: Callable[[], None] = lambda: None
+        self.send_heartbeat: Callable[[], None] = lambda: None
         """Notifies the supervisor that the event loop is running."""
 
     @property
@@ -89,7 +89,7 @@ class SupervisorChannel:
 
     def expire(self, now_ms: int) -> None:
         """Answer the requests whose deadline has passed with `OutcomeUnknown`."""
-        self.show_life()
+        self.send_heartbeat()
         self._line.flush()
         for number, (deadline_ms, exchange) in list(self._asked.items()):
             if deadline_ms <= now_ms:

@@ -22,7 +22,7 @@ from aegis_cluster.limits import CONNECTIONS_MAX, UNMARKED_BYTES_MAX
 SWEEP_MS: Final = 20
 
 
-class Mark(Protocol):
+class SendTracker(Protocol):
     """Shows whether ZeroMQ has released a buffer."""
 
     @property
@@ -31,14 +31,14 @@ class Mark(Protocol):
 
 @dataclass(slots=True)
 class _UnsentBytes:
-    marked: deque[tuple[int, Mark]] = field(default_factory=deque)
+    marked: deque[tuple[int, SendTracker]] = field(default_factory=deque)
     """(bytes since the previous mark, mark), the oldest first."""
     marked_bytes: int = 0
     unmarked_bytes: int = 0
     """Bytes since the last mark. They are not counted."""
 
 
-class Unsent:
+class UnsentByteCounter:
     """Counts the unsent bytes for all connections of one process.
 
     unmarked_max: the bytes of a connection that may wait without being counted.
@@ -57,7 +57,7 @@ class Unsent:
         unmarked = 0 if connection is None else connection.unmarked_bytes
         return unmarked + size > self._unmarked_max
 
-    def sent(self, key: Hashable, size: int, mark: Mark | None) -> None:
+    def sent(self, key: Hashable, size: int, mark: SendTracker | None) -> None:
         """Count a message that ZeroMQ has accepted."""
         connection = self._connections.get(key)
         if connection is None:

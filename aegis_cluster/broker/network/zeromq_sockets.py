@@ -20,7 +20,7 @@ from aegis_cluster.broker.network.connections import Connections
 from aegis_cluster.broker.network.readiness import Readiness, Source
 from aegis_cluster.broker.network.sockets import ACCEPTS_NOTHING_MS_MAX, PART_BYTES_MAX, Sockets
 from aegis_cluster.broker.network.transport import Listener, PeerKey
-from aegis_cluster.broker.network.unsent import Unsent
+from aegis_cluster.broker.network.unsent import UnsentByteCounter
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import MIB
 from aegis_cluster.network.link_socket import LinkSocket
@@ -104,8 +104,8 @@ class ZeroMQSockets(Sockets):
             self._readiness.register(self._zap.socket)
         self._listeners: dict[Listener, zmq.Socket[bytes]] = {}
         self._watched: dict[Listener, Connections] = {}
-        self.unsent_answers = self._answers = Unsent()
-        self.unsent_to_peers = self._requests = Unsent(UNMARKED_TO_PEER_BYTES)
+        self.unsent_answers = self._answers = UnsentByteCounter()
+        self.unsent_to_peers = self._requests = UnsentByteCounter(UNMARKED_TO_PEER_BYTES)
         try:
             for listener, endpoint in endpoints.items():
                 self._listeners[listener] = self._bind(listener, endpoint)
@@ -196,8 +196,8 @@ class ZeroMQSockets(Sockets):
         self._readiness.used(socket)
         return _send(socket, [origin, *message], (listener, origin), self._answers)
 
-    def look_around(self, now_ms: int) -> None:
-        super().look_around(now_ms)
+    def check_connections(self, now_ms: int) -> None:
+        super().check_connections(now_ms)
         self._answers.sweep(now_ms)
 
     # ---- keys
@@ -321,7 +321,7 @@ class ZeroMQSockets(Sockets):
             self._readiness.emptied(socket)
         return frames
 
-    def clients_gone(self) -> Iterator[tuple[Listener, bytes, bool]]:
+    def disconnected_clients(self) -> Iterator[tuple[Listener, bytes, bool]]:
         watched = self._watched.get(Listener.CONTROL)
         if watched is not None and (watched.monitor in self._ready or watched.has_news):
             for origin in watched.gone():
@@ -355,7 +355,7 @@ class ZeroMQSockets(Sockets):
 
 
 def _send(
-    socket: zmq.Socket[bytes], message: Sequence[Part], key: Hashable, unsent: Unsent
+    socket: zmq.Socket[bytes], message: Sequence[Part], key: Hashable, unsent: UnsentByteCounter
 ) -> bool:
     """Send a message without waiting. Returns false if the peer is gone or its queue is full."""
     size = sum(map(len, message))

@@ -22,14 +22,14 @@ if TYPE_CHECKING:
     Done = Callable[[int | None, int], None]
 
 
-class Bookings:
+class QuotaReservations:
     """Most shards have no replica of `__cluster`, and learn of its leader only from refusals."""
 
     def __init__(self, env: Environment) -> None:
         self._env = env
-        self._node = env.here.node
+        self._node = env.own_peer_key.node
         self._retries: list[Callable[[], None]] = []
-        env.parts.register(tick=self._tick)
+        env.registry.register(tick=self._tick)
 
     def book(self, budget: Budget, size: int, done: Done) -> None:
         """Charge bytes to a user's quota. `done` gets the delay (None on failure) and the time."""

@@ -22,7 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import limits, versions
-from aegis_cluster.broker.quotas.bookings import Bookings
+from aegis_cluster.broker.quotas.bookings import QuotaReservations
 from aegis_cluster.errors import Throttled
 from aegis_cluster.network.pacing import Pacer, Turn
 from aegis_cluster.wire.layout import BATCH_HEADER_BYTES, TRANSACTIONAL_BIT, batch_header
@@ -53,16 +53,16 @@ TRANSACTIONAL_MS: Final = 500
 ANSWER_BYTES_MIN: Final = 4 * limits.KIB
 
 
-class Delays:
+class QuotaThrottle:
     """The quotas of one shard."""
 
     def __init__(self, env: Environment, clients: Clients) -> None:
         self._env = env
         self._clients = clients
-        self.pacer: Pacer[Budget] = Pacer(Bookings(env).book)
+        self.pacer: Pacer[Budget] = Pacer(QuotaReservations(env).book)
         self._held: dict[Client, _DelayedAnswers] = {}
         self._index = 0
-        env.parts.register(tick=self._tick, on_metadata=self._quotas_changed)
+        env.registry.register(tick=self._tick, on_metadata=self._quotas_changed)
 
     def budget(self, client: Client, direction: Direction) -> Budget | None:
         quotas = self._env.table.quotas

@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.metadata.requests import with_index
+from aegis_cluster.broker.metadata.requests import reply_with_log_index
 from aegis_cluster.cluster.quotas import change_quotas
 from aegis_cluster.errors import NotReady
 from aegis_cluster.ids import METADATA_LOG
@@ -46,7 +46,7 @@ class QuotaRequests:
         self._metadata = metadata
         self._controller = controller
         self._tracker: RateTracker[Budget] = RateTracker()
-        env.parts.register(
+        env.registry.register(
             handlers={
                 ChangeQuotas: self._change,
                 AskQuotas: self._ask,
@@ -58,9 +58,9 @@ class QuotaRequests:
         )
 
     def _change(self, exchange: Exchange, request: ChangeQuotas) -> None:
-        # `with_index` replies with the log index of the committed change.
+        # `reply_with_log_index` replies with the log index of the committed change.
         self._controller.submit(
-            lambda table: change_quotas(table, request.changes), with_index(exchange)
+            lambda table: change_quotas(table, request.changes), reply_with_log_index(exchange)
         )
 
     def _ask(self, exchange: Exchange, request: AskQuotas) -> None:

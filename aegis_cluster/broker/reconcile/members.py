@@ -19,7 +19,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.changes import ChangeCursor
-from aegis_cluster.broker.replica.check_rotation import CheckRotation
+from aegis_cluster.broker.replica.check_rotation import StaggeredCheck
 from aegis_cluster.cluster.internal_logs import is_left_out, metadata_members
 from aegis_cluster.errors import Refused
 from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex, Member
@@ -91,7 +91,7 @@ def is_elsewhere(env: Environment, log_id: LogId) -> bool:
         return is_left_out(env.table, env.context.me.node)
     replicas = env.replicas_of(log_id)
     # By node: a disk that has gone back in time keeps its logs until it is a member again.
-    return bool(replicas) and all(member.node != env.here.node for member in replicas)
+    return bool(replicas) and all(member.node != env.own_peer_key.node for member in replicas)
 
 
 def has_left(env: Environment, partition: Partition, members: Membership) -> bool:
@@ -108,12 +108,12 @@ def preferred_of(env: Environment, log_id: LogId) -> Member | None:
     return next((member for member in env.replicas_of(log_id) if table.may_lead(member.node)), None)
 
 
-def prefers_us(env: Environment, partition: Partition) -> bool:
+def is_preferred_leader(env: Environment, partition: Partition) -> bool:
     """Whether this node should lead the partition by placement."""
     return preferred_of(env, partition.log_id) == env.context.me
 
 
-def succeeds(env: Environment, partition: Partition, lost: Member) -> bool:
+def is_first_successor(env: Environment, partition: Partition, lost: Member) -> bool:
     """Whether this node is the first to start an election after a leader is lost.
 
     If all nodes did so at once, they would split the votes of hundreds of partitions.
@@ -129,7 +129,7 @@ class MemberReconciler:
     def __init__(self, env: Environment) -> None:
         self._env = env
         # Spreads a periodic check over time, a share of the replicas in each run.
-        self._rotation = CheckRotation(env.partitions)
+        self._rotation = StaggeredCheck(env.partitions)
         self._look_at_ms = env.now_ms
         self._seen_index = LogIndex(0)
         self._follower = ChangeCursor()  # a cursor in the metadata's list of changes
@@ -138,7 +138,7 @@ class MemberReconciler:
         self._unregistered_ms = 0
         """Counts only time in which the shard took turns, because a start may take long."""
         self._logged: dict[LogId, str] = {}
-        env.parts.register(jobs=[(EVERY_MS, self.tick)], report=self.report)
+        env.registry.register(jobs=[(EVERY_MS, self.tick)], report=self.report)
 
     def tick(self) -> None:
         """Propose the next change of each partition, and report problems that can't be repaired."""
@@ -157,11 +157,11 @@ class MemberReconciler:
             urgent.update(self._logged, env.table.moves)  # a move may have a new leader here
             looked_at = self._rotation.due(everyone=changed is None, also=urgent)
             self._log_problems(looked_at)
-        # `serving`: the replica leads, and has applied an entry of its own term.
+        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
         self._moving = {
             partition.log_id
             for partition in looked_at
-            if partition.serving and self._mend(partition)
+            if partition.is_ready_leader and self._mend(partition)
         }
 
     def _mend(self, partition: Partition) -> bool:
@@ -193,7 +193,7 @@ class MemberReconciler:
     def _answers(self, member: Member, partition: Partition) -> bool:
         env = self._env
         key = env.shard_of(member.node, partition.log_id)
-        return key == env.here or env.links.is_up(key)
+        return key == env.own_peer_key or env.links.is_up(key)
 
     def _hands_over(self, partition: Partition, following: Membership) -> bool:
         """Leave it to a successor to remove this leader in a move. Writes then wait for one round
@@ -205,7 +205,7 @@ class MemberReconciler:
         for member in env.replicas_of(partition.log_id):
             is_able = replica.is_caught_up(member) and replica.progress[member].takes_entries
             if is_able and member in following.voters:
-                if not env.awaits_cut:  # a backup needs stable leaders for a moment
+                if not env.awaits_backup_cut:  # a backup needs stable leaders for a moment
                     partition.step_aside(member, "its replica moves to another node")
                 return True
         return False
@@ -234,7 +234,7 @@ class MemberReconciler:
 
     def _problems(self, partitions: Iterable[Partition]) -> dict[LogId, tuple[str, str]]:
         links = self._env.links
-        answering = {key.node: links.incarnations(key.node) for key in links.ups()}
+        answering = {key.node: links.incarnations(key.node) for key in links.connected_peers()}
         problems = {
             partition.log_id: (partition.name.topic, why)
             for partition in partitions

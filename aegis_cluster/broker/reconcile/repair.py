@@ -34,9 +34,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.reconcile.members import is_elsewhere
-from aegis_cluster.broker.replica.check_rotation import CheckRotation
+from aegis_cluster.broker.replica.check_rotation import StaggeredCheck
 from aegis_cluster.broker.replica.integrity import JOINING
-from aegis_cluster.broker.replica.replicas import INTERRUPTED, LEFT
+from aegis_cluster.broker.replica.replicas import REBUILD_INTERRUPTED, REPLICA_REMOVED
 from aegis_cluster.errors import AegisError, Corruption
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, Member, NodeId
 from aegis_cluster.limits import RAFT_APPEND_BYTES_MAX
@@ -51,10 +51,10 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.clients import Clients
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.reconcile.snapshot_transfer import SnapshotCopies
-    from aegis_cluster.broker.replica.move_throttle import Pace
+    from aegis_cluster.broker.replica.move_throttle import MoveThrottle
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.replicas import ReplicaManager
-    from aegis_cluster.broker.replica.snapshots import Copied
+    from aegis_cluster.broker.replica.snapshots import ReceivedSnapshot
     from aegis_cluster.storage.journal.tickets import SnapshotTicket
     from aegis_cluster.storage.types import ReadResult
 
@@ -72,7 +72,7 @@ log = logging.getLogger(__name__)
 
 
 def copy_log(
-    env: Environment, clients: Clients, pace: Pace, exchange: Exchange, request: CopyLog
+    env: Environment, clients: Clients, pace: MoveThrottle, exchange: Exchange, request: CopyLog
 ) -> None:
     clients.check_capacity(exchange.client)
     partition = env.leader(request.log)
@@ -115,7 +115,7 @@ class Repair:
     stage: Stage = Stage.ASK
     busy: bool = False
     """Whether a request is pending or the helper thread is writing."""
-    copied: Copied | None = None
+    copied: ReceivedSnapshot | None = None
     target: LogIndex = NO_INDEX
     """The last index of the leader's log when the state was captured."""
     vote_round: int | None = None
@@ -135,11 +135,11 @@ class Repairs:
         self._due_ms = env.now_ms
         self._look_at_ms = env.now_ms
         # Spreads a periodic check over time, a share of the replicas in each run.
-        self._rotation = CheckRotation(env.partitions)
+        self._rotation = StaggeredCheck(env.partitions)
         self._damaged: list[LogId] = []
         self._handing_over: dict[LogId, tuple[LogIndex, float]] = {}
         """For each damaged leader: the last index of its best successor, and when it must rise."""
-        env.parts.register(
+        env.registry.register(
             peer_handlers={CopyLog: partial(copy_log, env, clients, replicas.pace)},
             tick=self.tick,
             report=self.report,
@@ -182,7 +182,7 @@ class Repairs:
             if is_elsewhere(self._env, log_id) or _is_planned(self._env, partition):
                 continue  # no longer needed here, or not yet
             if partition.integrity.is_alone:
-                why = str(partition.integrity.unable())
+                why = str(partition.integrity.not_serving_error())
             else:
                 repair = self._repairs.get(log_id)
                 why = (
@@ -217,8 +217,8 @@ class Repairs:
         return now_ms < until_ms
 
     def _move_on(self, log_id: LogId, partition: Partition) -> None:
-        # `LEFT` marks a replica that was removed from its partition.
-        if partition.integrity.damage == LEFT and is_elsewhere(self._env, log_id):
+        # `REPLICA_REMOVED` marks a replica that was removed from its partition.
+        if partition.integrity.damage == REPLICA_REMOVED and is_elsewhere(self._env, log_id):
             return  # a late message has named a leader, but nobody wants this replica back
         # `predates_recovery`: its log is from before a forced recovery from a lost majority.
         if partition.integrity.damage is None and partition.replica.predates_recovery:
@@ -273,7 +273,7 @@ class Repairs:
         """Fetch the start of the log and the state."""
         repair.busy = True
 
-        def done(copied: Copied | AegisError) -> None:
+        def done(copied: ReceivedSnapshot | AegisError) -> None:
             repair.busy = False
             if isinstance(copied, AegisError):
                 log.debug("Log %s waits for its leader: %s", log_id, copied)
@@ -288,7 +288,7 @@ class Repairs:
         loader = partition.state.loader()
         self._copies.start(key, log_id, loader, done, confirm=True)
 
-    def _write(self, log_id: LogId, repair: Repair, copied: Copied) -> None:
+    def _write(self, log_id: LogId, repair: Repair, copied: ReceivedSnapshot) -> None:
         """Write the start of the log, marked as *rebuilding*."""
 
         def written(ticket: SnapshotTicket | None) -> None:
@@ -300,7 +300,7 @@ class Repairs:
         repair.busy = True
         self._copies.write(log_id, copied, written, rebuilding=True)
 
-    def _started(self, log_id: LogId, repair: Repair, copied: Copied) -> None:
+    def _started(self, log_id: LogId, repair: Repair, copied: ReceivedSnapshot) -> None:
         partition = self._env.partitions[log_id]
         repair.copied = copied
         repair.target = copied.last_index
@@ -413,8 +413,8 @@ def _last_gap(frames: list[bytes]) -> int:
 def _is_planned(env: Environment, partition: Partition) -> bool:
     """Whether the replica copies its log because it is new here, and has lost nothing."""
     origin = env.table.moves.get(partition.log_id)
-    return partition.integrity.damage in (JOINING, LEFT) or (
-        partition.integrity.damage == INTERRUPTED
+    return partition.integrity.damage in (JOINING, REPLICA_REMOVED) or (
+        partition.integrity.damage == REBUILD_INTERRUPTED
         and origin is not None
         and env.context.me not in origin
     )

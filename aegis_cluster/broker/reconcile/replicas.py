@@ -18,8 +18,8 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.changes import ChangeCursor
-from aegis_cluster.broker.reconcile.members import has_left, is_elsewhere, prefers_us
-from aegis_cluster.broker.replica.check_rotation import CheckRotation
+from aegis_cluster.broker.reconcile.members import has_left, is_elsewhere, is_preferred_leader
+from aegis_cluster.broker.replica.check_rotation import StaggeredCheck
 from aegis_cluster.cluster.controller import register_node
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex
@@ -51,7 +51,7 @@ class ReplicaReconciler:
     def __init__(self, env: Environment, replicas: ReplicaManager, copies: SnapshotCopies) -> None:
         self._env = env
         # Spreads a periodic check over time, a share of the replicas in each run.
-        self._rotation = CheckRotation(env.partitions)
+        self._rotation = StaggeredCheck(env.partitions)
         self._replicas = replicas
         self._copies = copies
         self._follower = ChangeCursor()  # a cursor in the metadata's list of changes
@@ -62,7 +62,7 @@ class ReplicaReconciler:
         self._refused: dict[LogId, str] = {}
         """Replicas that belong here but can't be stored, with the file system's reason."""
         self._register_at_ms = env.now_ms
-        env.parts.register(
+        env.registry.register(
             tick=self.tick, jobs=[(LOOK_EVERY_MS, self.look_for_removed)], report=self.report
         )
 
@@ -189,7 +189,7 @@ class ReplicaReconciler:
         for entry in entries:
             partition = self._replicas.start(entry)
             # The preferred leader starts the election.
-            if prefers_us(self._env, partition):
+            if is_preferred_leader(self._env, partition):
                 self._replicas.campaigns.want(partition)
             partition.due()  # schedules the replica's next step
         self._plan([entry.log_id for entry in entries])  # they may have been deleted meanwhile

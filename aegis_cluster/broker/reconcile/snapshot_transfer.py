@@ -9,7 +9,7 @@ Snapshots are requested by followers to which their leader has offered one (Raft
 gap (a placeholder for compacted entries), by damaged replicas that are being rebuilt, and by shards
 (broker processes) that read `__cluster/0` and whose offset was deleted.
 
-Chunk 0 is a `Package`, the snapshot's header. The others are the slices of the state, each a block
+Chunk 0 is a `SnapshotTransferHeader`, the snapshot's header. The others are the slices of the state, each a block
 with a checksum.
 """
 
@@ -25,11 +25,11 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster import versions
 from aegis_cluster.broker.reconcile.members import has_left
 from aegis_cluster.broker.replica.snapshots import (
-    Body,
-    Copied,
-    Package,
-    decode_package,
-    encode_package,
+    ReceivedSnapshot,
+    SnapshotBody,
+    SnapshotTransferHeader,
+    decode_transfer_header,
+    encode_transfer_header,
 )
 from aegis_cluster.errors import (
     AegisError,
@@ -115,7 +115,7 @@ class SnapshotServer:
         self._count = zlib.crc32(env.context.boot_id.encode()) << _COUNT_BITS
         """The number of the newest capture. It differs after a restart, so that no receiver gets
         the rest of another state."""
-        env.parts.register(peer_handlers={CopySnapshot: self.handle}, tick=self.tick)
+        env.registry.register(peer_handlers={CopySnapshot: self.handle}, tick=self.tick)
 
     def tick(self) -> None:
         now_ms = self._env.now_ms
@@ -134,7 +134,7 @@ class SnapshotServer:
         if len(self._captures) >= SNAPSHOT_CAPTURES_MAX:
             raise Throttled("Too many snapshots are being taken from here.")
         if request.confirm:
-            partition.on_read(lambda: self.begin(partition, exchange), exchange.refuse)
+            partition.after_read_index(lambda: self.begin(partition, exchange), exchange.refuse)
         else:
             self.begin(partition, exchange)
 
@@ -167,8 +167,10 @@ class SnapshotServer:
         exchange.reply([number, capture.following is None, capture.last_index], [data])
 
 
-def _chunks(log_id: LogId, package: Package, slices: Iterator[bytes]) -> Iterator[bytes]:
-    yield encode_slice(log_id, 0, encode_package(package))
+def _chunks(
+    log_id: LogId, package: SnapshotTransferHeader, slices: Iterator[bytes]
+) -> Iterator[bytes]:
+    yield encode_slice(log_id, 0, encode_transfer_header(package))
     for number, data in enumerate(slices):
         yield encode_slice(log_id, number, data)
 
@@ -185,9 +187,9 @@ class SnapshotCopy:
     log_id: LogId
     confirm: bool
     loader: StateLoader
-    done: Callable[[Copied | AegisError], None]
+    done: Callable[[ReceivedSnapshot | AegisError], None]
     on_disk_full: Callable[[LogId, int], None]
-    package: Package | None = None
+    package: SnapshotTransferHeader | None = None
     blocks: list[bytes] = field(default_factory=list)
     ended: bool = False
     _capture: int = 0
@@ -228,7 +230,7 @@ class SnapshotCopy:
             slices, runs = self.loader.local_slices()
             for data in slices:
                 self._keep(data)
-            self._end(Copied(self.package, self.blocks, self.loader, last_index, runs))
+            self._end(ReceivedSnapshot(self.package, self.blocks, self.loader, last_index, runs))
         else:
             self.tick()
 
@@ -241,7 +243,7 @@ class SnapshotCopy:
         answer = read(SnapshotChunk, reply.fields)
         block = bytes(take_part(reply.parts, 0, "chunk"))
         if self.package is None:
-            self.package = decode_package(decode_slice(block, self.log_id, 0))
+            self.package = decode_transfer_header(decode_slice(block, self.log_id, 0))
             self._capture = answer.capture
         elif answer.capture != self._capture:
             raise PeerViolation("A chunk of another snapshot came.", have=answer.capture)
@@ -264,7 +266,7 @@ class SnapshotCopy:
     def _keep(self, data: bytes) -> None:
         self.blocks.append(encode_slice(self.log_id, len(self.blocks), data))
 
-    def _end(self, result: Copied | AegisError) -> None:
+    def _end(self, result: ReceivedSnapshot | AegisError) -> None:
         self.ended = True
         self.done(result)
 
@@ -279,7 +281,7 @@ class SnapshotCopies:
         self._installing: set[LogId] = set()
         self._sizes: dict[LogId, int] = {}
         """The sizes of snapshots that did not fit on the disk. They are fetched again later."""
-        env.parts.register(tick=self.tick, report=self.report)
+        env.registry.register(tick=self.tick, report=self.report)
 
     def tick(self) -> None:
         for log_id in [log_id for log_id in self._sizes if not self._still_waits(log_id)]:
@@ -293,7 +295,7 @@ class SnapshotCopies:
         key: PeerKey,
         log_id: LogId,
         loader: StateLoader,
-        done: Callable[[Copied | AegisError], None],
+        done: Callable[[ReceivedSnapshot | AegisError], None],
         *,
         confirm: bool = False,
     ) -> None:
@@ -308,7 +310,7 @@ class SnapshotCopies:
     def write(
         self,
         log_id: LogId,
-        copied: Copied,
+        copied: ReceivedSnapshot,
         done: Callable[[SnapshotTicket | None], None],
         *,
         rebuilding: bool,
@@ -329,7 +331,7 @@ class SnapshotCopies:
 
     # ---- snapshots that do not fit on the disk
 
-    def note_no_space(self, log_id: LogId, copied: Copied) -> None:
+    def note_no_space(self, log_id: LogId, copied: ReceivedSnapshot) -> None:
         """Record that a snapshot could not be written for lack of space."""
         self._note_size(log_id, sum(map(len, copied.blocks)))
 
@@ -377,7 +379,7 @@ class SnapshotCopies:
         if log_id in self._installing:
             return
         self._installing.add(log_id)
-        body = Body(end.index, 0, members, rebuilding=True).to_values()
+        body = SnapshotBody(end.index, 0, members, rebuilding=True).to_values()
         ticket = env.store.snapshots.begin_install(log_id, end, body)
 
         def written(has_space: bool) -> None:
@@ -412,7 +414,7 @@ class SnapshotCopies:
         self._installing.add(log_id)
         is_empty = not partition.log.last_index
         members = Membership.of(env.table.initial_members_of(log_id))
-        body = Body(LOG_BEGIN.index, 0, members, rebuilding=not is_empty).to_values()
+        body = SnapshotBody(LOG_BEGIN.index, 0, members, rebuilding=not is_empty).to_values()
         ticket = env.store.snapshots.begin_install(log_id, LOG_BEGIN, body)
         slices = enumerate(self._replicas.state_of(partition.name).slices())
         blocks = [encode_slice(log_id, number, data) for number, data in slices]
@@ -435,7 +437,7 @@ class SnapshotCopies:
             return
         self._installing.add(log_id)
 
-        def done(copied: Copied | AegisError) -> None:
+        def done(copied: ReceivedSnapshot | AegisError) -> None:
             self._installing.discard(log_id)
             if isinstance(copied, AegisError):
                 log.info("No snapshot of %s came: %s", partition.name, copied)
@@ -454,7 +456,7 @@ class SnapshotCopies:
         self._installing.add(log_id)
         log.info("Fetching a snapshot of %s from node %s.", partition.name, leader.node)
 
-        def done(copied: Copied | AegisError) -> None:
+        def done(copied: ReceivedSnapshot | AegisError) -> None:
             if isinstance(copied, AegisError):
                 self._installing.discard(log_id)
                 log.info("No snapshot of %s came: %s", partition.name, copied)
@@ -463,12 +465,12 @@ class SnapshotCopies:
             elif copied.package.index < offer.index:  # the frames between them are compacted
                 self._installing.discard(log_id)
                 has_them = partition.replica.log.matches(offer.index, offer.index_term)
-                if partition.is_news(offer) and not has_them:
+                if partition.is_snapshot_useful(offer) and not has_them:
                     partition.integrity.start_over()
             else:
                 self.write(log_id, copied, partial(written, copied), rebuilding=False)
 
-        def written(copied: Copied, ticket: SnapshotTicket | None) -> None:
+        def written(copied: ReceivedSnapshot, ticket: SnapshotTicket | None) -> None:
             self._installing.discard(log_id)
             if ticket is not None and self._env.has(partition):
                 partition.install_copied(leader, offer.term, copied, ticket)

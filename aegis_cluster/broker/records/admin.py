@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 def register(env: Environment) -> None:
     delete = partial(delete_records, env)
     describe = partial(describe_producers, env)
-    env.parts.register(handlers={DeleteRecords: delete, DescribeProducers: describe})
+    env.registry.register(handlers={DeleteRecords: delete, DescribeProducers: describe})
 
 
 def delete_records(env: Environment, exchange: Exchange, request: DeleteRecords) -> None:
@@ -53,7 +53,7 @@ def delete_records(env: Environment, exchange: Exchange, request: DeleteRecords)
     index = partition.set_log_start(start)
 
     def committed() -> None:  # readers get the new start once this replica's disk has it, too
-        partition.on_own_disk(index, lambda: exchange.reply([start]), exchange.refuse)
+        partition.on_local_sync(index, lambda: exchange.reply([start]), exchange.refuse)
 
     partition.on_commit(index, committed, exchange.refuse)
     partition.step()  # and retention sees this one, so that the start never moves back
@@ -71,4 +71,4 @@ def describe_producers(env: Environment, exchange: Exchange, request: DescribePr
             rows.append(KnownProducer(producer, state.epoch, sequence, time_ms, state.open_since))
         exchange.reply([rows])
 
-    partition.on_read(answer, exchange.refuse)
+    partition.after_read_index(answer, exchange.refuse)

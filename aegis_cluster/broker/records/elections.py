@@ -24,7 +24,7 @@ WAIT_MS: Final = 200
 EVERY_MS: Final = 1_000
 
 
-class Elections:
+class WritesAwaitingLeader:
     """The writes of one shard that wait for an election, by partition and in order."""
 
     def __init__(self, env: Environment) -> None:
@@ -32,7 +32,7 @@ class Elections:
         self.waiting: dict[LogId, list[Callable[[], None]]] = {}
         self._until_ms: dict[LogId, int] = {}
         """The end of the wait, for each partition that had no leader when it was last written."""
-        env.parts.register(jobs=[(EVERY_MS, self.tick)])
+        env.registry.register(jobs=[(EVERY_MS, self.tick)])
 
     def must_wait(self, partition: Partition) -> bool:
         """Whether a write that arrives now has to be kept."""

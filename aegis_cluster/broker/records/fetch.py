@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.broker.network.exchange import refusal
+from aegis_cluster.broker.network.exchange import error_result
 from aegis_cluster.broker.quotas.delays import accepts_delays
 from aegis_cluster.broker.records.sessions import FetchSession, FetchSessions
 from aegis_cluster.errors import AegisError, Corruption, Forbidden, NotLeader, OffsetOutOfRange
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.clients import Client, Clients
     from aegis_cluster.broker.network.exchange import Exchange
-    from aegis_cluster.broker.quotas.delays import Delays
+    from aegis_cluster.broker.quotas.delays import QuotaThrottle
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.storage.types import ReadResult
 
@@ -117,7 +117,7 @@ class Fetches:
     """Answers fetch requests, and keeps those that wait for data by partition."""
 
     def __init__(
-        self, env: Environment, clients: Clients, delays: Delays, rng: random.Random
+        self, env: Environment, clients: Clients, delays: QuotaThrottle, rng: random.Random
     ) -> None:
         self._env = env
         self._delays = delays
@@ -136,7 +136,7 @@ class Fetches:
         self._deadlines: list[tuple[int, int, FetchCall]] = []
         self._count = 0
         self._acl_version = 0
-        env.parts.register(
+        env.registry.register(
             handlers={Fetch: self.handle},
             tick=self.tick,
             on_metadata=self._follow_acls,
@@ -384,12 +384,12 @@ class Fetches:
 
     def _look(self, call: FetchCall, item: FetchItem, bytes_max: int) -> _Answer:
         client = call.exchange.client
-        authorization = self._env.parts.authorization
+        authorization = self._env.registry.authorization
         try:
             if not client.caller.is_trusted and authorization is not None:
                 authorization.check_read(client, item.log_id)
         except Forbidden as refused:
-            return _Answer(refusal(refused), b"")
+            return _Answer(error_result(refused), b"")
         try:
             find = self._env.leader if call.strict else self._env.replica
             partition = find(item.log_id)
@@ -401,7 +401,7 @@ class Fetches:
             if item.log_id in self._env.partitions:
                 # A recovery from a lost majority must not reuse offsets that a reader has passed.
                 self._env.partitions[item.log_id].note_wanted(item.offset)
-            return _Answer(refusal(error), b"")
+            return _Answer(error_result(error), b"")
 
     def _find(
         self, partition: Partition, item: FetchItem, bytes_max: int, *, committed: bool
@@ -431,7 +431,7 @@ class Fetches:
             return False
         if item.log_id not in call.asked:
             call.asked.add(item.log_id)
-            partition.on_read(
+            partition.after_read_index(
                 partial(self._confirmed, call, item.log_id), lambda _: self._look_again(call)
             )
         return True
@@ -486,13 +486,15 @@ class Fetches:
             parts: list[Part] = [answer.data or b"" for answer in answers]
             for slot, result in results.items():
                 if isinstance(result, AegisError) and not self._env.has(partitions[slot]):
-                    fields[slot] = refusal(NotLeader("The replica was removed during the read."))
+                    fields[slot] = error_result(
+                        NotLeader("The replica was removed during the read.")
+                    )
                 elif isinstance(result, OffsetOutOfRange):
                     continue  # just deleted; the next fetch gets the new log start
                 elif isinstance(result, Corruption):
-                    fields[slot] = refusal(partitions[slot].integrity.unreadable(result))
+                    fields[slot] = error_result(partitions[slot].integrity.unreadable(result))
                 elif isinstance(result, AegisError):
-                    fields[slot] = refusal(result)
+                    fields[slot] = error_result(result)
                 else:
                     parts[slot] = result.data
             self._reply(call, fields, parts)

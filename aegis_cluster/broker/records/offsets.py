@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.broker.network.exchange import Results
+from aegis_cluster.broker.network.exchange import ResultCollector
 from aegis_cluster.broker.replica.timeline import batch_before, is_aborted
 from aegis_cluster.errors import AegisError, Corruption, NotLeader
 from aegis_cluster.limits import LOOK_UPS_PER_TURN
@@ -34,7 +34,7 @@ class Offsets:
     def __init__(self, env: Environment) -> None:
         self._env = env
         self.look_ups: deque[Callable[[], None]] = deque()
-        env.parts.register(handlers={ListOffsets: self.handle})
+        env.registry.register(handlers={ListOffsets: self.handle})
 
     def turn(self) -> None:
         """Look up some of the requested times."""
@@ -44,18 +44,20 @@ class Offsets:
     def handle(self, exchange: Exchange, request: ListOffsets) -> None:
         """Answer once each partition has confirmed its leadership (read index)."""
         log_ids = request.logs
-        call = Results(len(log_ids), lambda results: exchange.reply([results]))
+        call = ResultCollector(len(log_ids), lambda results: exchange.reply([results]))
         if not log_ids:
             exchange.reply([[]])
         for slot, log_id in enumerate(log_ids):
             try:
                 partition = self._env.replica(log_id)
                 answer = partial(self._answer, call, slot, partition, request)
-                partition.on_read(answer, partial(call.refuse, slot))
+                partition.after_read_index(answer, partial(call.refuse, slot))
             except AegisError as error:
                 call.refuse(slot, error)
 
-    def _answer(self, call: Results, slot: int, partition: Partition, request: ListOffsets) -> None:
+    def _answer(
+        self, call: ResultCollector, slot: int, partition: Partition, request: ListOffsets
+    ) -> None:
         if isinstance(request.before, int):
             find = partial(_history, partition, request.before)
         elif isinstance(request.time_ms, int):
@@ -66,7 +68,7 @@ class Offsets:
         self.look_ups.append(partial(self._look_up, call, slot, partition, find))
 
     def _look_up(
-        self, call: Results, slot: int, partition: Partition, find: Callable[[], list[Any]]
+        self, call: ResultCollector, slot: int, partition: Partition, find: Callable[[], list[Any]]
     ) -> None:
         """Read on the shard's own thread, because the index leads to one short part of a file."""
         # `resetting`: a snapshot is replacing the log.

@@ -18,7 +18,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.topic_roles import NAMED
-from aegis_cluster.broker.network.exchange import Results
+from aegis_cluster.broker.network.exchange import ResultCollector
 from aegis_cluster.broker.records.repeats import confirm_repeat
 from aegis_cluster.broker.records.write_order import KEPT_MS, OrderedWrite, WriteOrder
 from aegis_cluster.errors import (
@@ -48,23 +48,23 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.clients import Client, Clients
     from aegis_cluster.broker.network.exchange import Exchange
-    from aegis_cluster.broker.records.elections import Elections
-    from aegis_cluster.broker.replica.frames import Stamp
+    from aegis_cluster.broker.records.elections import WritesAwaitingLeader
+    from aegis_cluster.broker.replica.frames import AppendPosition
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings
 
     # Continues an append once its transaction is verified, or gets the error.
     Go = Callable[[AegisError | None], None]
     Admit = Callable[[Partition, BatchHeader, str | None, Go, bool], None]
-    # Appends delayed messages. A `Stamp` is the index, offset and time of an appended batch.
-    TakeLater = Callable[[Partition, bytes, BatchHeader], Stamp]
+    # Appends delayed messages. An `AppendPosition` is the index, offset and time of an appended batch.
+    TakeLater = Callable[[Partition, bytes, BatchHeader], AppendPosition]
 
 OWN_IDS_FROM: Final = 2**62
 """Above all producer ids that the controller will ever grant."""
 FIRST_TERM: Final = 1
 
 
-class ProduceCall(Results):
+class ProduceCall(ResultCollector):
     """One produce request, which is answered when each of its batches has a result.
 
     size: the bytes that are counted against the client's limit until then.
@@ -107,9 +107,9 @@ class ProduceCall(Results):
 
         stamps: its records get the time of the append.
         """
-        # `serving`: the replica leads, and has applied an entry of its own term.
-        if not partition.serving:
-            raise partition.integrity.unable()
+        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
+        if not partition.is_ready_leader:
+            raise partition.integrity.not_serving_error()
         if self.place is not None:
             self.place.check(slot, partition)
         decision = partition.state.producers.decide(header)
@@ -152,7 +152,7 @@ class ProduceCall(Results):
         give_back = partial(self.give_back, len(batch))
         partition.on_commit(stamp.index, give_back, lambda _: give_back())
         if self.acks is Acks.LEADER:
-            partition.on_own_disk(stamp.index, settle, refuse)
+            partition.on_local_sync(stamp.index, settle, refuse)
         else:
             settle()
 
@@ -169,7 +169,7 @@ class Produce:
         env: Environment,
         clients: Clients,
         admit: Admit,
-        elections: Elections,
+        elections: WritesAwaitingLeader,
         take_later: TakeLater,
     ) -> None:
         self._env = env
@@ -178,7 +178,7 @@ class Produce:
         self._admit = admit
         self._elections = elections
         self._lines = WriteOrder()
-        env.parts.register(
+        env.registry.register(
             handlers={messages.Produce: self.handle}, jobs=[(KEPT_MS, self._lines.age)]
         )
 

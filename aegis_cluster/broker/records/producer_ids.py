@@ -36,7 +36,7 @@ class ProducerIds:
         self._end = 0
         self._asking = False
         self._waiting: list[tuple[int, Callable[[ProducerId | AegisError], None]]] = []
-        env.parts.register(handlers={InitProducer: self.handle}, tick=self.tick)
+        env.registry.register(handlers={InitProducer: self.handle}, tick=self.tick)
 
     def take(self, deadline_ms: int, done: Callable[[ProducerId | AegisError], None]) -> None:
         """Pass a new id to `done`, or an error: `Throttled`, or `NotReady` after the deadline."""

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def register(env: Environment, clients: Clients) -> None:
-    env.parts.register(handlers={RestoreBatches: partial(restore_batches, env, clients)})
+    env.registry.register(handlers={RestoreBatches: partial(restore_batches, env, clients)})
 
 
 def restore_batches(

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.groups.table import GroupStateMachine
 from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
-from aegis_cluster.broker.transactions.leaders import Leaders
+from aegis_cluster.broker.transactions.leaders import LeaderCache
 from aegis_cluster.broker.transactions.markers import append_marker
 from aegis_cluster.errors import AegisError, PeerViolation, Refused
 from aegis_cluster.ids import TRANSACTIONS_TOPIC, LogId, ProducerId
@@ -46,15 +46,15 @@ RETRY_MS: Final = 200
 log = logging.getLogger(__name__)
 
 
-class Hanging:
+class HangingTransactions:
     """Looks at the open transactions of the logs that this shard (broker process) leads."""
 
     def __init__(self, env: Environment) -> None:
         self._env = env
-        self._leaders = Leaders(env)
+        self._leaders = LeaderCache(env)
         self._open: dict[LogId, Open] = {}
         self._retries: list[Callable[[], None]] = []
-        env.parts.register(jobs=[(EVERY_MS, self.look), (RETRY_MS, self._retry)])
+        env.registry.register(jobs=[(EVERY_MS, self.look), (RETRY_MS, self._retry)])
 
     def _retry(self) -> None:
         retries = self._retries
@@ -70,8 +70,8 @@ class Hanging:
         if not any(recovery.lost_ms for recovery in env.table.recoveries.values()):
             return
         for log_id, partition in env.partitions.items():
-            # `serving`: the replica leads, and has applied an entry of its own term.
-            if partition.serving and (now := _open_in(partition)):
+            # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
+            if partition.is_ready_leader and (now := _open_in(partition)):
                 self._open[log_id] = now
                 if lasting := now & before.get(log_id, set()):
                     self._ask(partition, lasting)

@@ -15,7 +15,7 @@ from aegis_cluster.broker.groups.table import GroupStateMachine
 from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine
 from aegis_cluster.broker.replica.applier import READ_BYTES
 from aegis_cluster.broker.replica.integrity import JOINING
-from aegis_cluster.broker.replica.replicas import INTERRUPTED, LEFT
+from aegis_cluster.broker.replica.replicas import REBUILD_INTERRUPTED, REPLICA_REMOVED
 from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
 from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex
@@ -46,7 +46,7 @@ class InventoryRequests:
     is_ready: Callable[[], bool]
 
     def __post_init__(self) -> None:
-        self.env.parts.register(handlers={AskInventory: self._answer})
+        self.env.registry.register(handlers={AskInventory: self._answer})
 
     def _answer(self, exchange: Exchange, request: AskInventory) -> None:
         env = self.env
@@ -85,7 +85,7 @@ def is_intact(partition: Partition) -> bool:
 
 def is_incomplete(partition: Partition) -> bool:
     """Whether a replica lacks its log because that has moved away, or has not fully arrived."""
-    return partition.integrity.damage in (LEFT, JOINING, INTERRUPTED)
+    return partition.integrity.damage in (REPLICA_REMOVED, JOINING, REBUILD_INTERRUPTED)
 
 
 def whole_table(env: Environment) -> MetadataTable:
@@ -102,12 +102,12 @@ def _inventory_of(env: Environment, partition: Partition) -> ReplicaInventory:
     replica = partition.replica
     log = partition.log
     is_vacated = is_incomplete(partition) and log.last_index < log.first_index
-    # `serving`: the replica leads, and has applied an entry of its own term.
+    # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
     return ReplicaInventory(
         *partition.name,
         partition.log_id,
         not replica.lacks_leader,
-        partition.serving,
+        partition.is_ready_leader,
         is_intact(partition),
         replica.term,
         replica.log.last_term,
@@ -138,7 +138,7 @@ def _positions(partition: Partition) -> Iterator[tuple[LogId, int]]:
         yield from ((row.log, row.offset) for row in chain(*committed, *pending))
     elif isinstance(state_machine, SubscriptionStateMachine):
         for subscription in state_machine.table.subscriptions.values():
-            yield from ((log, known.seen_end) for log, known in subscription.progress.items())
+            yield from ((log, known.delivered_end) for log, known in subscription.progress.items())
 
 
 def _with_tail(partition: Partition) -> StateMachine:
@@ -147,7 +147,7 @@ def _with_tail(partition: Partition) -> StateMachine:
     log = partition.log
     assert state_machine is not None
     first = LogIndex(partition.applier.state_index + 1)
-    if first > log.last_index or partition.serving:
+    if first > log.last_index or partition.is_ready_leader:
         return state_machine
     state_machine = type(state_machine)()
     state = PartitionState(state_machine)

@@ -16,10 +16,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.broker.metadata.requests import with_index
+from aegis_cluster.broker.metadata.requests import reply_with_log_index
 from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine
 from aegis_cluster.broker.recovery.inventory import is_incomplete, is_intact, whole_table
-from aegis_cluster.broker.replica.snapshots import Copied, Package
+from aegis_cluster.broker.replica.snapshots import ReceivedSnapshot, SnapshotTransferHeader
 from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.cluster import recovery
 from aegis_cluster.cluster.controller import raised_to
@@ -62,7 +62,7 @@ class RecoveryRequests:
         self._copies = copies
         self._is_starting = False
         self._once_durable: Callable[[], None] | None = None
-        env.parts.register(
+        env.registry.register(
             handlers={RecoverLogs: self._recover},
             tick=self._tick,
             jobs=[(REGROW_EVERY_MS, self._regrow)],
@@ -82,18 +82,18 @@ class RecoveryRequests:
         if command is not None:  # finalizing ends downgrades; the operator has agreed to this, too
             finalize = partial(raised_to, release=versions.RECOVERIES.since)
             self._controller.submit(finalize, lambda *_: None)
-        # `with_index` replies with the log index of the committed change.
+        # `reply_with_log_index` replies with the log index of the committed change.
         self._controller.submit(
             lambda table: command and recovery.recover(table, request.choices, now_ms),
-            with_index(exchange),
+            reply_with_log_index(exchange),
         )
 
     def _regrow(self) -> None:
         env = self._env
         # `factors` has the replication factors that topics had before they lost nodes.
-        if env.table.factors and env.controller == env.here:
+        if env.table.factors and env.controller == env.own_peer_key:
             # Unfit nodes are unreachable, or have a full disk.
-            down = env.unfit_nodes()
+            down = env.unreachable_or_full_nodes()
             for name in list(env.table.factors):
                 decide = partial(recovery.regrow, name=name, down=down)
                 self._controller.submit(decide, lambda *_: None)
@@ -127,7 +127,7 @@ class RecoveryRequests:
     def _check(self, partition: Partition | None, old: MetadataTable, start: NewStart) -> None:
         """Raise `Refused` unless all is as it was when the operator was asked."""
         env = self._env
-        linked = {key.node for key in (*env.links.ups(), env.here)}
+        linked = {key.node for key in (*env.links.connected_peers(), env.own_peer_key)}
         if running := linked & old.nodes.keys() & {*start.given_up}:
             node = min(running)
             raise Refused(
@@ -136,8 +136,10 @@ class RecoveryRequests:
             )
         if partition is not None and not partition.replica.lacks_leader:
             raise Refused(f"The cluster has a controller again. {_AGAIN}")
-        known = old.nodes.get(env.here.node)
-        is_fit = env.here.shard == 0 and known is not None and known.member == env.context.me
+        known = old.nodes.get(env.own_peer_key.node)
+        is_fit = (
+            env.own_peer_key.shard == 0 and known is not None and known.member == env.context.me
+        )
         if partition is not None:
             replica = partition.replica
             # A recovery's term is a leap: far above any that elections reach.
@@ -185,7 +187,7 @@ class RecoveryRequests:
         self._copies.write(METADATA_LOG, copied, written, rebuilding=False)
 
 
-def _snapshot(partition: Partition, table: MetadataTable, start: NewStart) -> Copied:
+def _snapshot(partition: Partition, table: MetadataTable, start: NewStart) -> ReceivedSnapshot:
     state_machine = MetadataStateMachine()
     me = partition.replica.me
     state_machine.table = table
@@ -201,5 +203,5 @@ def _snapshot(partition: Partition, table: MetadataTable, start: NewStart) -> Co
     # its clock (marks).
     point = index, start.term, partition.log.last_chain, offset
     marks = partition.time.marks_to(index)
-    package = Package(*point, index, partition.time.now(), offset, members, marks)
-    return Copied(package, blocks, loader, index)
+    package = SnapshotTransferHeader(*point, index, partition.time.now(), offset, members, marks)
+    return ReceivedSnapshot(package, blocks, loader, index)

@@ -42,7 +42,7 @@ class Takeovers:
         self._env = env
         self._metadata = metadata
         self._seen = 0
-        env.parts.register(jobs=[(EVERY_MS, self.look)], on_metadata=self._metadata_changed)
+        env.registry.register(jobs=[(EVERY_MS, self.look)], on_metadata=self._metadata_changed)
 
     def _metadata_changed(self) -> None:
         """Fence at once, but leave the takeover to `look`: a replica may be in a step now."""

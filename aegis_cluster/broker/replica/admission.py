@@ -31,7 +31,7 @@ _NEED_SPACE: Final = frozenset({DATA, FrameKind.POSITION})
 """The frames of users' writes, which are not accepted while the disk is full."""
 
 
-class Admission:
+class DiskSpaceGuard:
     """The rules of one replica for a full disk."""
 
     def __init__(self, name: TopicPartition, log_id: LogId, store: ShardStore) -> None:

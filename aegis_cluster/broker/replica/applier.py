@@ -6,7 +6,7 @@ only move the high watermark.
 
 The rule it protects: frames are applied in order, and each changes the state once.
 
-`LogTime` is the log's clock, whose settings (marks) are in no-op frames. The timeline has the
+`LogClock` is the log's clock, whose settings (marks) are in no-op frames. The timeline has the
 offsets and times of recent terms. A gap replaces compacted frames, an annotation is a frame's
 metadata, and a `POSITION` frame has only such metadata.
 """
@@ -34,8 +34,8 @@ from aegis_cluster.wire.frame import (
 from aegis_cluster.wire.gap import decode_gap, first_index
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.log_time import LogTime
-    from aegis_cluster.broker.replica.snapshots import Body
+    from aegis_cluster.broker.replica.log_time import LogClock
+    from aegis_cluster.broker.replica.snapshots import SnapshotBody
     from aegis_cluster.broker.replica.state import PartitionState
     from aegis_cluster.storage.log.partition_log import PartitionLog
 
@@ -49,7 +49,7 @@ class Applier:
     """
 
     def __init__(
-        self, log: PartitionLog, state: PartitionState, time: LogTime, *, has_checkpoints: bool
+        self, log: PartitionLog, state: PartitionState, time: LogClock, *, has_checkpoints: bool
     ) -> None:
         self._has_checkpoints = has_checkpoints
         self._log = log
@@ -71,7 +71,7 @@ class Applier:
         """The last index that the state includes."""
         return max(self.applied, self.loaded)
 
-    def state_loaded(self, body: Body) -> None:
+    def state_loaded(self, body: SnapshotBody) -> None:
         """Note that the state is that of a snapshot now."""
         self.loaded = body.state_index
         self.time_ms = body.time_ms

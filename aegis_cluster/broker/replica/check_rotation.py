@@ -20,7 +20,7 @@ CHECKS_MAX: Final = 25
 """A round over all replicas takes at most this number of checks."""
 
 
-class CheckRotation:
+class StaggeredCheck:
     """The shares of one regular check."""
 
     def __init__(self, partitions: Mapping[LogId, Partition]) -> None:

@@ -37,12 +37,12 @@ from aegis_cluster.wire.gap import check_received
 from aegis_cluster.wire.protocol import Part, decode_fields, encode_fields
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.log_time import LogTime
+    from aegis_cluster.broker.replica.log_time import LogClock
     from aegis_cluster.raft.voters import Membership
     from aegis_cluster.storage.log.partition_log import PartitionLog
 
 
-class Stamp(Value):
+class AppendPosition(Value):
     """The position and time that an appended batch will have once its index is committed."""
 
     index: LogIndex
@@ -51,25 +51,25 @@ class Stamp(Value):
 
 
 class _PendingBatch(Value):
-    stamp: Stamp
+    stamp: AppendPosition
     data: bytes
     annotation: bytes
 
 
-class Annotated(Value):
+class AnnotatedPayload(Value):
     """The content of a frame without a batch. An annotation is metadata for state machines."""
 
     payload: bytes
     annotation: bytes
 
 
-class Frames:
+class PendingFrames:
     """The frames that are about to be appended to one log."""
 
-    def __init__(self, log: PartitionLog, time: LogTime) -> None:
+    def __init__(self, log: PartitionLog, time: LogClock) -> None:
         self._log = log
         self._time = time
-        self.proposed: dict[tuple[LogIndex, Term], _PendingBatch | Annotated | bytes] = {}
+        self.proposed: dict[tuple[LogIndex, Term], _PendingBatch | AnnotatedPayload | bytes] = {}
         """The content of our own entries: a batch, or another payload."""
         self.received: dict[int, Framed] = {}
         """The frames of the request that is being handled, by index."""
@@ -88,9 +88,11 @@ class Frames:
         self._chain_is_unproved = was_cut
         self._next_offset = self._log.end_offset
 
-    def propose_batch(self, entry: Entry, batch: bytes, offsets: int, annotation: bytes) -> Stamp:
+    def propose_batch(
+        self, entry: Entry, batch: bytes, offsets: int, annotation: bytes
+    ) -> AppendPosition:
         """Give a batch its time, and the next `offsets` offsets."""
-        stamp = Stamp(entry.index, self._next_offset, self._time.now())
+        stamp = AppendPosition(entry.index, self._next_offset, self._time.now())
         self.proposed[entry.index, entry.term] = _PendingBatch(stamp, batch, annotation)
         self._next_offset = RecordOffset(stamp.base_offset + offsets)
         return stamp
@@ -166,7 +168,9 @@ class Frames:
         except CorruptRecord as error:
             raise InvariantBroken("a leader's log left the chain of ours", why=str(error)) from None
 
-    def _make(self, entry: Entry, proposal: _PendingBatch | Annotated | bytes | None) -> Framed:
+    def _make(
+        self, entry: Entry, proposal: _PendingBatch | AnnotatedPayload | bytes | None
+    ) -> Framed:
         if isinstance(proposal, _PendingBatch):
             stamp = proposal.stamp
             return encode_data_frame(
@@ -176,7 +180,11 @@ class Frames:
         kind = FrameKind(entry.kind)
         is_known = kind in (FrameKind.NOOP, FrameKind.MEMBERSHIP) or proposal is not None
         invariant(is_known, "a proposal was lost", kind=kind)
-        content = proposal if isinstance(proposal, Annotated) else Annotated(proposal or b"", b"")
+        content = (
+            proposal
+            if isinstance(proposal, AnnotatedPayload)
+            else AnnotatedPayload(proposal or b"", b"")
+        )
         time_ms = self._time.now()
         payload = content.payload
         if kind is FrameKind.NOOP:

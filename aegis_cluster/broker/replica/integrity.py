@@ -19,7 +19,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.storage.types import ReadResult
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.settled import Settled
+    from aegis_cluster.broker.replica.settled import AgreedCompaction
     from aegis_cluster.ids import (
         TopicPartition,
     )
@@ -33,7 +33,7 @@ log_ = logging.getLogger("aegis_cluster.broker.replica.partition")
 T = TypeVar("T")
 
 
-class ReadLater(Protocol):
+class RunInThread(Protocol):
     """Runs a blocking job in a helper thread. `done` gets its result on the shard's thread."""
 
     def __call__(self, job: Callable[[], T], done: Callable[[T], None]) -> None: ...
@@ -47,7 +47,7 @@ class Integrity:
         name: TopicPartition,
         replica: Replica,
         log: PartitionLog,
-        read_later: ReadLater,
+        read_later: RunInThread,
         on_damage: Callable[[], None],
     ) -> None:
         self.damage: str | None = None
@@ -77,7 +77,7 @@ class Integrity:
         # `predates_recovery`: its log is from before a forced recovery from a lost majority.
         return set(replica.membership.voters) <= {replica.me} and not replica.predates_recovery
 
-    def unable(self) -> AegisError:
+    def not_serving_error(self) -> AegisError:
         """Return the error for a request that only a leader can handle."""
         if self.damage is None or not self.is_alone:
             return not_leader(self._name, self._replica)
@@ -89,7 +89,7 @@ class Integrity:
             readable_to=self._log.end_offset,
         )
 
-    def damage_met(self, error: Corruption) -> None:
+    def record_corruption(self, error: Corruption) -> None:
         """Record damage in stored data. From now on this replica waits to be rebuilt."""
         if self.damage is None:
             self.damage = str(error)
@@ -113,10 +113,10 @@ class Integrity:
 
         If there are other replicas, the error is `NotLeader`, because one of them will lead soon.
         """
-        self.damage_met(error)
+        self.record_corruption(error)
         return error if self.is_alone else not_leader(self._name, self._replica)
 
-    def check_settled(self, now: Settled, before: Settled) -> None:
+    def check_settled(self, now: AgreedCompaction, before: AgreedCompaction) -> None:
         """Start over if the members have recorded ("settled") a compaction without this one."""
         if now.passes_over(self._replica.me.node, before) and not self.is_alone:
             self.start_over()
@@ -135,7 +135,7 @@ class Integrity:
 
         def finish(result: ReadResult | AegisError) -> None:
             if isinstance(result, Corruption):
-                self.damage_met(result)
+                self.record_corruption(result)
             done(result if isinstance(result, ReadResult) else None)
 
         self._read_later(attempt, finish)

@@ -28,7 +28,7 @@ MARKS_MAX: Final = 32
 """Above this, the two oldest marks are merged, and older frames count as slightly younger."""
 
 
-class Mark(NamedTuple):
+class ClockSetting(NamedTuple):
     """The clock setting in a NOOP frame."""
 
     at: LogIndex
@@ -40,12 +40,12 @@ class Mark(NamedTuple):
     """Readings of the clocks that survive the process: time since boot, and NTP time."""
 
 
-class LogTime:
+class LogClock:
     """The clock of one log, in milliseconds since 1970. Append times never fall within a log."""
 
     def __init__(self, clock: MachineClock) -> None:
         self._clock = clock
-        self._marks: list[Mark] = []
+        self._marks: list[ClockSetting] = []
         """The marks by index: those with skipped time and the newest one, whose clocks are used."""
         self._set_to_ms = 0
         self._set_at_ms = clock.steady_ms()
@@ -116,7 +116,7 @@ class LogTime:
         self._is_ahead = time_ms - wall_ms >= OFF_MS
         if self._is_ahead:
             clocks = {}  # a slowed clock does not keep pace with them
-        self._note(Mark(at, time_ms, skipped_ms, clocks))
+        self._note(ClockSetting(at, time_ms, skipped_ms, clocks))
         return time_ms, pack_body([skipped_ms, clocks])
 
     def _lived_to(self, clocks: Mapping[str, int]) -> int:
@@ -149,9 +149,9 @@ class LogTime:
         """Read the mark in a NOOP frame. The frames of release 0.1.0 are empty."""
         try:
             skipped_ms, clocks = unpack_body(payload)
-            self._note(Mark(at, time_ms, int(skipped_ms), dict(clocks)))
+            self._note(ClockSetting(at, time_ms, int(skipped_ms), dict(clocks)))
         except (CorruptLog, TypeError, ValueError):
-            self._note(Mark(at, time_ms))
+            self._note(ClockSetting(at, time_ms))
 
     def forget_clocks(self) -> None:
         """Count no time from the newest mark, because a later one may be unreadable."""
@@ -161,7 +161,7 @@ class LogTime:
         """Remove the marks of truncated frames."""
         self._marks = [mark for mark in self._marks if mark.at < from_index]
 
-    def _note(self, mark: Mark) -> None:
+    def _note(self, mark: ClockSetting) -> None:
         marks = sorted({known.at: known for known in (*self._marks, mark)}.values())
         older = [known._replace(clocks={}) for known in marks[:-1] if known.skipped_ms]
         self._marks = older + marks[-1:]
@@ -181,6 +181,6 @@ class LogTime:
 
         time_ms: the append time of its last frame.
         """
-        self._marks = [Mark(*values[:4]) for values in marks]
+        self._marks = [ClockSetting(*values[:4]) for values in marks]
         self._has_watched = False
         self._run_from(time_ms)

@@ -23,7 +23,7 @@ SAVED_MS: Final = 200
 """A shard saves up the bytes of this time at most."""
 
 
-class Pace:
+class MoveThrottle:
     """The budget of one shard. A sender gets a chunk of it, and gives back what it has not used."""
 
     def __init__(self) -> None:

@@ -15,7 +15,7 @@ applied here. If this replica stops leading before that, the producer learns tha
 unknown.
 
 A frame is an encoded entry, and its chain the log's running hash. A gap replaces compacted frames.
-A snapshot has a header (`Package`, stored as `Body`) and slices of state. A recovery from a lost
+A snapshot has a header (`SnapshotTransferHeader`, stored as `SnapshotBody`) and slices of state. A recovery from a lost
 majority raises the term by a leap, far more than elections do.
 """
 
@@ -29,15 +29,15 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from msgspec.structs import replace
 
-from aegis_cluster.broker.replica.admission import Admission
+from aegis_cluster.broker.replica.admission import DiskSpaceGuard
 from aegis_cluster.broker.replica.applier import Applier
-from aegis_cluster.broker.replica.frames import Annotated, Frames, Stamp
-from aegis_cluster.broker.replica.integrity import Integrity, ReadLater, not_leader
+from aegis_cluster.broker.replica.frames import AnnotatedPayload, AppendPosition, PendingFrames
+from aegis_cluster.broker.replica.integrity import Integrity, RunInThread, not_leader
 from aegis_cluster.broker.replica.last_snapshot import LastSnapshot
-from aegis_cluster.broker.replica.log_time import LogTime
-from aegis_cluster.broker.replica.sending import Sending
-from aegis_cluster.broker.replica.snapshot_offers import Offers, Sender
-from aegis_cluster.broker.replica.snapshots import Package
+from aegis_cluster.broker.replica.log_time import LogClock
+from aegis_cluster.broker.replica.sending import RaftSender
+from aegis_cluster.broker.replica.snapshot_offers import Sender, SnapshotOffers
+from aegis_cluster.broker.replica.snapshots import SnapshotTransferHeader
 from aegis_cluster.broker.replica.waiters import Waiter, Waiters
 from aegis_cluster.errors import (
     AegisError,
@@ -82,9 +82,9 @@ from aegis_cluster.wire.protocol import Part, encode_fields
 if TYPE_CHECKING:
     from aegis_cluster.broker.machine_clock import MachineClock
     from aegis_cluster.broker.replica.leader_changes import LeaderChanges
-    from aegis_cluster.broker.replica.move_throttle import Pace
-    from aegis_cluster.broker.replica.settled import Settled
-    from aegis_cluster.broker.replica.snapshots import Body, Copied
+    from aegis_cluster.broker.replica.move_throttle import MoveThrottle
+    from aegis_cluster.broker.replica.settled import AgreedCompaction
+    from aegis_cluster.broker.replica.snapshots import ReceivedSnapshot, SnapshotBody
     from aegis_cluster.broker.replica.state import PartitionState
     from aegis_cluster.raft.effects import Effects, SnapshotInstall
     from aegis_cluster.raft.leading import Leadership
@@ -107,7 +107,7 @@ class Manager(Protocol):
     """The part of the shard that a replica depends on for group commit and snapshots."""
 
     @property
-    def pace(self) -> Pace:
+    def pace(self) -> MoveThrottle:
         """The limit for copies of partitions that move."""
 
     @property
@@ -150,7 +150,7 @@ class Partition:
         manager: Manager,
         clock: MachineClock,
         send: Sender,
-        read_later: ReadLater,
+        read_later: RunInThread,
         on_advance: Callable[[Partition], None],
     ) -> None:
         self.log_id = log.log_id
@@ -163,20 +163,20 @@ class Partition:
         self.log = log
         self.state = state
         # The log's clock, which dates its frames. Its settings are called marks.
-        self.time = LogTime(clock)
+        self.time = LogClock(clock)
         self.applier = Applier(log, state, self.time, has_checkpoints=not self.is_internal)
         self.snapshot = LastSnapshot(is_internal=self.is_table)
         self.rounds_done = 0
         """The newest round on disk that has writes of this replica."""
-        self.admission = Admission(name, log.log_id, store)
+        self.admission = DiskSpaceGuard(name, log.log_id, store)
         self.integrity = Integrity(name, replica, log, read_later, self.due)
-        self.sending = Sending(replica, log, self.integrity, manager.pace, send)
+        self.sending = RaftSender(replica, log, self.integrity, manager.pace, send)
         self.copying: dict[Member, LogIndex] = {}
         """The next index of the new members that copy this log by themselves; see `repair`."""
         self.wanted_offset = 0
-        self._frames = Frames(log, self.time)
+        self._frames = PendingFrames(log, self.time)
         self._waiters = Waiters()
-        self._offers = Offers(replica, log, send)
+        self._offers = SnapshotOffers(replica, log, send)
         self._store = store
         self._manager = manager
         self._send = send
@@ -187,7 +187,7 @@ class Partition:
         """The Raft core's leader state at the last step."""
         self._handover = ""
         """The reason for the last `step_aside`."""
-        self._copied: tuple[Copied, SnapshotTicket] | None = None
+        self._copied: tuple[ReceivedSnapshot, SnapshotTicket] | None = None
 
     # ---- queries
 
@@ -206,9 +206,9 @@ class Partition:
         return self.replica.leadership is not None
 
     @property
-    def serving(self) -> bool:
+    def is_ready_leader(self) -> bool:
         """Whether it leads and has applied a frame of its own term, as linearizable reads need."""
-        return self.replica.serving and not self.integrity.is_closed
+        return self.replica.is_ready_leader and not self.integrity.is_closed
 
     @property
     def is_electing(self) -> bool:
@@ -217,7 +217,7 @@ class Partition:
         if replica.transferring:
             return True
         # `linked_leader` is None unless the leader is known and connected.
-        is_led = replica.serving or (not self.leads and replica.linked_leader is not None)
+        is_led = replica.is_ready_leader or (not self.leads and replica.linked_leader is not None)
         return not is_led and self.integrity.is_usable and self.integrity.damage is None
 
     @property
@@ -237,7 +237,7 @@ class Partition:
         return max(stable, self.log_start_offset)
 
     @property
-    def settled(self) -> Settled:
+    def settled(self) -> AgreedCompaction:
         """How far all members are compacted."""
         return self.state.settled.committed
 
@@ -288,7 +288,7 @@ class Partition:
 
     # ---- inputs
 
-    def load_snapshot(self, point: LogPoint, body: Body, slices: Sequence[bytes]) -> None:
+    def load_snapshot(self, point: LogPoint, body: SnapshotBody, slices: Sequence[bytes]) -> None:
         """Load the state from the snapshot at a point of the log. Raises `Corruption`."""
         loader = self.state.loader()
         self.snapshot.size_bytes = sum(map(len, slices))
@@ -299,7 +299,7 @@ class Partition:
         self.replica.applied(point.index)
         self._forget_terms()
 
-    def _begin_after(self, index: LogIndex, offset: RecordOffset, body: Body) -> None:
+    def _begin_after(self, index: LogIndex, offset: RecordOffset, body: SnapshotBody) -> None:
         """Continue behind a durable snapshot, whose state is loaded."""
         self.applier.begin_after(index, offset)
         self.applier.state_loaded(body)
@@ -405,12 +405,12 @@ class Partition:
             if member not in self.replica.membership.voters:
                 self._send(self.log_id, member, request, None)
 
-    def is_news(self, offer: InstallSnapshot) -> bool:
+    def is_snapshot_useful(self, offer: InstallSnapshot) -> bool:
         """Whether a snapshot is worth fetching."""
         return offer.term >= self.replica.term and offer.index > self.replica.commit_index
 
     def install_copied(
-        self, leader: Member, term: Term, copied: Copied, ticket: SnapshotTicket
+        self, leader: Member, term: Term, copied: ReceivedSnapshot, ticket: SnapshotTicket
     ) -> None:
         """Install a snapshot that was offered by a leader of this term and is already stored."""
         package = copied.package
@@ -440,7 +440,7 @@ class Partition:
             return True
         return False
 
-    def take_state(self, copied: Copied) -> None:
+    def take_state(self, copied: ReceivedSnapshot) -> None:
         """Replace the state by a later one. The log stays, and gets its frames as usual."""
         package = copied.package
         before = self.settled
@@ -481,7 +481,7 @@ class Partition:
         annotation: bytes = b"",
         *,
         frees_space: bool = False,
-    ) -> Stamp:
+    ) -> AppendPosition:
         """Append a checked client batch, and return its index and offset before it is committed.
 
         annotation: data for the state machines, stored in the same frame.
@@ -489,7 +489,7 @@ class Partition:
 
         Raises `NotLeader` or `DiskFull` if nothing was written.
         """
-        if not (frees_space and self.serving and self._store.space.takes_deletions):
+        if not (frees_space and self.is_ready_leader and self._store.space.takes_deletions):
             self._check_capacity()
         size = FRAME_HEADER_BYTES + len(annotation) + len(batch)
         entry = self._propose(DATA, size)
@@ -500,7 +500,7 @@ class Partition:
         self._manager.due(self)
         return stamp
 
-    def append_position(self, payload: bytes) -> LogIndex:
+    def append_state_entry(self, payload: bytes) -> LogIndex:
         """Append a frame that changes the state without a record. Raises the errors of `append`."""
         self._check_capacity()
         entry = self._propose(FrameKind.POSITION, FRAME_HEADER_BYTES + len(payload))
@@ -509,8 +509,8 @@ class Partition:
         return entry.index
 
     def _check_capacity(self) -> None:
-        if not self.serving:
-            raise self.integrity.unable()
+        if not self.is_ready_leader:
+            raise self.integrity.not_serving_error()
         self.admission.check()
 
     def _propose(self, kind: FrameKind, size: int) -> Entry:
@@ -538,7 +538,7 @@ class Partition:
         else:
             self._waiters.for_commit(index, Waiter(then, otherwise, is_proposer))
 
-    def on_own_disk(
+    def on_local_sync(
         self,
         index: LogIndex,
         then: Callable[[], None],
@@ -554,13 +554,15 @@ class Partition:
         else:
             self._waiters.for_sync(index, Waiter(then, otherwise, True))
 
-    def on_read(self, then: Callable[[], None], otherwise: Callable[[AegisError], None]) -> None:
+    def after_read_index(
+        self, then: Callable[[], None], otherwise: Callable[[AegisError], None]
+    ) -> None:
         """Call `then` once this replica has confirmed that it leads after the call (Raft §8).
 
         Raises `NotLeader`.
         """
-        if not self.serving:
-            raise self.integrity.unable()
+        if not self.is_ready_leader:
+            raise self.integrity.not_serving_error()
         self.replica.read_index(self._waiters.for_read(Waiter(then, otherwise, False)))
         self._manager.due(self)
 
@@ -589,7 +591,7 @@ class Partition:
         self.step()
         self._manager.due(self)
 
-    def begin_anew(self, copied: Copied, ticket: SnapshotTicket) -> None:
+    def begin_anew(self, copied: ReceivedSnapshot, ticket: SnapshotTicket) -> None:
         """Replace log and state by a stored snapshot that no leader has sent, and campaign."""
         package = copied.package
         self._copied = (copied, ticket)
@@ -604,7 +606,7 @@ class Partition:
         note = self._start_note(offset)
         size = FRAME_HEADER_BYTES + len(note) + len(payload)
         entry = self.replica.propose(FrameKind.LOG_START, size)
-        self._frames.proposed[entry.index, entry.term] = Annotated(payload, note)
+        self._frames.proposed[entry.index, entry.term] = AnnotatedPayload(payload, note)
         log_.info("%s starts at offset %s from now on.", self.name, offset)
         self._manager.due(self)
         return entry.index
@@ -619,12 +621,12 @@ class Partition:
 
     def keep_time(self) -> None:
         """Set the log's clock to the time of day if they differ."""
-        if self.serving and self.time.is_off:
+        if self.is_ready_leader and self.time.is_off:
             self.publish_clock()
 
     def publish_clock(self) -> None:
         """On the leader, set the log's clock on all replicas."""
-        if self.serving:
+        if self.is_ready_leader:
             with suppress(Refused):  # the next call tries again
                 self.replica.propose(FrameKind.NOOP, FRAME_HEADER_BYTES)
                 self.step()  # later frames use the new time
@@ -746,7 +748,7 @@ class Partition:
             try:
                 self.applier.read_clock()
             except Corruption as error:
-                self.integrity.damage_met(error)
+                self.integrity.record_corruption(error)
         self.copying.clear()
         self.state.leadership_lost()
         self._frames.begin_term()
@@ -763,18 +765,18 @@ class Partition:
             " a later leader may still commit it."
         )
 
-    def capture(self) -> tuple[Package, Iterator[bytes]]:
+    def capture(self) -> tuple[SnapshotTransferHeader, Iterator[bytes]]:
         """Return the start of this log and its current state, which later frames do not change.
 
         The slices raise `Corruption` if the state's files are damaged, and are incomplete then.
         """
         return self.package(), self.state.slices()
 
-    def package(self) -> Package:
+    def package(self) -> SnapshotTransferHeader:
         """Return the start of this log, and the description of its current state."""
         begin = self.log.begin
         state_index = self.applier.state_index
-        return Package(
+        return SnapshotTransferHeader(
             begin.index,
             begin.term,
             begin.chain,
@@ -811,7 +813,7 @@ class Partition:
         try:
             self._store.truncate(self.log_id, from_index)
         except Corruption as error:
-            self.integrity.damage_met(error)
+            self.integrity.record_corruption(error)
             self.replica.mark_damaged()
             return False
         self.applier.truncated(from_index)
@@ -853,7 +855,7 @@ class Partition:
             try:
                 framed = applier.take_next(commit_index)
             except Corruption as error:
-                self.integrity.damage_met(error)
+                self.integrity.record_corruption(error)
                 break
             if framed is None or not self._apply(framed):
                 break
@@ -876,7 +878,7 @@ class Partition:
             raise  # the log is intact
         except Exception as error:  # noqa: BLE001 - one bad log must not end the shard
             why = f"its frame {header.index} cannot be applied: {type(error).__name__}: {error}"
-            self.integrity.damage_met(CorruptLog(why, index=header.index))
+            self.integrity.record_corruption(CorruptLog(why, index=header.index))
             self.replica.mark_damaged()  # the frame may be partly applied
             return False
         self.snapshot.bytes_since += header.size

@@ -13,9 +13,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.replica.check_rotation import CheckRotation
+from aegis_cluster.broker.replica.check_rotation import StaggeredCheck
 from aegis_cluster.broker.replica.leader_changes import LeaderChanges
-from aegis_cluster.broker.replica.move_throttle import Pace
+from aegis_cluster.broker.replica.move_throttle import MoveThrottle
 from aegis_cluster.broker.replica.partition import Partition
 from aegis_cluster.broker.replica.slow_commits import SlowCommits
 from aegis_cluster.broker.replica.snapshot_maker import SnapshotMaker
@@ -34,22 +34,22 @@ from aegis_cluster.storage.types import NO_HARD_STATE
 if TYPE_CHECKING:
     from aegis_cluster.broker.machine_clock import MachineClock
     from aegis_cluster.broker.replica.campaigns import Campaigns
-    from aegis_cluster.broker.replica.integrity import ReadLater
+    from aegis_cluster.broker.replica.integrity import RunInThread
     from aegis_cluster.broker.replica.snapshot_offers import Sender
     from aegis_cluster.broker.replica.state import PartitionState
     from aegis_cluster.raft.messages import InstallSnapshot
     from aegis_cluster.storage.journal.tickets import Round
     from aegis_cluster.storage.store import ShardStore
 
-UNKNOWN: Final = Member(NodeId(0), "unknown")
+UNKNOWN_VOTERS: Final = Member(NodeId(0), "unknown")
 """A placeholder for the voters of a log with an unreadable manifest. It makes the log count as
 having other replicas."""
 
 new_config: Callable[..., RaftConfig] = RaftConfig
 """Creates the settings of each replica; simulations replace it."""
-LEFT: Final = "the partition was moved to other nodes"
+REPLICA_REMOVED: Final = "the partition was moved to other nodes"
 """The damage text of a replica that was removed from its partition and whose log is deleted."""
-INTERRUPTED: Final = "its rebuilding was interrupted"
+REBUILD_INTERRUPTED: Final = "its rebuilding was interrupted"
 """The damage text of a replica whose rebuilding was interrupted by a restart."""
 LOOK_AT_ALL_TICKS: Final = 20
 """The interval of a check of all replicas, in case an event did not mark its replica as due."""
@@ -75,7 +75,7 @@ class ReplicaManager:
     clock: MachineClock
     state_of: Callable[[TopicPartition], PartitionState]
     send: Sender
-    read_later: ReadLater
+    read_later: RunInThread
     on_advance: Callable[[Partition], None]
     on_opened: Callable[[Partition], None]
     offered: Callable[[Partition, Member, InstallSnapshot], bool]
@@ -89,11 +89,11 @@ class ReplicaManager:
         self.snapshots = SnapshotMaker(self.store, self.read_later)
         self.want_snapshot = self.snapshots.want
         self.hurry = SlowCommits()  # sends to all followers if a bare majority is slow
-        self.pace = Pace()  # throttles the copying of moving partitions
+        self.pace = MoveThrottle()  # throttles the copying of moving partitions
         self.changes = LeaderChanges()
         self._has_long_timeouts = False
         # Spreads a periodic check over time, a share of the replicas in each run.
-        self._rotation = CheckRotation(self.partitions)
+        self._rotation = StaggeredCheck(self.partitions)
         self._due: dict[LogId, Partition] = {}
         self._awake: dict[LogId, Partition] = {}
         """The replicas that need ticks. Thousands of idle ones need not even be checked."""
@@ -152,7 +152,7 @@ class ReplicaManager:
         snapshot = recovered.snapshot
         damage = recovered.log.damage
         body = None if snapshot is None else body_from_values(snapshot.body)
-        first = Membership.of(entry.voters or (UNKNOWN,))
+        first = Membership.of(entry.voters or (UNKNOWN_VOTERS,))
         start, changes = recovered_membership(recovered, first, body)
         is_rebuilding = body is not None and body.rebuilding
         name = TopicPartition(entry.topic, entry.partition)
@@ -175,14 +175,16 @@ class ReplicaManager:
             partition.integrity.damage = str(damage)
             partition.integrity.has_new_corruption = True
         elif is_rebuilding:
-            partition.integrity.damage = INTERRUPTED if self.me in start.members else LEFT
+            partition.integrity.damage = (
+                REBUILD_INTERRUPTED if self.me in start.members else REPLICA_REMOVED
+            )
         elif snapshot is not None and body is not None:
             try:
                 partition.load_snapshot(snapshot.point, body, snapshot.slices)
             except Corruption as error:
-                partition.integrity.damage_met(error)
+                partition.integrity.record_corruption(error)
                 partition.replica.mark_damaged()
-        if partition.integrity.damage not in (None, LEFT):
+        if partition.integrity.damage not in (None, REPLICA_REMOVED):
             log.error(
                 "The replica of %s is damaged: %s", partition.name, partition.integrity.damage
             )

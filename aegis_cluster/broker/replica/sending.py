@@ -17,7 +17,7 @@ from aegis_cluster.raft.messages import (
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.integrity import Integrity
-    from aegis_cluster.broker.replica.move_throttle import Pace
+    from aegis_cluster.broker.replica.move_throttle import MoveThrottle
     from aegis_cluster.broker.replica.snapshot_offers import Sender
     from aegis_cluster.raft.messages import Envelope
     from aegis_cluster.raft.replica import Replica
@@ -25,11 +25,16 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.types import ReadResult
 
 
-class Sending:
+class RaftSender:
     """Sends one replica's messages to the other members."""
 
     def __init__(
-        self, replica: Replica, log: PartitionLog, integrity: Integrity, pace: Pace, send: Sender
+        self,
+        replica: Replica,
+        log: PartitionLog,
+        integrity: Integrity,
+        pace: MoveThrottle,
+        send: Sender,
     ) -> None:
         self._replica = replica
         self._log = log
@@ -53,7 +58,7 @@ class Sending:
                 self._send_append(to, message)
 
     def is_paced(self, to: Member, first: int) -> bool:
-        """Whether the frames from `first` on copy a moving partition, which `Pace` throttles."""
+        """Whether the frames from `first` on copy a moving partition, which `MoveThrottle` throttles."""
         replica = self._replica
         is_old = to in replica.membership.learners and first < replica.membership_index
         return is_old and self._pace.moves(self._log_id)

@@ -21,7 +21,7 @@ from aegis_cluster.errors import CorruptLog
 from aegis_cluster.ids import LogIndex, RecordOffset
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.log_time import LogTime
+    from aegis_cluster.broker.replica.log_time import LogClock
     from aegis_cluster.broker.replica.producers import ProducerTable
     from aegis_cluster.broker.replica.state_machine import Restore
     from aegis_cluster.ids import ProducerId
@@ -35,7 +35,7 @@ STEPS: Final = 4
 """Tombstones expire in at most this many sets per retention time, since each costs a pass."""
 
 
-class Settled(NamedTuple):
+class AgreedCompaction(NamedTuple):
     """The progress of compaction that holds for every member of a partition.
 
     held: each has applied the frames up to this index, and has them on disk.
@@ -55,7 +55,7 @@ class Settled(NamedTuple):
         """Return the payload of its frame."""
         return bytes(msgpack.packb({SETTLED: self}))
 
-    def timed(self, last_tombstone: int | None, time: LogTime, kept_ms: int) -> Settled:
+    def timed(self, last_tombstone: int | None, time: LogClock, kept_ms: int) -> AgreedCompaction:
         """Return a copy in which new tombstones begin their retention, and old ones expire."""
         waiting = self.waiting
         expired_to = self.expired_to
@@ -69,20 +69,22 @@ class Settled(NamedTuple):
             waiting = (*waiting, (self.clean_to, time.now()))
         return self._replace(waiting=waiting, expired_to=expired_to)
 
-    def passes_over(self, node: int, before: Settled) -> bool:
+    def passes_over(self, node: int, before: AgreedCompaction) -> bool:
         """Whether it says more than `before` about the members, without having asked this one."""
-        is_news = self.held != before.held or self.clean_to != before.clean_to
-        return is_news and node not in self.nodes
+        is_snapshot_useful = self.held != before.held or self.clean_to != before.clean_to
+        return is_snapshot_useful and node not in self.nodes
 
 
-NOTHING_SETTLED: Final = Settled(LogIndex(0), RecordOffset(0), (), (), RecordOffset(0))
+NO_AGREED_COMPACTION: Final = AgreedCompaction(
+    LogIndex(0), RecordOffset(0), (), (), RecordOffset(0)
+)
 
 
-class SettledStateMachine:
+class CompactionStateMachine:
     """Keeps the newest of these frames; see `StateMachine`."""
 
     def __init__(self, producers: ProducerTable) -> None:
-        self.committed = NOTHING_SETTLED
+        self.committed = NO_AGREED_COMPACTION
         self._producers = producers
 
     def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
@@ -103,27 +105,27 @@ class SettledStateMachine:
     def restored(self, restore: Restore) -> bytes | None:
         """Compact again: a backup may have records that the old replicas had removed. Their
         tombstones stay until the new replicas have removed them, too."""
-        again = NOTHING_SETTLED._replace(held=self.committed.held)
-        return None if self.committed == NOTHING_SETTLED else again.encode()
+        again = NO_AGREED_COMPACTION._replace(held=self.committed.held)
+        return None if self.committed == NO_AGREED_COMPACTION else again.encode()
 
     def slices(self) -> Iterator[list[Any]]:
-        return iter([] if self.committed == NOTHING_SETTLED else [list(self.committed)])
+        return iter([] if self.committed == NO_AGREED_COMPACTION else [list(self.committed)])
 
     def loader(self) -> SliceLoader:
-        loaded = [NOTHING_SETTLED]
+        loaded = [NO_AGREED_COMPACTION]
         return SliceLoader(
             lambda chunk: loaded.append(settled_from(chunk)), partial(self._replace, loaded)
         )
 
-    def _replace(self, loaded: list[Settled]) -> None:
+    def _replace(self, loaded: list[AgreedCompaction]) -> None:
         self.committed = loaded[-1]
 
 
-def settled_from(values: Any) -> Settled:
+def settled_from(values: Any) -> AgreedCompaction:
     """Decode what compaction has settled. Raises `CorruptLog`."""
     try:
         held, clean_to, nodes, waiting, expired_to = values
-        return Settled(
+        return AgreedCompaction(
             LogIndex(int(held)),
             RecordOffset(int(clean_to)),
             tuple(int(node) for node in nodes),

@@ -20,7 +20,7 @@ from aegis_cluster.errors import Corruption
 from aegis_cluster.storage.files.snapshot import encode_slice
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.replica.integrity import ReadLater
+    from aegis_cluster.broker.replica.integrity import RunInThread
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import LogId, LogIndex
     from aegis_cluster.storage.journal.tickets import SnapshotTicket
@@ -48,7 +48,7 @@ class _PendingSnapshot:
 class SnapshotMaker:
     """Makes snapshots. `want` requests one, and `turn` continues the current one."""
 
-    def __init__(self, store: ShardStore, read_later: ReadLater) -> None:
+    def __init__(self, store: ShardStore, read_later: RunInThread) -> None:
         self._store = store
         self._read_later = read_later
         self.wanted: dict[LogId, Partition] = {}
@@ -94,7 +94,7 @@ class SnapshotMaker:
         try:
             ticket = self._store.snapshots.begin(partition.log_id, partition.applied, body, runs)
         except Corruption as error:
-            partition.integrity.damage_met(error)
+            partition.integrity.record_corruption(error)
             return
         self.making = _PendingSnapshot(
             partition, partition.applied, package.state_index, ticket, slices

@@ -31,7 +31,7 @@ class Sender(Protocol):
     ) -> None: ...
 
 
-class Offers:
+class SnapshotOffers:
     """The offers of one replica."""
 
     def __init__(self, replica: Replica, log: PartitionLog, send: Sender) -> None:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 BODY_VERSION: Final = versions.SNAPSHOT_BODIES.newest
 
 
-class Body(NamedTuple):
+class SnapshotBody(NamedTuple):
     """The body of a snapshot file. The state is in its slices."""
 
     state_index: LogIndex
@@ -56,7 +56,7 @@ class Body(NamedTuple):
         return [BODY_VERSION, self.state_index, self.time_ms, members, self.rebuilding, *later]
 
 
-def body_from_values(values: Any) -> Body:
+def body_from_values(values: Any) -> SnapshotBody:
     """Decode a body. Raises `CorruptLog` if it is malformed."""
     try:
         version, state_index, time_ms, members, rebuilding, *later = values
@@ -70,10 +70,12 @@ def body_from_values(values: Any) -> Body:
         timeline = checked_values(later[1]) if len(later) > 1 else None
     except (TypeError, ValueError, IndexError, PeerViolation) as error:
         raise CorruptLog(f"A snapshot's body is malformed: {error}.") from error
-    return Body(LogIndex(state_index), time_ms, membership, bool(rebuilding), marks, timeline)
+    return SnapshotBody(
+        LogIndex(state_index), time_ms, membership, bool(rebuilding), marks, timeline
+    )
 
 
-class Package(NamedTuple):
+class SnapshotTransferHeader(NamedTuple):
     """The start of a log, and a description of the state that is sent with it."""
 
     index: LogIndex  # type: ignore[assignment] # hides tuple.index
@@ -94,18 +96,18 @@ class Package(NamedTuple):
         """The position in the log before its first frame."""
         return LogPoint(self.index, self.term, self.chain, self.next_offset)
 
-    def body(self, *, rebuilding: bool) -> Body:
+    def body(self, *, rebuilding: bool) -> SnapshotBody:
         """Return the body that a replica stores."""
-        return Body(
+        return SnapshotBody(
             self.state_index, self.time_ms, self.membership, rebuilding, self.marks, self.timeline
         )
 
 
 @dataclass(slots=True)
-class Copied:
+class ReceivedSnapshot:
     """A complete snapshot of another replica. `loader.finish()` makes it the current state."""
 
-    package: Package
+    package: SnapshotTransferHeader
     blocks: list[bytes]
     """The encoded slices for the file."""
     loader: StateLoader
@@ -115,7 +117,7 @@ class Copied:
     """The runs (SSTables) that the loader has written, to which the blocks refer."""
 
 
-def encode_package(package: Package) -> bytes:
+def encode_transfer_header(package: SnapshotTransferHeader) -> bytes:
     """Encode the first chunk of a transfer."""
     later = [] if package.marks is None else [package.marks]
     if later and package.timeline:
@@ -123,7 +125,7 @@ def encode_package(package: Package) -> bytes:
     return pack_body([*package[:7], membership_to_fields(package.membership), *later])
 
 
-def decode_package(data: bytes) -> Package:
+def decode_transfer_header(data: bytes) -> SnapshotTransferHeader:
     """Decode the first chunk of a transfer. Raises `PeerViolation` if it is malformed."""
     try:
         values = unpack_body(data)
@@ -133,7 +135,7 @@ def decode_package(data: bytes) -> Package:
             raise TypeError("its numbers are none")
         if type(chain) is not bytes or len(chain) != CHAIN_BYTES:
             raise TypeError("a chain value is bytes")
-        return Package(
+        return SnapshotTransferHeader(
             LogIndex(index),
             Term(term),
             chain,
@@ -156,7 +158,7 @@ def _mark_from(values: Any) -> list[Any]:
 
 
 def recovered_membership(
-    recovered: RecoveredLog, first: Membership, body: Body | None
+    recovered: RecoveredLog, first: Membership, body: SnapshotBody | None
 ) -> tuple[Membership, list[tuple[LogIndex, Membership]]]:
     """Return the membership at a replica's start, and the later changes in its log.
 

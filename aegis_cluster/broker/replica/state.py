@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster import versions
 from aegis_cluster.broker.replica.producers import ProducerTable
-from aegis_cluster.broker.replica.settled import SETTLED, SettledStateMachine
+from aegis_cluster.broker.replica.settled import SETTLED, CompactionStateMachine
 from aegis_cluster.broker.replica.state_machine import UsesRuns
 from aegis_cluster.errors import CorruptLog, NotLeader, PeerViolation
 from aegis_cluster.ids import RecordOffset
@@ -52,7 +52,7 @@ class PartitionState:
         self.producers = ProducerTable()
         self.state_machine = state_machine
         # Tracks how far all replicas are compacted.
-        self.settled = SettledStateMachine(self.producers)
+        self.settled = CompactionStateMachine(self.producers)
         self.noted: Mapping[str, StateMachine] = {**noted, SETTLED: self.settled} if noted else {}
         self.state_machines = (
             {**self.noted, MAIN_STATE: state_machine} if state_machine is not None else self.noted

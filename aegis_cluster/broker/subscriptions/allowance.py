@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from aegis_cluster.basics.quantities import Rate
-from aegis_cluster.broker.subscriptions.commands import Starts, add_starts
+from aegis_cluster.broker.subscriptions.commands import StartCount, add_starts
 
 MARGIN_MS: Final = 10
 """A worker announces a start a moment before its thread runs."""
@@ -22,7 +22,7 @@ STEPS: Final = 1_000
 UNLIMITED: Final = 2**62
 
 
-class Allowance:
+class KeyLimitUsage:
     """Counts how much of its limits each key has used.
 
     limit: the messages that consumers may hold at one time; 0: any number.
@@ -36,8 +36,8 @@ class Allowance:
         self._used: dict[int, int] = {}
         """The starts within the period, with those that may still come."""
         # Each entry counts the handlers of one key that had started by a time.
-        self.recent: deque[Starts] = deque()
-        self.unwritten: list[Starts] = []
+        self.recent: deque[StartCount] = deque()
+        self.unwritten: list[StartCount] = []
         """The starts that the log does not have yet."""
 
     def capacity(self, key: int) -> int:
@@ -65,7 +65,7 @@ class Allowance:
     def started(self, key: int, now_ms: int) -> None:
         """Note that a message which was taken has started by now, if it ever does."""
         if self.rate is not None:
-            starts = Starts(self.rounded(now_ms + MARGIN_MS), key, 1)
+            starts = StartCount(self.rounded(now_ms + MARGIN_MS), key, 1)
             add_starts(self.recent, starts)
             add_starts(self.unwritten, starts)
 
@@ -73,7 +73,7 @@ class Allowance:
         if self.rate is not None:
             _add(self._used, key, -1)
 
-    def load(self, earlier: Iterable[Starts]) -> None:
+    def load(self, earlier: Iterable[StartCount]) -> None:
         """Count the starts under an earlier coordinator."""
         if self.rate is not None:
             for starts in earlier:

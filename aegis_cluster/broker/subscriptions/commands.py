@@ -59,7 +59,7 @@ class OffsetRun(NamedTuple):
     end: int
 
 
-class Handed(NamedTuple):
+class DeliveredRange(NamedTuple):
     """A run of messages that is delivered.
 
     keys: a hash of each message's key, or None for one without a key. The whole value is None if
@@ -79,7 +79,7 @@ class Poll(NamedTuple):
     number: int
 
 
-class Later(NamedTuple):
+class DelayedRetry(NamedTuple):
     """A message that will be delivered again, but not before `at_ms`.
 
     at_ms: a time on the log's own clock, which is never behind a frame. So the next coordinator
@@ -144,14 +144,14 @@ class Drop(Command, frozen=True, tag="drop"):
     frees_space = True
 
 
-class HandOut(Command, frozen=True, tag="hand_out"):
+class RecordDelivery(Command, frozen=True, tag="hand_out"):
     """Count a delivery of these messages.
 
     poll: the request whose reply has them.
     """
 
     key: Key
-    runs: tuple[Handed, ...]
+    runs: tuple[DeliveredRange, ...]
     poll: Poll | None = None
     omits_empty_end = True
 
@@ -168,7 +168,7 @@ class Settle(Command, frozen=True, tag="settle"):
     session: str = ""
     number: int = 0
     done: tuple[OffsetRun, ...] = ()
-    later: tuple[Later, ...] = ()
+    later: tuple[DelayedRetry, ...] = ()
     parked: tuple[Park, ...] = ()
     refused: tuple[OffsetRun, ...] = ()
     lost: int = 0
@@ -190,7 +190,7 @@ class SettleOnCommit(Command, frozen=True, tag="bury"):
 class Replay(Command, frozen=True, tag="replay"):
     """Deliver parked messages again.
 
-    at_ms: see `Later`.
+    at_ms: see `DelayedRetry`.
     """
 
     key: Key
@@ -198,10 +198,10 @@ class Replay(Command, frozen=True, tag="replay"):
     messages: tuple[tuple[LogId, int], ...]
 
 
-class Relabel(Command, frozen=True, tag="relabel"):
+class SetMessageKeys(Command, frozen=True, tag="relabel"):
     """Keep the keys of open messages that were first delivered while keys did not matter.
 
-    labels: the log, offset and label of each; see `Handed`.
+    labels: the log, offset and label of each; see `DeliveredRange`.
     """
 
     key: Key
@@ -218,7 +218,7 @@ class AttemptFailure(NamedTuple):
     trace: str = ""
 
 
-class Fail(Command, frozen=True, tag="fail"):
+class RecordFailure(Command, frozen=True, tag="fail"):
     """Keep a failure for the dead letters of these messages."""
 
     key: Key
@@ -230,7 +230,7 @@ class Fail(Command, frozen=True, tag="fail"):
 class Reopened(NamedTuple):
     """A settled message that is delivered again.
 
-    key: see `Handed`.
+    key: see `DeliveredRange`.
     """
 
     log: LogId
@@ -239,10 +239,10 @@ class Reopened(NamedTuple):
     key: int | None
 
 
-class TakeBack(Command, frozen=True, tag="take_back"):
+class RedeliverDeadLetters(Command, frozen=True, tag="take_back"):
     """Deliver the messages of dead letters again.
 
-    at_ms: see `Later`.
+    at_ms: see `DelayedRetry`.
     letters: the offsets in their topic that have nothing to replay from now on.
     """
 
@@ -252,11 +252,11 @@ class TakeBack(Command, frozen=True, tag="take_back"):
     messages: tuple[Reopened, ...]
 
 
-class Remember(Command, frozen=True, tag="remember"):
+class MarkLettersResolved(Command, frozen=True, tag="remember"):
     """Note which dead letters have nothing to replay, and the periods between resets. After a
     `Drop`, this is kept for the next subscription of the name.
 
-    replayed: see `TakeBack.letters`.
+    replayed: see `RedeliverDeadLetters.letters`.
     """
 
     key: Key
@@ -275,7 +275,7 @@ class SpilledMessage(NamedTuple):
 
 
 class Spill(Command, frozen=True, tag="shelve"):
-    """Count these open messages as spilled. A `Post` in the same frame has them.
+    """Count these open messages as spilled. An `AddToOutbox` in the same frame has them.
 
     is_tracked: their offsets stay known, and they do not count as settled.
     """
@@ -288,10 +288,10 @@ class Spill(Command, frozen=True, tag="shelve"):
 
 
 TRACKED: Final = "+"
-"""Ends the name of the spill set in a `Return` of messages whose offsets are tracked."""
+"""Ends the name of the spill set in a `ReopenSpilled` of messages whose offsets are tracked."""
 
 
-class Return(Command, frozen=True, tag="return"):
+class ReopenSpilled(Command, frozen=True, tag="return"):
     """Open spilled messages again, unless their spill set was given up by a reset or a deletion."""
 
     key: Key
@@ -307,7 +307,7 @@ class ClearSpillSets(Command, frozen=True, tag="clear_shelves"):
     name: str
 
 
-class Post(Command, frozen=True, tag="post"):
+class AddToOutbox(Command, frozen=True, tag="post"):
     """Put a batch for `__later+` into the outbox of this log. A frame has one at most.
 
     target: the name and first log of the topic whose tasks it has; None for spilled messages.
@@ -318,13 +318,13 @@ class Post(Command, frozen=True, tag="post"):
     omits_empty_end = True
 
 
-class Posted(Command, frozen=True, tag="posted"):
+class OutboxBatchDelivered(Command, frozen=True, tag="posted"):
     """The batch of the frame with this index has arrived."""
 
     index: int
 
 
-class Starts(NamedTuple):
+class StartCount(NamedTuple):
     """Messages with one key that have started by a time."""
 
     at_ms: int
@@ -332,19 +332,19 @@ class Starts(NamedTuple):
     messages: int
 
 
-def add_starts(recent: MutableSequence[Starts], starts: Starts) -> None:
+def add_starts(recent: MutableSequence[StartCount], starts: StartCount) -> None:
     if recent and recent[-1][:2] == starts[:2]:
         recent[-1] = starts._replace(messages=recent[-1].messages + starts.messages)
     else:
         recent.append(starts)
 
 
-class Started(Command, frozen=True, tag="started"):
-    """Count starts for a rate limit, and forget those before a time. Times: see `Later`."""
+class RecordStarts(Command, frozen=True, tag="started"):
+    """Count starts for a rate limit, and forget those before a time. Times: see `DelayedRetry`."""
 
     key: Key
     is_by_key: bool
-    starts: tuple[Starts, ...]
+    starts: tuple[StartCount, ...]
     forget_ms: int
 
 
@@ -356,7 +356,7 @@ class AssignKeys(Command, frozen=True, tag="assign_keys"):
     removed: tuple[int, ...] = ()
 
 
-class Residence(IntEnum):
+class TaskTableState(IntEnum):
     """Whether a partition has a task table."""
 
     HERE = 0
@@ -377,14 +377,14 @@ class Ownership(Command, frozen=True, tag="stand"):
     key: Key
     log: LogId
     generation: int
-    state: Residence
+    state: TaskTableState
     holder: str = ""
 
 
-class Claim(NamedTuple):
+class UniqueNameClaim(NamedTuple):
     """An unfinished task with a unique name.
 
-    until_ms: when it expires; see `Later`.
+    until_ms: when it expires; see `DelayedRetry`.
     position: None until it has arrived in its topic.
     """
 
@@ -410,13 +410,13 @@ class TaskChanges(Command, frozen=True, tag="record"):
 
     key: Key
     rows: tuple[TaskRow, ...] = ()
-    claims: tuple[tuple[str, tuple[Claim, ...]], ...] = ()
+    claims: tuple[tuple[str, tuple[UniqueNameClaim, ...]], ...] = ()
     cancelled: tuple[OffsetRun, ...] = ()
     purge: Purge | None = None
     omits_empty_end = True
 
 
-class Succession(Command, frozen=True, tag="succession"):
+class InheritFromQueue(Command, frozen=True, tag="succession"):
     """Note what a renamed queue (the successor) inherits; see `tasks.succession`.
 
     handler: that of the queue's workers.
@@ -445,22 +445,22 @@ transaction publishes again."""
 Change = (
     Configure
     | Reset
-    | HandOut
+    | RecordDelivery
     | Settle
     | SettleOnCommit
     | Replay
-    | Relabel
-    | Fail
-    | TakeBack
-    | Remember
+    | SetMessageKeys
+    | RecordFailure
+    | RedeliverDeadLetters
+    | MarkLettersResolved
     | Spill
-    | Return
+    | ReopenSpilled
     | ClearSpillSets
     | AssignKeys
-    | Started
+    | RecordStarts
 )
 """The commands for a subscription that exists."""
-TaskCommand = Ownership | TaskChanges | Flushed | Succession
-SubscriptionCommand = Create | Drop | Post | Posted | Change | TaskCommand
+TaskCommand = Ownership | TaskChanges | Flushed | InheritFromQueue
+SubscriptionCommand = Create | Drop | AddToOutbox | OutboxBatchDelivered | Change | TaskCommand
 
 CODEC: Final = CommandCodec(SubscriptionCommand, versions.SUBSCRIPTION_COMMANDS)

@@ -32,7 +32,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     Create,
     Drop,
     Key,
-    Remember,
+    MarkLettersResolved,
     Reset,
     Rules,
     key_of,
@@ -131,12 +131,12 @@ class SubscriptionCoordinator(LiveSubscriptions):
             past = periods.at_creation(command, left, self.partition.time.now())
             live.append([command, *self._if_finalized(past)])
         elif given and live.state.rules._replace(paused=command.rules.paused) != command.rules:
-            self.refuse_at(live.index, exchange, _other_rules(live.state, command.rules))
+            self.refuse_on_commit(live.index, exchange, _other_rules(live.state, command.rules))
             return
         state = live.state
         live.answer(exchange, [state.token, list(state.rules.stored)], is_proposer=live.index > 0)
 
-    def _if_finalized(self, past: Remember | None) -> list[Remember]:
+    def _if_finalized(self, past: MarkLettersResolved | None) -> list[MarkLettersResolved]:
         is_written = versions.may_write(versions.PERIODS, self.release())
         return [past] if past is not None and is_written else []
 
@@ -180,7 +180,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
             live.answer(exchange, [], is_proposer=False)
             return
         if live.consumers:
-            self.refuse_at(live.index, exchange, _in_use(live))
+            self.refuse_on_commit(live.index, exchange, _in_use(live))
             return
         if live.manager is not None:
             self.note_finished(live.manager, [])
@@ -212,7 +212,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
                 self.note_finished(live.manager, live.state.settled_runs())
         for consumer in live.consumers.values():
             if consumer.exchange is not None:
-                self.refuse_at(live.index, consumer.exchange, _not_found(key))
+                self.refuse_on_commit(live.index, consumer.exchange, _not_found(key))
         live.readers.refuse_all(NotReady("The subscription is being deleted."))
 
     @contextmanager
@@ -339,9 +339,9 @@ class SubscriptionCoordinator(LiveSubscriptions):
             if delivery is None or delivery.count != count:
                 continue  # settled or delivered again since it was added to the transaction
             if committed and transaction.epoch == epoch:
-                live.dispatcher.letter_written(log, offset)
+                live.dispatcher.dead_letter_written(log, offset)
             else:
-                live.dispatcher.letter_failed(log, offset, self.now_ms)
+                live.dispatcher.dead_letter_failed(log, offset, self.now_ms)
         live.state.end_transaction(producer, epoch, committed=committed)
         self.wake(key)
 

@@ -19,7 +19,7 @@ A message whose last attempt ended without an answer is *suspect*: it may have k
 or only have run beside one that did. From its third try, or on its last, workers run it alone.
 
 One consumer at a time writes dead letters, in a transaction. Once that is committed, the messages
-are settled (`letter_written`).
+are settled (`dead_letter_written`).
 
 Consumers *report* which offsets exist, *parked* messages wait for an operator, and a run is a range
 of offsets.
@@ -37,12 +37,12 @@ from msgspec.structs import replace
 
 from aegis_cluster.broker.subscriptions.commands import (
     AttemptFailure,
-    Handed,
-    Later,
+    DelayedRetry,
+    DeliveredRange,
     OffsetRun,
     Park,
 )
-from aegis_cluster.broker.subscriptions.locks import NOBODY, Lock, LockTable
+from aegis_cluster.broker.subscriptions.locks import UNKNOWN_CONSUMER, Lock, LockTable
 from aegis_cluster.broker.subscriptions.queues import ReadyQueue, queue_for
 from aegis_cluster.broker.subscriptions.scan import LogScan
 from aegis_cluster.limits import (
@@ -54,7 +54,7 @@ from aegis_cluster.limits import (
 from aegis_cluster.wire.messages.subscriptions import NO_RESULT, DeadLetter, DeliveredRun
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.subscriptions.progress import Delivery, Sent
+    from aegis_cluster.broker.subscriptions.progress import Delivery, SentRange
     from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.ids import LogId
 
@@ -113,12 +113,12 @@ class Dispatcher:
         if is_in_transaction or (is_used_up and self.state.rules.dead_letter):
             self._unwritten[log, offset] = None
         elif is_used_up:
-            self.locks.add(log, range(offset, offset + 1), Lock(NOBODY, now_ms))
+            self.locks.add(log, range(offset, offset + 1), Lock(UNKNOWN_CONSUMER, now_ms))
         elif delivery.at_ms:
             due_ms = now_ms + max(0, delivery.at_ms - log_ms)
             heappush(self._delayed, (due_ms, log, offset))
         else:
-            self.locks.add(log, range(offset, offset + 1), Lock(NOBODY, until_ms))
+            self.locks.add(log, range(offset, offset + 1), Lock(UNKNOWN_CONSUMER, until_ms))
 
     # ---- ready messages
 
@@ -169,8 +169,8 @@ class Dispatcher:
 
     # ---- delivery
 
-    def take(self, consumer: str, count: int) -> list[Handed]:
-        """Take up to `count` messages for a consumer. `HandOut` and `hold` must follow."""
+    def take(self, consumer: str, count: int) -> list[DeliveredRange]:
+        """Take up to `count` messages for a consumer. `RecordDelivery` and `hold` must follow."""
         return self._ready.take(consumer, min(count, self.capacity))
 
     def is_last_try(self, log: LogId, offset: int) -> bool:
@@ -178,7 +178,7 @@ class Dispatcher:
         return 1 < self.state.rules.max_deliveries <= self.state.of(log).open[offset].tries + 1
 
     def hold(
-        self, consumer: str, runs: Iterable[Handed], asked: int, now_ms: int
+        self, consumer: str, runs: Iterable[DeliveredRange], asked: int, now_ms: int
     ) -> list[DeliveredRun]:
         """Lock the messages that were taken, after their delivery was counted.
 
@@ -203,7 +203,9 @@ class Dispatcher:
                 handed.append(replace(delivery, first=middle))
         return handed
 
-    def hold_all(self, consumer: str, runs: Iterable[Handed], now_ms: int) -> list[DeliveredRun]:
+    def hold_all(
+        self, consumer: str, runs: Iterable[DeliveredRange], now_ms: int
+    ) -> list[DeliveredRun]:
         """Do as `hold`, for a consumer that reads nothing ahead."""
         lock = Lock(consumer, now_ms + self.state.rules.ack_timeout_ms, since_ms=now_ms)
         handed = [replace(part, unseen=False) for run in runs for part in self._split(run)]
@@ -211,12 +213,14 @@ class Dispatcher:
             self.locks.add(part.log, range(part.first, part.end), lock)
         return handed
 
-    def hold_again(self, consumer: str, runs: Iterable[Sent], now_ms: int) -> list[DeliveredRun]:
+    def hold_again(
+        self, consumer: str, runs: Iterable[SentRange], now_ms: int
+    ) -> list[DeliveredRun]:
         """Lock the messages of a reply that is repeated, without counting another delivery.
 
         None counts as read ahead: the request may be a late copy of one whose reply has arrived.
         """
-        held: list[Handed] = []
+        held: list[DeliveredRange] = []
         for log, first, end, count in runs:
             for offset in range(first, end):
                 if not self._is_unchanged(log, offset, count):
@@ -224,7 +228,7 @@ class Dispatcher:
                 if held and (held[-1].log, held[-1].end) == (log, offset):
                     held[-1] = held[-1]._replace(end=offset + 1)
                 else:
-                    held.append(Handed(log, offset, offset + 1))
+                    held.append(DeliveredRange(log, offset, offset + 1))
         return self.hold_all(consumer, held, now_ms)
 
     def _is_unchanged(self, log: LogId, offset: int, count: int) -> bool:
@@ -233,7 +237,7 @@ class Dispatcher:
             return False
         return not self.state.of(log).open[offset].at_ms
 
-    def _split(self, run: Handed) -> Iterator[DeliveredRun]:
+    def _split(self, run: DeliveredRange) -> Iterator[DeliveredRun]:
         """Split a run where the delivery counts of its messages differ."""
         log, start, end, _ = run
         progress = self.state.of(log)
@@ -319,7 +323,7 @@ class Dispatcher:
         """Whether the message is locked for writing its dead letter."""
         return self.locks.by_log[log][offset].dead_letter
 
-    def letter_written(self, log: LogId, offset: int) -> None:
+    def dead_letter_written(self, log: LogId, offset: int) -> None:
         """Release a message whose dead letter is committed. The caller settles it."""
         key = self.state.of(log).open[offset].key
         if offset in self.locks.by_log.get(log, ()):
@@ -327,10 +331,10 @@ class Dispatcher:
         self._unwritten.pop((log, offset), None)
         self._ready.free(log, offset, key)
 
-    def letter_failed(self, log: LogId, offset: int, now_ms: int) -> None:
+    def dead_letter_failed(self, log: LogId, offset: int, now_ms: int) -> None:
         """Retry later after a dead letter could not be written."""
         if self.locks.get(log, offset) is not None:
-            lock = Lock(NOBODY, now_ms + DEAD_LETTERS_AGAIN_MS, dead_letter=True)
+            lock = Lock(UNKNOWN_CONSUMER, now_ms + DEAD_LETTERS_AGAIN_MS, dead_letter=True)
             self.locks.add(log, range(offset, offset + 1), lock)
 
     def settled(self, log: LogId, offset: int) -> None:
@@ -364,7 +368,7 @@ class Dispatcher:
         log_ms: int,
         error: str = "",
         is_final: bool = False,
-    ) -> Later | Park | OffsetRun:
+    ) -> DelayedRetry | Park | OffsetRun:
         """Release a message that was not handled, and return what has to be recorded: a `OffsetRun`
         if it is settled.
 
@@ -378,19 +382,19 @@ class Dispatcher:
             self._unanswered.discard((log, offset))
         if counted and (is_final or self._is_used_up(delivery)):
             parked = self._give_up(log, offset, delivery, now_ms, error)
-            # `Later` records the earliest time of the next delivery.
-            return parked or Later(log, offset, log_ms, 0)
+            # `DelayedRetry` records the earliest time of the next delivery.
+            return parked or DelayedRetry(log, offset, log_ms, 0)
         if delay_ms:
             heappush(self._delayed, (now_ms + delay_ms, log, offset))
         else:
             self._ready.again(log, offset, delivery.key)
-        return Later(log, offset, log_ms + delay_ms, int(not counted))
+        return DelayedRetry(log, offset, log_ms + delay_ms, int(not counted))
 
     def unwritten(self) -> Iterable[tuple[LogId, int]]:
-        """Return the messages for which `needs_letter` is true."""
+        """Return the messages for which `needs_dead_letter` is true."""
         return self._unwritten.keys()
 
-    def needs_letter(self, log: LogId, offset: int) -> bool:
+    def needs_dead_letter(self, log: LogId, offset: int) -> bool:
         """Whether a message waits for a consumer to write its dead letter."""
         return (log, offset) in self._unwritten
 
@@ -408,10 +412,10 @@ class Dispatcher:
 
     # ---- timeouts
 
-    def delays(self, now_ms: int, log_ms: int) -> list[Later]:
+    def delays(self, now_ms: int, log_ms: int) -> list[DelayedRetry]:
         """Return all delays, converted to the current time of the log's clock."""
         return [
-            Later(log, offset, log_ms + max(0, due_ms - now_ms), 0)
+            DelayedRetry(log, offset, log_ms + max(0, due_ms - now_ms), 0)
             for due_ms, log, offset in sorted(self._delayed)
             if self.state.of(log).open[offset].at_ms
         ]
@@ -472,25 +476,25 @@ class Dispatcher:
         """Count time that has passed while the coordinator's own clock stood still."""
         self._delayed = [(due_ms - ms, log, offset) for due_ms, log, offset in self._delayed]
 
-    def expire(self, now_ms: int, log_ms: int) -> list[Later | Park | OffsetRun]:
+    def expire(self, now_ms: int, log_ms: int) -> list[DelayedRetry | Park | OffsetRun]:
         """Handle expired locks and delays, and return what has to be recorded."""
         while self._delayed and self._delayed[0][0] <= now_ms:
             _, log, offset = heappop(self._delayed)
             self._ready.again(log, offset, self.state.of(log).open[offset].key)
-        changes: list[Later | Park | OffsetRun] = []
+        changes: list[DelayedRetry | Park | OffsetRun] = []
         for log, offset, lock in self.locks.expired(now_ms):
             changes += self._lost(log, offset, lock, now_ms, log_ms)
         return changes
 
     def gone(
         self, consumer: str, now_ms: int, log_ms: int, *, may_live: bool
-    ) -> list[Later | Park | OffsetRun]:
+    ) -> list[DelayedRetry | Park | OffsetRun]:
         """Release the messages of a consumer that has ended or can't be reached.
 
         Messages that its program has received stay locked if the subscription is ordered or the
         consumer may be alive, because the program may still be handling them.
         """
-        changes: list[Later | Park | OffsetRun] = []
+        changes: list[DelayedRetry | Park | OffsetRun] = []
         keeps = may_live or self.state.rules.ordered
         for log, held in self.locks.by_log.items():
             for offset, lock in [entry for entry in held.items() if entry[1].consumer == consumer]:
@@ -500,7 +504,7 @@ class Dispatcher:
 
     def _lost(
         self, log: LogId, offset: int, lock: Lock, now_ms: int, log_ms: int
-    ) -> Iterable[Later | Park | OffsetRun]:
+    ) -> Iterable[DelayedRetry | Park | OffsetRun]:
         """Release a message whose lock was lost, and return what has to be recorded."""
         delivery = self.state.of(log).open[offset]
         if lock.unseen:

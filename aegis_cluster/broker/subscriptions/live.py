@@ -20,25 +20,25 @@ from aegis_cluster.basics.deadlines import Deadlines
 from aegis_cluster.broker.command_log import Coordinator
 from aegis_cluster.broker.subscriptions import key_ids
 from aegis_cluster.broker.subscriptions.commands import (
+    AddToOutbox,
     AssignKeys,
     Create,
+    DelayedRetry,
+    DeliveredRange,
     Drop,
-    Fail,
-    Handed,
-    HandOut,
-    Later,
+    InheritFromQueue,
     OffsetRun,
+    OutboxBatchDelivered,
     Park,
     Poll,
-    Post,
-    Posted,
-    Relabel,
+    RecordDelivery,
+    RecordFailure,
+    RecordStarts,
     Reset,
+    SetMessageKeys,
     Settle,
     SettleOnCommit,
-    Started,
-    Starts,
-    Succession,
+    StartCount,
     TaskCommand,
     key_of,
 )
@@ -50,9 +50,9 @@ from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
 from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
 from aegis_cluster.broker.subscriptions.tasks import succession
 from aegis_cluster.broker.subscriptions.tasks.deliveries import (
-    Answers,
+    ConsumerOutcomes,
     Deliveries,
-    conclude,
+    finish_deliveries,
     sparing_replays,
 )
 from aegis_cluster.broker.subscriptions.tasks.manager import TaskManager
@@ -80,7 +80,7 @@ CAPACITY_WAIT_MS: Final = 1_000
 PARKS_OF_A_BATCH: Final = 2_000
 """The limit for parked messages in one command, because each has a reason."""
 STOPS_IN_A_REPLY: Final = 10_000
-NO_ANSWERS: Final = Answers()
+NO_ANSWERS: Final = ConsumerOutcomes()
 OUTDATED: Final = "A newer poll has taken this one's place."
 
 logger = logging.getLogger(__name__)
@@ -199,7 +199,7 @@ class LiveSubscription:
         """Settle what the queue had finished under its old name. Raises `Refused`."""
         table = manager.table
         done = succession.runs_in(table.inherited)
-        cleared = Succession(manager.key, table.handler, self.state.key.name)
+        cleared = InheritFromQueue(manager.key, table.handler, self.state.key.name)
         self.append([Settle(self.state.key, done=tuple(done)), cleared])
         if done:
             self.coordinator.restart_dispatch(self)
@@ -250,11 +250,11 @@ class LiveSubscription:
             return []
         return self.dispatcher.hold_again(poll.consumer, reply.runs, self.now_ms)
 
-    def hand_out(self, poll: messages.PollSubscription, runs: Sequence[Handed]) -> None:
+    def hand_out(self, poll: messages.PollSubscription, runs: Sequence[DeliveredRange]) -> None:
         """Count the delivery of these messages."""
         is_noted = versions.may_write(versions.POLL_REPLIES, self.coordinator.release())
         noted = Poll(poll.consumer, poll.number) if is_noted else None
-        self.append([HandOut(self.state.key, tuple(runs), noted)])
+        self.append([RecordDelivery(self.state.key, tuple(runs), noted)])
 
     def report(
         self,
@@ -366,7 +366,7 @@ class LiveSubscription:
                 tuple(outcome.refused),
                 outcome.lost,
             )
-            answers = Answers(marks, {(log, at): result for log, at, result in results})
+            answers = ConsumerOutcomes(marks, {(log, at): result for log, at, result in results})
             self._record_outcome(command, outcome.failures, answers)
         self.answer(exchange, [outcome.refused, outcome.crowded])
         self.serve()
@@ -386,7 +386,7 @@ class LiveSubscription:
         # Until the cluster's upgrade is finalized, only this coordinator knows them, and the next
         # one asks again.
         if labels and versions.may_write(versions.QUEUE_CONTROLS, self.coordinator.release()):
-            self.append([Relabel(self.state.key, tuple(labels))])
+            self.append([SetMessageKeys(self.state.key, tuple(labels))])
 
     def settle_on_commit(self, exchange: Exchange, request: messages.SettleDeadLetters) -> None:
         """Settle messages with the transaction in which this consumer writes their dead letters.
@@ -548,7 +548,7 @@ class LiveSubscription:
     # ---- the log
 
     def answer(self, exchange: Exchange, reply: Iterable[Any], *, is_proposer: bool = True) -> None:
-        self.coordinator.answer_at(self.index, exchange, reply, is_proposer=is_proposer)
+        self.coordinator.reply_on_commit(self.index, exchange, reply, is_proposer=is_proposer)
 
     def skip(self, gaps: Sequence[OffsetRun], *, are_lost: bool) -> None:
         """Settle offsets without a message."""
@@ -557,11 +557,11 @@ class LiveSubscription:
             lost = sum(self.state.of(log).unsettled_in(first, end) for log, first, end in skipped)
             self.append([Settle(self.state.key, done=tuple(gaps), lost=lost)])
 
-    def record(self, changes: Sequence[Later | Park | OffsetRun]) -> None:
+    def record(self, changes: Sequence[DelayedRetry | Park | OffsetRun]) -> None:
         """Append the outcome of messages that no consumer holds any more."""
         if changes or (self.tasks is not None and self.tasks.released):
             done = tuple([change for change in changes if isinstance(change, OffsetRun)])
-            later = tuple([change for change in changes if isinstance(change, Later)])
+            later = tuple([change for change in changes if isinstance(change, DelayedRetry)])
             parked = tuple([change for change in changes if isinstance(change, Park)])
             self._record_outcome(Settle(self.state.key, done=done, later=later, parked=parked))
             if parked:
@@ -569,17 +569,20 @@ class LiveSubscription:
                 logger.error(text, self.state.key, len(parked), messages.NO_RESULT)
 
     def _record_outcome(
-        self, command: Settle, failures: Sequence[Fail] = (), answers: Answers = NO_ANSWERS
+        self,
+        command: Settle,
+        failures: Sequence[RecordFailure] = (),
+        answers: ConsumerOutcomes = NO_ANSWERS,
     ) -> None:
         """Append the outcome of messages, in several batches if there are many reasons."""
         manager = self.manager
         tasks = self.tasks
         machine = None
-        given_up: Sequence[Fail] = ()
+        given_up: Sequence[RecordFailure] = ()
         if manager is not None and tasks is not None:
             deliveries = self.deliveries
             machine = manager.machine(deliveries)
-            given_up = conclude(machine, deliveries, tasks.released, command, answers)
+            given_up = finish_deliveries(machine, deliveries, tasks.released, command, answers)
             tasks.released = []
         if not versions.may_write(versions.DEAD_LETTER_STATES, self.coordinator.release()):
             for failure in failures:  # only this coordinator knows them
@@ -595,7 +598,7 @@ class LiveSubscription:
         else:
             self.coordinator.carry_out(manager, machine.effects, [command, *failures, *given_up])
 
-    def _started(self, tasks: TaskDispatcher) -> list[Started]:
+    def _started(self, tasks: TaskDispatcher) -> list[RecordStarts]:
         """Return the starts that the log lacks. They are written no later than their ends."""
         commands = []
         # The counters for the limits of the whole queue, and of each key.
@@ -603,13 +606,13 @@ class LiveSubscription:
             if allowance.unwritten and allowance.rate is not None:
                 ahead_ms = self.log_ms - self.now_ms
                 starts = tuple(
-                    Starts(allowance.rounded(at_ms + ahead_ms), *rest)
+                    StartCount(allowance.rounded(at_ms + ahead_ms), *rest)
                     for at_ms, *rest in allowance.unwritten
                 )
                 allowance.unwritten = []
                 forget_ms = self.coordinator.partition.time.ago(allowance.rate.period_ms)
                 is_by_key = allowance is tasks.by_key
-                commands.append(Started(self.state.key, is_by_key, starts, forget_ms))
+                commands.append(RecordStarts(self.state.key, is_by_key, starts, forget_ms))
         return commands
 
     def append(self, commands: Sequence[SubscriptionCommand]) -> None:
@@ -627,7 +630,9 @@ class LiveSubscription:
             raise
         self.index = placed.index
         for command in commands:
-            if not isinstance(command, Create | Drop | Post | Posted | TaskCommand):
+            if not isinstance(
+                command, Create | Drop | AddToOutbox | OutboxBatchDelivered | TaskCommand
+            ):
                 self.state.apply(command, placed.time_ms)
         if (manager := self.coordinator.managers.get(self.state.key)) is not None:
             if any(isinstance(command, Drop | Reset) for command in commands):
@@ -732,7 +737,7 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
         if effects.schedules:
             rows = [(0, table.topic.encode(), schedule, ()) for schedule in effects.schedules]
             # Puts the delayed messages (schedules) of new tasks into the outbox.
-            post = Post(encode_batch(rows), (table.topic, table.ownership.log))
+            post = AddToOutbox(encode_batch(rows), (table.topic, table.ownership.log))
             self.append_for(manager, [*changes, post])
             changes = []
         elif commands:
@@ -771,7 +776,7 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
     def _answer_for(self, manager: TaskManager, exchange: Exchange, reply: Iterable[Any]) -> None:
         live = self.live.get(manager.key)
         index = manager.index if live is None else max(manager.index, live.index)
-        self.answer_at(index, exchange, reply)
+        self.reply_on_commit(index, exchange, reply)
 
     def unsent_of(self, manager: TaskManager) -> list[int]:
         """Return the log indexes of a topic's batches of tasks in the outbox."""

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 DEADLINES_KEPT: Final = 10_000
 """The number of deadlines above which those of released locks are removed."""
-NOBODY: Final = ""
+UNKNOWN_CONSUMER: Final = ""
 """Stands for an unknown consumer, which got its messages from an earlier coordinator."""
 
 
@@ -48,9 +48,9 @@ class LockTable:
         return self.by_log.get(log, {}).get(offset)
 
     def holder_of(self, log: LogId, offset: int) -> str:
-        """Return the consumer that holds a message, or `NOBODY`."""
+        """Return the consumer that holds a message, or `UNKNOWN_CONSUMER`."""
         lock = self.by_log.get(log, {}).get(offset)
-        return NOBODY if lock is None else lock.consumer
+        return UNKNOWN_CONSUMER if lock is None else lock.consumer
 
     def held_by(self, consumer: str) -> int:
         return sum(

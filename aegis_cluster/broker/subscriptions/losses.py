@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.progress import LogProgress
 
 
-class Losses(NamedTuple):
+class RemovedMessages(NamedTuple):
     """The removed messages of one log that no consumer has skipped yet.
 
     unread: offsets that were never delivered.
@@ -25,19 +25,21 @@ class Losses(NamedTuple):
     parked: int = 0  # failed messages that wait for an operator
 
 
-def losses_below(progress: LogProgress, start: int, is_in_hand: Callable[[int], bool]) -> Losses:
+def losses_below(
+    progress: LogProgress, start: int, is_in_hand: Callable[[int], bool]
+) -> RemovedMessages:
     """Count the losses of a log that starts at `start`.
 
     is_in_hand: whether a running consumer has a message, so that it can still handle it.
     """
     if not start:
-        return Losses()
+        return RemovedMessages()
     opened = [offset for offset in progress.open if offset < start]
     # All offsets below `position` are settled, and so are those in `ahead`.
     delivered = sum(
         offset >= progress.position and offset not in progress.ahead for offset in opened
     )
-    return Losses(
+    return RemovedMessages(
         progress.unsettled_in(0, start) - delivered,
         sum(not is_in_hand(offset) for offset in opened),
         sum(1 for _ in takewhile(lambda entry: entry[0] < start, progress.parked.after(-1))),

@@ -17,7 +17,7 @@ from aegis_cluster.wire.messages.subscriptions import Offer, Polled, PollSubscri
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
-    from aegis_cluster.broker.subscriptions.commands import Handed
+    from aegis_cluster.broker.subscriptions.commands import DeliveredRange
     from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
     from aegis_cluster.broker.subscriptions.live import LiveSubscription
     from aegis_cluster.broker.subscriptions.readers import Batches
@@ -86,7 +86,7 @@ def _take_offers(live: LiveSubscription, offered: Sequence[Offer], stocked: set[
 
 def take(
     dispatcher: Dispatcher, batches: Batches, logs: Collection[LogId], count: int, *, whole: bool
-) -> list[Handed]:
+) -> list[DeliveredRange]:
     """Take messages of these logs.
 
     whole: also take the rest of the last one's batch.

@@ -19,7 +19,7 @@ class Parked(NamedTuple):
     key: int | None
 
 
-class Parking(dict[int, Parked]):
+class ParkedByOffset(dict[int, Parked]):
     """The parked messages by offset. Change it by `parking[offset] = …`, `pop` and `clear` only."""
 
     __slots__ = ("_order",)
@@ -39,8 +39,8 @@ class Parking(dict[int, Parked]):
         if order[index] != offset:
             order.insert(index, offset)
 
-    def copy(self) -> Parking:
-        duplicate = Parking()
+    def copy(self) -> ParkedByOffset:
+        duplicate = ParkedByOffset()
         dict.update(duplicate, self)
         duplicate._order = self._order[:]
         return duplicate

@@ -4,7 +4,7 @@ Dead letters survive both. A *period* begins when a subscription is created or r
 the message of an older letter again, which then has nothing to replay.
 
 Each period has the subscription's token (its incarnation id), and the runs (offset ranges) that it
-has covered. The `Remember` command stores them, with the letters that were replayed (`taken_back`).
+has covered. The `MarkLettersResolved` command stores them, with the letters that were replayed (`taken_back`).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING
 
-from aegis_cluster.broker.subscriptions.commands import OffsetRun, Remember
+from aegis_cluster.broker.subscriptions.commands import MarkLettersResolved, OffsetRun
 from aegis_cluster.limits import SUBSCRIPTION_PERIODS_KEPT, SUBSCRIPTION_REMEMBERED_RUNS_MAX
 from aegis_cluster.wire.messages.subscriptions import Period
 from aegis_cluster.wire.protocol import NUMBER_MAX
@@ -22,33 +22,35 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.subscription import Subscription
 
 
-def at_creation(command: Create, left: Remember | None, now_ms: int) -> Remember | None:
+def at_creation(
+    command: Create, left: MarkLettersResolved | None, now_ms: int
+) -> MarkLettersResolved | None:
     """Decide what a new subscription remembers.
 
     left: what the last subscription of this name has left behind.
     """
     if left is None and not command.rules.dead_letter:
         return None
-    left = left or Remember(command.key, ())
-    return Remember(command.key, _with_new(left.periods, command, now_ms), left.replayed)
+    left = left or MarkLettersResolved(command.key, ())
+    return MarkLettersResolved(command.key, _with_new(left.periods, command, now_ms), left.replayed)
 
 
-def at_reset(state: Subscription, command: Reset, now_ms: int) -> Remember | None:
+def at_reset(state: Subscription, command: Reset, now_ms: int) -> MarkLettersResolved | None:
     if not (state.periods or state.rules.dead_letter):
         return None
     # `keeps_others`: the reset affects only the logs that it names.
     logs = dict(command.starts) if command.keeps_others else state.progress
-    return Remember(state.key, _with_new(_ended(state, logs), command, now_ms))
+    return MarkLettersResolved(state.key, _with_new(_ended(state, logs), command, now_ms))
 
 
-def at_deletion(state: Subscription) -> Remember | None:
+def at_deletion(state: Subscription) -> MarkLettersResolved | None:
     if not (state.periods or state.taken_back or state.rules.dead_letter):
         return None
     runs = [
         OffsetRun(log, *span) for log, spans in sorted(state.taken_back.items()) for span in spans
     ]
     replayed = tuple(runs[:SUBSCRIPTION_REMEMBERED_RUNS_MAX])
-    return Remember(state.key, _ended(state, state.progress), replayed)
+    return MarkLettersResolved(state.key, _ended(state, state.progress), replayed)
 
 
 def _ended(state: Subscription, logs: Container[int]) -> tuple[Period, ...]:

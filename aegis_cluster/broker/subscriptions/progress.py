@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.broker.subscriptions.commands import (
     TRACKED,
     AttemptFailure,
-    Handed,
-    Return,
+    DeliveredRange,
+    ReopenSpilled,
 )
-from aegis_cluster.broker.subscriptions.parking import Parking
+from aegis_cluster.broker.subscriptions.parking import ParkedByOffset
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.errors import invariant
 
@@ -35,7 +35,7 @@ class Delivery(NamedTuple):
     count: the number of deliveries, which never falls.
     not_counted: the number of deliveries that do not count as tries.
     at_ms: the earliest time of the next delivery; 0 while a consumer may hold the message.
-    key: a hash of its key, if keys matter; see `Handed`.
+    key: a hash of its key, if keys matter; see `DeliveredRange`.
     """
 
     count: int  # type: ignore[assignment] # hides tuple.count
@@ -64,7 +64,7 @@ class SpillSet(NamedTuple):
     lowest: int = 0
 
 
-class Sent(NamedTuple):
+class SentRange(NamedTuple):
     """The offsets [first, end) of a log in a reply, with their delivery count."""
 
     log: LogId
@@ -88,7 +88,7 @@ class LogProgress:
     position: int = 0
     ahead: Ranges = field(default_factory=Ranges)
     open: dict[int, Delivery] = field(default_factory=dict)
-    parked: Parking = field(default_factory=Parking)
+    parked: ParkedByOffset = field(default_factory=ParkedByOffset)
     failures: dict[int, AttemptFailure] = field(default_factory=dict)
     spill_set: SpillSet = field(default_factory=SpillSet)
     returned: dict[int, None] = field(default_factory=dict)
@@ -150,7 +150,7 @@ class LogProgress:
         return min(offset for offset in lowest if offset is not None)
 
     @property
-    def seen_end(self) -> int:
+    def delivered_end(self) -> int:
         """The lowest offset above everything that was ever delivered or settled."""
         return max(self.position, self.ahead.end, self.spilled.end, max(self.open, default=-1) + 1)
 
@@ -159,7 +159,7 @@ class LogProgress:
         """The number of messages that are open again after they were settled."""
         return sum(offset < self.position or offset in self.ahead for offset in self.open)
 
-    def hand_out(self, run: Handed) -> list[Sent]:
+    def hand_out(self, run: DeliveredRange) -> list[SentRange]:
         opened = self.open
         offsets = range(run.first, run.end)
         is_fresh = opened.keys().isdisjoint(offsets)
@@ -170,10 +170,10 @@ class LogProgress:
         else:
             self._count_each(run)
         if is_fresh:
-            return [Sent(run.log, run.first, run.end, FIRST.count)]
-        return [Sent(run.log, offset, offset + 1, opened[offset].count) for offset in offsets]
+            return [SentRange(run.log, run.first, run.end, FIRST.count)]
+        return [SentRange(run.log, offset, offset + 1, opened[offset].count) for offset in offsets]
 
-    def _count_each(self, run: Handed) -> None:
+    def _count_each(self, run: DeliveredRange) -> None:
         opened = self.open
         for index, offset in enumerate(range(run.first, run.end)):
             known = opened.get(offset)
@@ -185,7 +185,7 @@ class LogProgress:
                 key = None if run.keys is None else run.keys[index]
                 opened[offset] = FIRST if key is None else Delivery(1, key=key)
 
-    def _check_unsettled(self, run: Handed) -> None:
+    def _check_unsettled(self, run: DeliveredRange) -> None:
         is_new = run.first >= self.position and not self.ahead.overlaps(run.first, run.end)
         invariant(is_new, "a settled message is handed out", log=run.log, at=run.first)
 
@@ -224,14 +224,14 @@ class LogProgress:
             if self.open.pop(offset, None) is not None:
                 self.spilled.add(offset, offset + 1)
 
-    def returning(self, command: Return) -> list[SpilledMessage]:
+    def returning(self, command: ReopenSpilled) -> list[SpilledMessage]:
         """Return the messages that a command opens."""
         if command.spill_set == self.spill_set.name + TRACKED:
             return [message for message in command.messages if message.offset in self.spilled]
         is_ours = command.spill_set == self.spill_set.name
         return [m for m in command.messages if is_ours and self.is_settled(m.offset)]
 
-    def take_return(self, command: Return, time_ms: int) -> None:
+    def take_return(self, command: ReopenSpilled, time_ms: int) -> None:
         for offset, count, not_counted, key, is_replayed in self.returning(command):
             self.open[offset] = Delivery(count, not_counted, time_ms, key)
             if offset in self.spilled:

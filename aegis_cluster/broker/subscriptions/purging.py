@@ -28,7 +28,7 @@ def waiting_runs(
         kept = progress.ahead.copy()
         waiting = Ranges()
         for offset in sorted(progress.open):
-            if dispatcher.locks.get(log, offset) or dispatcher.needs_letter(log, offset):
+            if dispatcher.locks.get(log, offset) or dispatcher.needs_dead_letter(log, offset):
                 kept.add(offset, offset + 1)
             elif offset < end:
                 waiting.add(offset, offset + 1)

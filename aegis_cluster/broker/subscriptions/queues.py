@@ -1,7 +1,7 @@
 """Queues that define the order in which messages are delivered.
 
 `RunQueue` is for subscriptions where keys do not matter. It stores whole runs (ranges) of offsets,
-each a `Handed`, so a message costs almost nothing.
+each a `DeliveredRange`, so a message costs almost nothing.
 
 `KeyQueues` is for those where keys matter. Each message belongs to a *key queue*: in ordered mode
 the one of its key, otherwise its own. A queue delivers its lowest offset, and then nothing until
@@ -19,14 +19,14 @@ from dataclasses import dataclass, field
 from heapq import heapify, heappop, heapreplace, nsmallest
 from typing import TYPE_CHECKING, Final, Protocol
 
-from aegis_cluster.broker.subscriptions.commands import PINNED, Handed
+from aegis_cluster.broker.subscriptions.commands import PINNED, DeliveredRange
 from aegis_cluster.ids import LogId
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Rules
 
 BUCKETS: Final = 256
-ANYBODY: Final = -1
+KEYLESS_BUCKET: Final = -1
 """The bucket of messages without a key."""
 
 
@@ -48,7 +48,7 @@ class ReadyQueue(Protocol):
     def free(self, log: LogId, offset: int, key: int | None) -> None:
         """Remove a settled message that was delivered or held."""
 
-    def take(self, consumer: str, count: int) -> list[Handed]:
+    def take(self, consumer: str, count: int) -> list[DeliveredRange]:
         """Take up to `count` messages for this consumer."""
 
     def consumers_are(self, names: Iterable[str]) -> None:
@@ -64,14 +64,14 @@ class RunQueue:
 
     def __init__(self) -> None:
         self._again: deque[tuple[LogId, int]] = deque()
-        self._runs: deque[Handed] = deque()
+        self._runs: deque[DeliveredRange] = deque()
         self._waiting = 0
 
     def __len__(self) -> int:
         return self._waiting
 
     def add(self, log: LogId, first: int, end: int, keys: Sequence[int | None] | None) -> None:
-        self._runs.append(Handed(log, first, end))
+        self._runs.append(DeliveredRange(log, first, end))
         self._waiting += end - first
 
     def hold(self, log: LogId, offset: int, key: int | None) -> None:
@@ -84,8 +84,8 @@ class RunQueue:
         self._again.append((log, offset))
         self._waiting += 1
 
-    def take(self, consumer: str, count: int) -> list[Handed]:
-        taken: list[Handed] = []
+    def take(self, consumer: str, count: int) -> list[DeliveredRange]:
+        taken: list[DeliveredRange] = []
         left = count
         while left and self._again:
             log, offset = self._again.popleft()
@@ -95,8 +95,8 @@ class RunQueue:
             run = self._runs.popleft()
             end = min(run.end, run.first + left)
             if end < run.end:
-                self._runs.appendleft(Handed(run.log, end, run.end))
-            taken.append(Handed(run.log, run.first, end))
+                self._runs.appendleft(DeliveredRange(run.log, end, run.end))
+            taken.append(DeliveredRange(run.log, run.first, end))
             left -= end - run.first
         self._waiting -= count - left
         return taken
@@ -114,9 +114,9 @@ class RunQueue:
         """Return the first messages of these logs that are ready again."""
         return nsmallest(count, (message for message in self._again if message[0] in logs))
 
-    def take_again(self, messages: Sequence[tuple[LogId, int]]) -> list[Handed]:
+    def take_again(self, messages: Sequence[tuple[LogId, int]]) -> list[DeliveredRange]:
         """Take messages that `again_in` has returned."""
-        taken: list[Handed] = []
+        taken: list[DeliveredRange] = []
         for log, offset in messages:
             _extend(taken, log, offset)
         if chosen := set(messages):
@@ -124,17 +124,17 @@ class RunQueue:
             self._waiting -= len(chosen)
         return taken
 
-    def take_new(self, logs: Collection[LogId], count: int) -> list[Handed]:
+    def take_new(self, logs: Collection[LogId], count: int) -> list[DeliveredRange]:
         """Take up to `count` messages of these logs that were never delivered."""
-        taken: list[Handed] = []
-        left: list[Handed] = []
+        taken: list[DeliveredRange] = []
+        left: list[DeliveredRange] = []
         while count and self._runs:
             log, first, end, _ = self._runs.popleft()
             stop = min(end, first + count) if log in logs else first
             if stop > first:
-                taken.append(Handed(log, first, stop))
+                taken.append(DeliveredRange(log, first, stop))
             if stop < end:
-                left.append(Handed(log, stop, end))
+                left.append(DeliveredRange(log, stop, end))
             count -= stop - first
             self._waiting -= stop - first
         self._runs.extendleft(reversed(left))
@@ -170,7 +170,7 @@ class KeyQueues:
         self._queues: dict[QueueId, _KeyQueue] = {}
         self._buckets: dict[int, deque[QueueId]] = {}
         """The queues that can deliver a message, by bucket. No bucket is empty."""
-        self._owners = Owners()
+        self._owners = BucketOwners()
         self._waiting = 0
 
     def __len__(self) -> int:
@@ -201,7 +201,7 @@ class KeyQueues:
         elif not queue.out:
             del self._queues[queue_id]
 
-    def take(self, consumer: str, count: int) -> list[Handed]:
+    def take(self, consumer: str, count: int) -> list[DeliveredRange]:
         taken: list[_Waiting] = []
         heads = [self._head(b) for b in self._buckets if self._owners.is_for(b, consumer)]
         heapify(heads)
@@ -252,7 +252,7 @@ class KeyQueues:
             return
         queue.queued = True
         key = queue.waiting[0][2]
-        bucket = key % BUCKETS if self._pinned and key is not None else ANYBODY
+        bucket = key % BUCKETS if self._pinned and key is not None else KEYLESS_BUCKET
         ready = self._buckets.setdefault(bucket, deque())
         if at_front:
             ready.appendleft(queue_id)
@@ -260,7 +260,7 @@ class KeyQueues:
             ready.append(queue_id)
 
 
-class Owners:
+class BucketOwners:
     """The consumer to which each bucket is pinned."""
 
     def __init__(self) -> None:
@@ -274,38 +274,38 @@ class Owners:
             self._owners.clear()
 
     def is_for(self, bucket: int, consumer: str) -> bool:
-        if bucket == ANYBODY or not self._consumers:
+        if bucket == KEYLESS_BUCKET or not self._consumers:
             return True
         owner = self._owners.get(bucket)
         if owner is None:
             # The bucket belongs to the highest hash (rendezvous hashing), so a change of one
             # consumer only moves its own share.
-            owner = max(self._consumers, key=lambda name: draw(name, bucket))
+            owner = max(self._consumers, key=lambda name: rendezvous_score(name, bucket))
             self._owners[bucket] = owner
         return owner == consumer
 
 
-def draw(name: str, number: int) -> bytes:
+def rendezvous_score(name: str, number: int) -> bytes:
     """Return the score of a name for a number, in rendezvous hashing."""
     return hashlib.blake2b(f"{number}/{name}".encode(), digest_size=8).digest()
 
 
-def _extend(taken: list[Handed], log: LogId, offset: int) -> None:
+def _extend(taken: list[DeliveredRange], log: LogId, offset: int) -> None:
     """Add one message, and extend the last run if possible."""
     last = taken[-1] if taken else None
     if last is None or last.log != log or last.end != offset:
-        taken.append(Handed(log, offset, offset + 1))
+        taken.append(DeliveredRange(log, offset, offset + 1))
     else:
-        taken[-1] = Handed(log, last.first, offset + 1)
+        taken[-1] = DeliveredRange(log, last.first, offset + 1)
 
 
-def runs_of(messages: Sequence[_Waiting]) -> list[Handed]:
+def runs_of(messages: Sequence[_Waiting]) -> list[DeliveredRange]:
     """Join neighbouring messages into runs."""
-    runs: list[Handed] = []
+    runs: list[DeliveredRange] = []
     start = 0
     for count, (log, offset, _) in enumerate(messages, 1):
         if count == len(messages) or messages[count][:2] != (log, offset + 1):
             keys = tuple([key for _, _, key in messages[start:count]])
-            runs.append(Handed(log, messages[start][1], offset + 1, keys))
+            runs.append(DeliveredRange(log, messages[start][1], offset + 1, keys))
             start = count
     return runs

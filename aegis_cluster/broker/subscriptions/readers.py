@@ -4,7 +4,7 @@ The coordinator never reads the topic. Instead, each partition's reader sends *r
 announce the offsets that have messages. A Kafka gateway sends the same as an *offer* with its poll.
 Reports wait here while the coordinator has no capacity for more messages.
 
-The choice is by rendezvous hashing (`draw` is the score) among the active consumers, so a change of
+The choice is by rendezvous hashing (`rendezvous_score` is the score) among the active consumers, so a change of
 one only moves its own partitions. A poll and its reply name them only when they have changed;
 otherwise a digest stands for them.
 """
@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.broker.subscriptions.queues import draw
+from aegis_cluster.broker.subscriptions.queues import rendezvous_score
 from aegis_cluster.errors import NotReady
 
 if TYPE_CHECKING:
@@ -75,7 +75,9 @@ class PartitionReaders:
         by_name: dict[str, list[int]] = {name: [] for name in names}
         if names:
             for number in sorted(logs.values()):
-                name = self._names[number] = max(names, key=lambda name: draw(name, number))
+                name = self._names[number] = max(
+                    names, key=lambda name: rendezvous_score(name, number)
+                )
                 by_name[name].append(number)
         self._partitions = {
             name: (tuple(numbers), _digest(tuple(numbers))) for name, numbers in by_name.items()

@@ -22,10 +22,10 @@ from aegis_cluster.broker.subscriptions import purging
 from aegis_cluster.broker.subscriptions.commands import (
     ClearSpillSets,
     OffsetRun,
+    RedeliverDeadLetters,
     Reopened,
     Replay,
     Settle,
-    TakeBack,
     key_of,
 )
 from aegis_cluster.broker.subscriptions.replaying import replay_letters
@@ -52,7 +52,7 @@ ERRORS_BYTES: Final = 5 * 2**20
 """The errors of tasks that one lookup reads, so that they stay in their histories."""
 
 
-class Repairs:
+class FailedMessageRequests:
     """Handles these requests for the coordinators of one shard."""
 
     def __init__(self, store: RowStore) -> None:
@@ -269,16 +269,21 @@ def _resolve_without_letter(
     commands: list[SubscriptionCommand] = [Settle(key, done=(OffsetRun(log, offset, offset + 1),))]
     # The key's hash and the task's options, packed into one integer.
     label = live.label_of(request.key_hash, request.digest, request.options)
-    if live.dispatcher.needs_letter(log, offset):
+    if live.dispatcher.needs_dead_letter(log, offset):
         label = live.state.of(log).open[offset].key
         if request.dismisses and live.manager is not None:  # before the dispatcher has changed
             live.manager.machine(live.deliveries).check_capacity()
-        live.dispatcher.letter_written(log, offset)
+        live.dispatcher.dead_letter_written(log, offset)
     if request.dismisses:
         _dismiss(live, lookup, [position], commands)
     else:
         reopened = Reopened(log, offset, max(1, request.attempts), label)
-        _revive(live, lookup, [position], [*commands, TakeBack(key, live.log_ms, (), (reopened,))])
+        _revive(
+            live,
+            lookup,
+            [position],
+            [*commands, RedeliverDeadLetters(key, live.log_ms, (), (reopened,))],
+        )
 
 
 def _revive(

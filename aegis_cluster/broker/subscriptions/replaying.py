@@ -1,7 +1,7 @@
 """Decides which dead letters go back into their subscription.
 
 The idea: the message of a letter is usually still in its topic, so it is just opened again (made
-deliverable), and no other reader of the topic notices. The same command, `TakeBack`, notes the
+deliverable), and no other reader of the topic notices. The same command, `RedeliverDeadLetters`, notes the
 letter as replayed. A letter whose message is gone is published again by the client, and noted when
 that transaction is committed.
 
@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, NamedTuple
 from aegis_cluster.broker.subscriptions.commands import (
     REPLAYED,
     OffsetRun,
+    RedeliverDeadLetters,
     Reopened,
     Settle,
     SettleOnCommit,
-    TakeBack,
 )
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.errors import NotReady, Throttled
@@ -79,7 +79,7 @@ def replay_letters(live: LiveSubscription, request: ReplayLetters | DismissLette
     covered = tuple(OffsetRun(log, *span) for span in Ranges(s for s in spans if s[0] < s[1]))
     stale = tuple(OffsetRun(log, n.offset, n.offset + 1) for n in letters if n.offset in taken_back)
     commands: list[Change] = [
-        TakeBack(state.key, live.log_ms, covered, reopened),
+        RedeliverDeadLetters(state.key, live.log_ms, covered, reopened),
         Settle(state.key, request.session, request.number, refused=stale),
     ]
     if gone and isinstance(request, ReplayLetters):

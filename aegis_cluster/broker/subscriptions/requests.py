@@ -26,7 +26,7 @@ from aegis_cluster.broker.subscriptions.holds import holds_of
 from aegis_cluster.broker.subscriptions.losses import losses_below
 from aegis_cluster.broker.subscriptions.offers import answer_poll
 from aegis_cluster.broker.subscriptions.progress import LogProgress
-from aegis_cluster.broker.subscriptions.repairs import Repairs
+from aegis_cluster.broker.subscriptions.repairs import FailedMessageRequests
 from aegis_cluster.broker.subscriptions.tasks.store import RowStore
 from aegis_cluster.errors import NotReady, PeerViolation, SubscriptionNotFound
 from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC, LogId
@@ -62,8 +62,8 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         self._logs: dict[str, tuple[TopicInfo, dict[LogId, int]]] = {}
         """The results of `_logs_of`, which each report and tick asks for."""
         self.store = RowStore(env)
-        self.repairs = Repairs(self.store)
-        env.parts.register(
+        self.repairs = FailedMessageRequests(self.store)
+        env.registry.register(
             jobs=[(LOGS_KEPT_MS, self._logs.clear)],
             on_metadata=self._topics_changed,
             handlers={

@@ -57,8 +57,8 @@ class LogScan:
         if first != self.next_offset(log):
             return []
         progress = self._state.of(log)
-        # Nothing from `seen_end` on was ever delivered or settled.
-        fresh_from = self._seen_end.setdefault(log, progress.seen_end)
+        # Nothing from `delivered_end` on was ever delivered or settled.
+        fresh_from = self._seen_end.setdefault(log, progress.delivered_end)
         gaps: list[OffsetRun] = []
         position = first
         number = 0

@@ -1,7 +1,7 @@
 """Applies the acknowledgements of consumers, and other outcomes of messages, to a dispatcher.
 
 Each entry of a request is a `Mark`: the outcome for a run (range) of offsets. To park a message
-sets it aside for an operator, and `Later` schedules another delivery.
+sets it aside for an operator, and `DelayedRetry` schedules another delivery.
 """
 
 from __future__ import annotations
@@ -10,7 +10,13 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.subscriptions.commands import AttemptFailure, Fail, Later, OffsetRun, Park
+from aegis_cluster.broker.subscriptions.commands import (
+    AttemptFailure,
+    DelayedRetry,
+    OffsetRun,
+    Park,
+    RecordFailure,
+)
 from aegis_cluster.limits import SUBSCRIPTION_PARKED_MAX, SUBSCRIPTION_TRACES_MAX
 from aegis_cluster.wire.messages.subscriptions import HEARD, LOST, POSTPONED
 
@@ -35,12 +41,12 @@ class SettleResult:
     """
 
     done: list[OffsetRun] = field(default_factory=list)
-    later: list[Later] = field(default_factory=list)
+    later: list[DelayedRetry] = field(default_factory=list)
     parked: list[Park] = field(default_factory=list)
     refused: list[OffsetRun] = field(default_factory=list)
     crowded: list[OffsetRun] = field(default_factory=list)
     lost: int = 0
-    failures: list[Fail] = field(default_factory=list)
+    failures: list[RecordFailure] = field(default_factory=list)
 
 
 def settle(
@@ -138,7 +144,7 @@ def _give_back(
     """Release a message that the program did not handle or did not receive."""
     log = mark.log
     if dispatcher.is_dead_letter(log, offset):
-        dispatcher.letter_failed(log, offset, now_ms)
+        dispatcher.dead_letter_failed(log, offset, now_ms)
         return
     counted = mark.kind != RELEASE
     decided = dispatcher.failed(
@@ -163,10 +169,10 @@ def _keep_failure(
     dispatcher: Dispatcher, mark: Mark, held: list[int], outcome: SettleResult
 ) -> None:
     """Keep the reason for those of the messages that become dead letters."""
-    if dead := tuple(offset for offset in held if dispatcher.needs_letter(mark.log, offset)):
+    if dead := tuple(offset for offset in held if dispatcher.needs_dead_letter(mark.log, offset)):
         trace = mark.trace if dispatcher.dead_letters <= SUBSCRIPTION_TRACES_MAX else ""
         failure = AttemptFailure(mark.reason, trace)
-        outcome.failures.append(Fail(dispatcher.state.key, mark.log, dead, failure))
+        outcome.failures.append(RecordFailure(dispatcher.state.key, mark.log, dead, failure))
 
 
 def add_runs(runs: list[OffsetRun], log: LogId, offsets: Sequence[int]) -> None:

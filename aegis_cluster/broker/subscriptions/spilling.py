@@ -23,9 +23,9 @@ from aegis_cluster import versions
 from aegis_cluster.broker.subscriptions.commands import (
     CODEC,
     TRACKED,
-    Post,
-    Posted,
-    Return,
+    AddToOutbox,
+    OutboxBatchDelivered,
+    ReopenSpilled,
     Spill,
     SpilledMessage,
 )
@@ -63,7 +63,7 @@ class LongDelays:
     def __init__(self, coordinator: LiveSubscriptions) -> None:
         self._coordinator = coordinator
         self._post_index = NO_INDEX
-        """The newest frame with a `Post`."""
+        """The newest frame with an `AddToOutbox`."""
         self._with_many: dict[Key, None] = {}
         """The subscriptions that had many delayed messages at their last tick."""
 
@@ -101,10 +101,10 @@ class LongDelays:
 
     def posted(self, index: int, then: Callable[[], None]) -> None:
         """Remove a batch from the outbox, and call `then` after the commit. Raises `Refused`."""
-        appended = self._coordinator.write([Posted(index)])
+        appended = self._coordinator.write([OutboxBatchDelivered(index)])
         self._coordinator.partition.on_commit(appended.index, then, lambda _: None)
 
-    def take_returns(self, returns: Sequence[Return], annotation: bytes) -> LogIndex:
+    def take_returns(self, returns: Sequence[ReopenSpilled], annotation: bytes) -> LogIndex:
         """Append spilled messages that are due, in one frame with this annotation (metadata). Those
         that would take too much memory wait again, and so hold up no other subscription. Raises
         `Refused`."""
@@ -141,7 +141,7 @@ def _needs_tracking(live: LiveSubscription) -> bool:
 
 def spill(
     state: Subscription, delayed: Iterable[tuple[int, LogId, int]], *, is_tracked: bool = False
-) -> list[Spill | Post]:
+) -> list[Spill | AddToOutbox]:
     """Return the commands for these messages, each with its remaining delay, log and offset."""
     groups: defaultdict[Group, list[SpilledMessage]] = defaultdict(list)
     offsets: defaultdict[LogId, list[int]] = defaultdict(list)
@@ -165,7 +165,7 @@ def wait_ms(state: Subscription, number: int, *, has_consumers: bool) -> int:
     return AGAIN_MS + number * 7_919 % (1 + state.spilled // RETURNS_PER_MS[has_consumers])
 
 
-def put_off(returns: Iterable[tuple[int, Return]]) -> Post:
+def put_off(returns: Iterable[tuple[int, ReopenSpilled]]) -> AddToOutbox:
     """Return the command that has these messages wait again, each for its delay."""
     groups: defaultdict[Group, list[SpilledMessage]] = defaultdict(list)
     for delay_ms, command in returns:
@@ -173,11 +173,13 @@ def put_off(returns: Iterable[tuple[int, Return]]) -> Post:
     return _post(groups)
 
 
-def _post(groups: dict[Group, list[SpilledMessage]]) -> Post:
+def _post(groups: dict[Group, list[SpilledMessage]]) -> AddToOutbox:
     rows: list[Row] = []
     for (delay_ms, key, log, spill_set), messages in groups.items():
         for start in range(0, len(messages), RETURNED_AT_ONCE):
-            command = Return(key, log, spill_set, tuple(messages[start : start + RETURNED_AT_ONCE]))
+            command = ReopenSpilled(
+                key, log, spill_set, tuple(messages[start : start + RETURNED_AT_ONCE])
+            )
             schedule = Schedule(LogId(0), delay_ms, None, 0, None, CODEC.encode(command), [])
             rows.append((0, None, SCHEDULE.encode(schedule), []))
-    return Post(encode_batch(rows))
+    return AddToOutbox(encode_batch(rows))

@@ -22,28 +22,28 @@ from aegis_cluster.broker.subscriptions.commands import (
     ClearSpillSets,
     Configure,
     Create,
-    Fail,
-    HandOut,
     Key,
+    MarkLettersResolved,
     OffsetRun,
     Poll,
-    Relabel,
-    Remember,
+    RecordDelivery,
+    RecordFailure,
+    RecordStarts,
+    RedeliverDeadLetters,
+    ReopenSpilled,
     Replay,
     Reset,
-    Return,
     Rules,
+    SetMessageKeys,
     Settle,
     SettleOnCommit,
     Spill,
-    Started,
-    Starts,
-    TakeBack,
+    StartCount,
     add_starts,
 )
 from aegis_cluster.broker.subscriptions.key_ids import KeyIds
 from aegis_cluster.broker.subscriptions.parking import Parked
-from aegis_cluster.broker.subscriptions.progress import Delivery, LogProgress, Sent, SpillSet
+from aegis_cluster.broker.subscriptions.progress import Delivery, LogProgress, SentRange, SpillSet
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.limits import SUBSCRIPTION_SESSIONS_KEPT
 
@@ -52,18 +52,18 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.subscriptions import Letter, Period
 
 
-class Settled(NamedTuple):
+class LastSettleRequest(NamedTuple):
     """A consumer's last settle request, with the refused part."""
 
     number: int
     refused: tuple[OffsetRun, ...]
 
 
-class Reply(NamedTuple):
+class LastPollReply(NamedTuple):
     """The last poll of a consumer that has got messages."""
 
     number: int
-    runs: tuple[Sent, ...]
+    runs: tuple[SentRange, ...]
 
 
 @dataclass(slots=True)
@@ -100,9 +100,9 @@ class Subscription:
         self.transactions: dict[ProducerId, DeadLetterTransaction] = {}
         """Open transactions that write its dead letters."""
         self.progress: dict[LogId, LogProgress] = {}
-        self.settled: dict[str, Settled] = {}
+        self.settled: dict[str, LastSettleRequest] = {}
         """The last settle request of each session, the oldest first."""
-        self.replies: dict[str, Reply] = {}
+        self.replies: dict[str, LastPollReply] = {}
         """By consumer. The next coordinator repeats a reply that has not arrived."""
         self.skipped = 0
         """The number of messages that were given up because retention had removed them."""
@@ -113,7 +113,7 @@ class Subscription:
         self.periods: tuple[Period, ...] = ()
         # Collision-free ids of message keys, for per-key limits.
         self.key_ids = KeyIds()
-        self.starts: tuple[deque[Starts], deque[Starts]] = (deque(), deque())
+        self.starts: tuple[deque[StartCount], deque[StartCount]] = (deque(), deque())
         """The recent starts of handlers, for the queue's rate limit and for that of its keys."""
 
     def copy(self) -> Subscription:
@@ -160,12 +160,12 @@ class Subscription:
         """Return the offsets that are settled, and not open again."""
         runs = []
         for log, progress in sorted(self.progress.items()):
-            # Offsets below `position` or in `ahead` are settled; none from `seen_end` on was
+            # Offsets below `position` or in `ahead` are settled; none from `delivered_end` on was
             # delivered.
-            unsettled = Ranges(progress.ahead.gaps(progress.position, progress.seen_end))
+            unsettled = Ranges(progress.ahead.gaps(progress.position, progress.delivered_end))
             for first, end in (*progress.spilled, *((at, at + 1) for at in progress.open)):
                 unsettled.add(first, end)
-            runs += [OffsetRun(log, *span) for span in unsettled.gaps(0, progress.seen_end)]
+            runs += [OffsetRun(log, *span) for span in unsettled.gaps(0, progress.delivered_end)]
         return runs
 
     def park(self, log: LogId, offset: int, parked: Parked) -> None:
@@ -209,7 +209,7 @@ class Subscription:
                 self.key_ids.apply(command)
             case Reset():
                 self._reset(command)
-            case HandOut():
+            case RecordDelivery():
                 sent = [part for run in command.runs for part in self.of(run.log).hand_out(run)]
                 if command.poll is not None:
                     self._note_reply(command.poll, tuple(sent))
@@ -220,47 +220,47 @@ class Subscription:
             case Replay():
                 for log, offset in command.messages:
                     self._replay(log, offset, command.at_ms)
-            case Relabel():  # a label packs a key's hash and a task's options
+            case SetMessageKeys():  # a label packs a key's hash and a task's options
                 for log, offset, label in command.labels:
                     self.of(log).relabel(offset, label)
-            case Fail():
+            case RecordFailure():
                 progress = self.of(command.log)
                 failed = filter(progress.open.__contains__, command.offsets)
                 progress.failures.update(dict.fromkeys(failed, command.failure))
-            # Messages with long retry delays are spilled to disk, and `Return` when due.
+            # Messages with long retry delays are spilled to disk, and `ReopenSpilled` when due.
             case Spill(is_tracked=True):
                 self.of(command.log).spill_tracked(command.offsets, self.token)
             case Spill():
                 self.of(command.log).spill(command.offsets, self.token)
-            case Return() if command.log in self.progress:
+            case ReopenSpilled() if command.log in self.progress:
                 self.of(command.log).take_return(command, time_ms)
             case ClearSpillSets():
                 for progress in self.progress.values():
                     if progress.spill_set.messages:
                         progress.spill_set = SpillSet(command.name)
-            case Started():
+            case RecordStarts():
                 recent = self.starts[command.is_by_key]
                 for starts in command.starts:
                     add_starts(recent, starts)
                 while recent and recent[0].at_ms < command.forget_ms:
                     recent.popleft()
-            case Remember():
+            case MarkLettersResolved():
                 self.periods = command.periods
                 for letters in command.replayed:
                     self.take_back(*letters)
-            case TakeBack():
+            case RedeliverDeadLetters():
                 for letters in command.letters:
                     self.take_back(*letters)
                 for log, offset, count, key in command.messages:
                     self.of(log).open[offset] = Delivery(count, count, command.at_ms, key)
 
-    def _note_reply(self, poll: Poll, runs: tuple[Sent, ...]) -> None:
+    def _note_reply(self, poll: Poll, runs: tuple[SentRange, ...]) -> None:
         if self.replies.pop(poll.consumer, None) is None:  # others may have left meanwhile
             kept = [entry for entry in self.replies.items() if self._may_be_lost(entry[1])]
             self.replies = dict(kept[-SUBSCRIPTION_SESSIONS_KEPT:])
-        self.replies[poll.consumer] = Reply(poll.number, runs)
+        self.replies[poll.consumer] = LastPollReply(poll.number, runs)
 
-    def _may_be_lost(self, reply: Reply) -> bool:
+    def _may_be_lost(self, reply: LastPollReply) -> bool:
         """False once a message of the reply is settled or delivered again."""
         log, offset, _, count = reply.runs[0]
         delivery = self.of(log).open.get(offset)
@@ -289,7 +289,7 @@ class Subscription:
                 progress.finish(offset, offset + 1)
         if command.session:
             self.settled.pop(command.session, None)
-            self.settled[command.session] = Settled(command.number, command.refused)
+            self.settled[command.session] = LastSettleRequest(command.number, command.refused)
             while len(self.settled) > SUBSCRIPTION_SESSIONS_KEPT:
                 del self.settled[next(iter(self.settled))]
 

@@ -15,33 +15,33 @@ import msgspec
 from aegis_cluster.broker.command_log import CommandStateMachine
 from aegis_cluster.broker.subscriptions.commands import (
     CODEC,
+    AddToOutbox,
     AssignKeys,
     AttemptFailure,
     Create,
     Drop,
     Flushed,
+    InheritFromQueue,
     Key,
+    MarkLettersResolved,
     OffsetRun,
+    OutboxBatchDelivered,
     Ownership,
-    Post,
-    Posted,
-    Remember,
     Reset,
-    Residence,
     Rules,
     SettleOnCommit,
-    Starts,
+    StartCount,
     SubscriptionCommand,
-    Succession,
     TaskChanges,
     TaskCommand,
+    TaskTableState,
 )
 from aegis_cluster.broker.subscriptions.parking import Parked
-from aegis_cluster.broker.subscriptions.progress import Delivery, Sent, SpillSet
+from aegis_cluster.broker.subscriptions.progress import Delivery, SentRange, SpillSet
 from aegis_cluster.broker.subscriptions.subscription import (
     DeadLetterTransaction,
-    Reply,
-    Settled,
+    LastPollReply,
+    LastSettleRequest,
     Subscription,
     created,
 )
@@ -78,7 +78,7 @@ SLICE_FAILURES: Final = 20
 
 
 class OutboxBatch(NamedTuple):
-    """Delayed messages that a `Post` has queued, with the term and index of its frame (log
+    """Delayed messages that an `AddToOutbox` has queued, with the term and index of its frame (log
     entry)."""
 
     term: int
@@ -95,7 +95,7 @@ class SubscriptionTable:
         self._written_by: dict[ProducerId, Key] = {}
         """The subscription whose dead letters each producer writes."""
         self.outbox: list[OutboxBatch] = []
-        self.left: dict[Key, Remember] = {}
+        self.left: dict[Key, MarkLettersResolved] = {}
         """The notes that deleted subscriptions have left for their successors, the oldest first."""
         # The states of each topic's tasks, with their claims on unique names.
         self.task_tables: dict[Key, TaskTable] = {}
@@ -109,7 +109,7 @@ class SubscriptionTable:
             case Create():
                 self.subscriptions[command.key] = created(command)
                 self.left.pop(command.key, None)
-            case Remember() if command.key not in self.subscriptions:
+            case MarkLettersResolved() if command.key not in self.subscriptions:
                 self.left[command.key] = command
                 if len(self.left) > SUBSCRIPTIONS_DELETED_KEPT:
                     del self.left[next(iter(self.left))]
@@ -117,11 +117,11 @@ class SubscriptionTable:
                 self.subscriptions.pop(command.key, None)
                 self._forget_claims(command.key)
             # A task table moves, changes, is flushed to disk, or passes to a renamed queue.
-            case Ownership() | TaskChanges() | Flushed() | Succession():
+            case Ownership() | TaskChanges() | Flushed() | InheritFromQueue():
                 self._change_task_table(command)
-            case Post():  # the state machine adds the frame's term and index
+            case AddToOutbox():  # the state machine adds the frame's term and index
                 self.outbox.append(OutboxBatch(0, 0, command.batch, command.target))
-            case Posted():
+            case OutboxBatchDelivered():
                 self.outbox = [posted for posted in self.outbox if posted.index > command.index]
             case _:
                 subscription = self.subscriptions.get(command.key)
@@ -137,7 +137,7 @@ class SubscriptionTable:
             self.task_tables[command.key] = TaskTable(command.key, command.log)
         if (task_table := self.task_tables.get(command.key)) is not None:
             task_table.apply(command)
-            if task_table.ownership.state == Residence.DELETED:
+            if task_table.ownership.state == TaskTableState.DELETED:
                 del self.task_tables[command.key]
 
     def _forget_claims(self, key: Key) -> None:
@@ -188,18 +188,25 @@ class SubscriptionTable:
             self.subscriptions[Key(*key)].key_ids.apply(AssignKeys(Key(*key), added))
             return
         if kind == STARTS:
-            self.subscriptions[Key(*key)].starts[values[0]].extend(Starts(*r) for r in values[1])
+            self.subscriptions[Key(*key)].starts[values[0]].extend(
+                StartCount(*r) for r in values[1]
+            )
             return
         if kind == SUBSCRIPTION:
             self.subscriptions[Key(*key)] = _from_fields(Key(*key), values)
             return
         if kind == REMEMBERED:
             periods = msgspec.convert(values[0], tuple[Period, ...])
-            self.apply(Remember(Key(*key), periods, tuple(OffsetRun(*run) for run in values[1])), 0)
+            self.apply(
+                MarkLettersResolved(
+                    Key(*key), periods, tuple(OffsetRun(*run) for run in values[1])
+                ),
+                0,
+            )
             return
         if kind == REPLY:
             consumer, number, runs = values
-            reply = Reply(number, tuple(Sent(*run) for run in runs))
+            reply = LastPollReply(number, tuple(SentRange(*run) for run in runs))
             self.subscriptions[Key(*key)].replies[consumer] = reply
             return
         log, rows = values
@@ -345,5 +352,7 @@ def _from_fields(key: Key, fields: list[Any]) -> Subscription:
     for log, position in positions:
         subscription.of(LogId(log)).position = position
     for session, number, refused in settled:
-        subscription.settled[session] = Settled(number, tuple(OffsetRun(*run) for run in refused))
+        subscription.settled[session] = LastSettleRequest(
+            number, tuple(OffsetRun(*run) for run in refused)
+        )
     return subscription

@@ -2,7 +2,7 @@
 
 A message's label packs its key's hash and its task options into one integer. The task table has
 cancellations, and the claims that let only one task with a unique name run at a time. An
-`Allowance` counts against a concurrency limit and a rate limit.
+`KeyLimitUsage` counts against a concurrency limit and a rate limit.
 
 The rules it protects: a message that waits for a limit stays here, so it uses neither an attempt
 nor a worker. A cancelled task is never delivered, and uses no limit.
@@ -18,11 +18,17 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from aegis_cluster.broker.subscriptions.allowance import Allowance
-from aegis_cluster.broker.subscriptions.commands import Handed, Later, OffsetRun, Park, Starts
+from aegis_cluster.broker.subscriptions.allowance import KeyLimitUsage
+from aegis_cluster.broker.subscriptions.commands import (
+    DelayedRetry,
+    DeliveredRange,
+    OffsetRun,
+    Park,
+    StartCount,
+)
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
-from aegis_cluster.broker.subscriptions.locks import NOBODY, Lock
-from aegis_cluster.broker.subscriptions.turns import TurnQueue
+from aegis_cluster.broker.subscriptions.locks import UNKNOWN_CONSUMER, Lock
+from aegis_cluster.broker.subscriptions.turns import RoundRobinQueue
 from aegis_cluster.limits import (
     SUBSCRIPTION_READY_MAX,
     SUBSCRIPTION_STARTS_MAX,
@@ -43,11 +49,11 @@ CATCH_UP_MS: Final = 5_000
 """The longest time for which lower priorities wait until the backlog has been read."""
 DOUBT_MS: Final = 6_000
 """A worker begins no message so long after its delivery, even if it hears nothing."""
-WHOLE: Final = 0
+WHOLE_QUEUE_KEY: Final = 0
 """The key under which the limits of the whole queue are counted."""
 
 
-class Released(NamedTuple):
+class EndedDelivery(NamedTuple):
     """A delivery that has ended.
 
     lock: None if an earlier coordinator has seen that.
@@ -80,10 +86,10 @@ class TaskDispatcher(Dispatcher):
         now_ms = clock()
         self.task_table = task_table
         self._clock = clock
-        self.whole = Allowance(rules.limit, rules.rate_limit)
-        self.by_key = Allowance(rules.limit_per_key, rules.rate_limit_per_key)
+        self.whole = KeyLimitUsage(rules.limit, rules.rate_limit)
+        self.by_key = KeyLimitUsage(rules.limit_per_key, rules.rate_limit_per_key)
         for allowance, earlier in zip((self.whole, self.by_key), state.starts, strict=True):
-            allowance.load(Starts(now_ms - age_of(at_ms), *rest) for at_ms, *rest in earlier)
+            allowance.load(StartCount(now_ms - age_of(at_ms), *rest) for at_ms, *rest in earlier)
         self._is_limited = rules.is_limited
         self._counted: dict[Position, int | None] = {}
         """The held messages with their keys, if there are limits."""
@@ -92,7 +98,7 @@ class TaskDispatcher(Dispatcher):
         self._behind: dict[Position, int | None] = {}
         """The tasks that wait for the one before them with their unique name, with their labels."""
         self._dropped: list[OffsetRun] = []
-        self.released: list[Released] = []
+        self.released: list[EndedDelivery] = []
         """For `tasks.deliveries`, which empties it."""
         self.stopping: dict[Position, None] = {}
         """The cancelled tasks whose consumers do not know that yet."""
@@ -103,7 +109,7 @@ class TaskDispatcher(Dispatcher):
         self._ends: dict[LogId, int] = {}
         self._catch_up_ms = 0 if task_table is None else now_ms + CATCH_UP_MS
         # The ready messages. Priorities below its `lowest` have to wait.
-        self._turns = TurnQueue(rules, self._has_capacity_for, self._admits)
+        self._turns = RoundRobinQueue(rules, self._has_capacity_for, self._admits)
         self._turns.lowest = LOW if task_table is None else HIGH
         super().__init__(
             state, now_ms=now_ms, log_ms=log_ms, locked_until_ms=locked_until_ms, queue=self._turns
@@ -117,8 +123,12 @@ class TaskDispatcher(Dispatcher):
             self._count((log, offset, progress.open[offset].key))
             if self._is_cancelled(log, offset):
                 self.stopping[log, offset] = None
-        elif self.needs_letter(log, offset) and offset not in progress.failures and self.task_table:
-            self.released.append(Released(log, offset, None))
+        elif (
+            self.needs_dead_letter(log, offset)
+            and offset not in progress.failures
+            and self.task_table
+        ):
+            self.released.append(EndedDelivery(log, offset, None))
 
     # ---- the backlog
 
@@ -151,7 +161,7 @@ class TaskDispatcher(Dispatcher):
         """Return the limits of its memory that hold messages back."""
         if self._has_many_results:
             return ["results"]
-        if is_starved and self.is_full and self.whole.capacity(WHOLE) > 0:
+        if is_starved and self.is_full and self.whole.capacity(WHOLE_QUEUE_KEY) > 0:
             return ["backlog" if self._turns.is_full else "look_ahead"]
         return []
 
@@ -163,7 +173,7 @@ class TaskDispatcher(Dispatcher):
     @property
     def can_deliver(self) -> bool:
         """Whether a waiting consumer may get a message, now or once the backlog has been read."""
-        return self._turns.has_turns and self.whole.capacity(WHOLE) > 0
+        return self._turns.has_turns and self.whole.capacity(WHOLE_QUEUE_KEY) > 0
 
     def idle_in_ms(self, now_ms: int) -> float:
         """Also until a rate limit allows more."""
@@ -175,8 +185,8 @@ class TaskDispatcher(Dispatcher):
         rules = self.state.rules
         if not self.ready or not self._is_limited:
             return []
-        if self.whole.capacity(WHOLE) <= 0:
-            return ["rate_limit" if self.whole.is_rate_used(WHOLE) else "limit"]
+        if self.whole.capacity(WHOLE_QUEUE_KEY) <= 0:
+            return ["rate_limit" if self.whole.is_rate_used(WHOLE_QUEUE_KEY) else "limit"]
         if len(self.by_key.recent) >= SUBSCRIPTION_STARTS_MAX:
             return ["rate_limit_per_key"]
         names = () if self._turns.has_turns else ("limit_per_key", "rate_limit_per_key")
@@ -184,11 +194,13 @@ class TaskDispatcher(Dispatcher):
 
     # ---- delivery
 
-    def take(self, consumer: str, count: int) -> list[Handed]:
+    def take(self, consumer: str, count: int) -> list[DeliveredRange]:
         if self._has_many_results:
             return []
         starts = SUBSCRIPTION_STARTS_MAX - len(self.by_key.recent)
-        return super().take(consumer, max(0, min(count, self.whole.capacity(WHOLE), starts)))
+        return super().take(
+            consumer, max(0, min(count, self.whole.capacity(WHOLE_QUEUE_KEY), starts))
+        )
 
     def _has_capacity_for(self, key: int) -> bool:
         return self.by_key.capacity(key) > 0
@@ -215,11 +227,11 @@ class TaskDispatcher(Dispatcher):
             for allowance, counted_key in self._allowances(key):
                 allowance.take(counted_key)
 
-    def _allowances(self, key: int | None) -> Sequence[tuple[Allowance, int]]:
-        return [(self.whole, WHOLE), *([] if key is None else [(self.by_key, key)])]
+    def _allowances(self, key: int | None) -> Sequence[tuple[KeyLimitUsage, int]]:
+        return [(self.whole, WHOLE_QUEUE_KEY), *([] if key is None else [(self.by_key, key)])]
 
     def hold(
-        self, consumer: str, runs: Iterable[Handed], asked: int, now_ms: int
+        self, consumer: str, runs: Iterable[DeliveredRange], asked: int, now_ms: int
     ) -> list[DeliveredRun]:
         """Under a rate limit, the consumer announces each start as if it had read ahead."""
         handed = super().hold(consumer, runs, asked, now_ms)
@@ -275,7 +287,7 @@ class TaskDispatcher(Dispatcher):
         lock = self.locks.by_log[log][offset]
         super()._unlock(log, offset)
         if self.task_table is not None and not lock.dead_letter:
-            self.released.append(Released(log, offset, lock))
+            self.released.append(EndedDelivery(log, offset, lock))
             self.stopping.pop((log, offset), None)
         if (log, offset) in self._counted:
             self._note_start((log, offset), has_started=True)
@@ -296,7 +308,7 @@ class TaskDispatcher(Dispatcher):
         log_ms: int,
         error: str = "",
         is_final: bool = False,
-    ) -> Later | Park | OffsetRun:
+    ) -> DelayedRetry | Park | OffsetRun:
         if self._is_cancelled(log, offset):
             self.settled(log, offset)
             return OffsetRun(log, offset, offset + 1)
@@ -305,14 +317,14 @@ class TaskDispatcher(Dispatcher):
 
     def _lost(
         self, log: LogId, offset: int, lock: Lock, now_ms: int, log_ms: int
-    ) -> Iterable[Later | Park | OffsetRun]:
+    ) -> Iterable[DelayedRetry | Park | OffsetRun]:
         self._note_lost_lock((log, offset), now_ms)
         if self._is_cancelled(log, offset) and not lock.dead_letter:
             self.settled(log, offset)
             return [OffsetRun(log, offset, offset + 1)]
         return super()._lost(log, offset, lock, now_ms, log_ms)
 
-    def expire(self, now_ms: int, log_ms: int) -> list[Later | Park | OffsetRun]:
+    def expire(self, now_ms: int, log_ms: int) -> list[DelayedRetry | Park | OffsetRun]:
         self.whole.expire(now_ms)
         for position in list(
             takewhile(lambda at: self._may_start_until[at] <= now_ms, self._may_start_until)
@@ -375,13 +387,15 @@ class TaskDispatcher(Dispatcher):
             self._may_start_until.pop(position, None)
             self._may_start_until[position] = now_ms + DOUBT_MS
 
-    def doubt_ms(self, position: Position, now_ms: int) -> int:
+    def may_start_for_ms(self, position: Position, now_ms: int) -> int:
         """Return for how long a consumer that has lost a task may still begin it."""
         return max(0, self._may_start_until.get(position, 0) - now_ms)
 
     def stops_for(self, consumer: str) -> list[Position]:
         """Return the cancelled tasks that this consumer may have."""
-        return [at for at in self.stopping if self.locks.holder_of(*at) in (consumer, NOBODY)]
+        return [
+            at for at in self.stopping if self.locks.holder_of(*at) in (consumer, UNKNOWN_CONSUMER)
+        ]
 
     def has_heard(self, log: LogId, offsets: Iterable[int]) -> None:
         for offset in offsets:

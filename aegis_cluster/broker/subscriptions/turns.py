@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.subscriptions.commands import PINNED
 from aegis_cluster.broker.subscriptions.packed_queue import PackedQueue, Waiting
-from aegis_cluster.broker.subscriptions.queues import ANYBODY, BUCKETS, Owners, runs_of
+from aegis_cluster.broker.subscriptions.queues import BUCKETS, KEYLESS_BUCKET, BucketOwners, runs_of
 from aegis_cluster.limits import SUBSCRIPTION_BACKLOG_BYTES_MAX, SUBSCRIPTION_LANES_MAX
 from aegis_cluster.wire.task_header import (
     LOW,
@@ -27,7 +27,7 @@ from aegis_cluster.wire.task_header import (
 )
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.subscriptions.commands import Handed, Rules
+    from aegis_cluster.broker.subscriptions.commands import DeliveredRange, Rules
     from aegis_cluster.ids import LogId
 
 
@@ -47,7 +47,7 @@ class _Lane(PackedQueue):
         self.is_in_ring = False
 
 
-class TurnQueue:
+class RoundRobinQueue:
     """A `ReadyQueue` whose keys are labels: integers with a key's hash and a task's options.
 
     has_capacity: whether the limits allow another message with this key.
@@ -67,7 +67,7 @@ class TurnQueue:
         """By priority and bucket. No ring is empty."""
         self._out: dict[int, int] = {}
         """In an ordered queue, the messages of each key that are delivered and not settled."""
-        self._owners = Owners()  # pins each bucket of keys to one consumer
+        self._owners = BucketOwners()  # pins each bucket of keys to one consumer
         self._waiting = 0
         self._words = 0  # the size of all lanes, in 16-bit words
         self.lowest = LOW
@@ -121,8 +121,8 @@ class TurnQueue:
             if (lane := self._lanes.get(priority << OPTIONS_SHIFT | key)) is not None:
                 self._offer(lane)
 
-    def take(self, consumer: str, count: int) -> list[Handed]:
-        runs: list[Handed] = []
+    def take(self, consumer: str, count: int) -> list[DeliveredRange]:
+        runs: list[DeliveredRange] = []
         for rings in self._rings[: self.lowest + 1]:
             taken: list[Waiting] = []
             buckets = deque(bucket for bucket in rings if self._owners.is_for(bucket, consumer))
@@ -158,7 +158,9 @@ class TurnQueue:
     def _offer(self, lane: _Lane) -> None:
         if not lane.is_in_ring and self._may_deliver(lane.key):
             lane.is_in_ring = True
-            bucket = lane.key % BUCKETS if self._is_pinned and lane.key is not None else ANYBODY
+            bucket = (
+                lane.key % BUCKETS if self._is_pinned and lane.key is not None else KEYLESS_BUCKET
+            )
             self._rings[lane.priority][bucket].append(lane)
 
     def _take_turn(self, ring: deque[_Lane], taken: list[Waiting]) -> None:

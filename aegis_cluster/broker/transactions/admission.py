@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import UNSET
 
-from aegis_cluster.broker.transactions.leaders import Leaders
+from aegis_cluster.broker.transactions.leaders import LeaderCache
 from aegis_cluster.errors import AegisError, InvalidBatch, NotReady
 from aegis_cluster.ids import TRANSACTIONS_TOPIC, LogId, ProducerId
 from aegis_cluster.security.acl.model import Mode
@@ -38,12 +38,12 @@ VERIFY_TIMEOUT_MS: Final = 1_000
 CONFIRMED_MAX: Final = 20_000
 
 
-class Admission:
+class TransactionVerifier:
     """Admits the transactional batches of one shard."""
 
     def __init__(self, env: Environment) -> None:
         self._env = env
-        self._leaders = Leaders(env)
+        self._leaders = LeaderCache(env)
         self._waiting: dict[Claim, list[Go]] = {}
         """Batches that wait for the same answer, in order. Flow control limits their number."""
         self._confirmed: dict[Claim, None] = {}
@@ -62,8 +62,8 @@ class Admission:
         key = (partition.log_id, producer, epoch, name)
         if key in self._waiting:
             self._waiting[key].append(go)
-        # `serving`: the replica leads, and has applied an entry of its own term.
-        elif partition.serving and (
+        # `is_ready_leader`: the replica leads, and has applied an entry of its own term.
+        elif partition.is_ready_leader and (
             partition.state.producers.opens(batch) or self._is_unconfirmed(key)
         ):
             self._waiting[key] = [go]

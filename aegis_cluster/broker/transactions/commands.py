@@ -52,7 +52,7 @@ class Begin(_OfProducer, frozen=True, tag="begin"):
     token: str
 
 
-class BeginKeeping(Begin, frozen=True, tag="begin-keeping"):
+class BeginWithSameEpoch(Begin, frozen=True, tag="begin-keeping"):
     """A `Begin` for a producer that keeps its epoch over many transactions."""
 
 
@@ -86,5 +86,5 @@ class Forget(Command, frozen=True, tag="forget"):
     name: str
 
 
-TransactionCommand = Begin | BeginKeeping | Join | Decide | Finish | Forget
+TransactionCommand = Begin | BeginWithSameEpoch | Join | Decide | Finish | Forget
 CODEC: Final = CommandCodec(TransactionCommand, versions.TRANSACTION_COMMANDS)

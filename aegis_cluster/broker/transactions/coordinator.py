@@ -24,10 +24,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.deadlines import Deadlines
-from aegis_cluster.broker.command_log import CoordinatorAhead
+from aegis_cluster.broker.command_log import SpeculativeCoordinator
 from aegis_cluster.broker.transactions import decisions, recovered
 from aegis_cluster.broker.transactions.commands import Finish
-from aegis_cluster.broker.transactions.decisions import Unfinished
+from aegis_cluster.broker.transactions.decisions import TransactionInProgress
 from aegis_cluster.broker.transactions.markers import MarkerToSend
 from aegis_cluster.broker.transactions.table import TransactionStateMachine
 from aegis_cluster.errors import AegisError, NoOpenTransaction, NotReady, Refused
@@ -80,7 +80,7 @@ class _WaitingRequest:
     again: Callable[[], None]
 
 
-class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
+class TransactionCoordinator(SpeculativeCoordinator[TransactionStateMachine]):
     """The transactional ids of one partition, for one term of its leadership.
 
     producers_are_dead: the producers of all transactions in the log have ended, but for those that
@@ -136,8 +136,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
             commands = decisions.begin(txn, request, self._fresh_id)
             self._append(name, commands)
             if txn is not None and txn.phase is Phase.OPEN:
-                raise Unfinished("Its predecessor's transaction is being ended.")
-        except Unfinished:
+                raise TransactionInProgress("Its predecessor's transaction is being ended.")
+        except TransactionInProgress:
             again = partial(self.begin, exchange, request, deadline_ms)
             self._waiting[name].append(_WaitingRequest(exchange, deadline_ms, again))
             return
@@ -161,7 +161,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
         try:
             commands = decisions.join(name, self._owned(name), request.identity, participants)
             self._append(name, commands)
-        except Unfinished:
+        except TransactionInProgress:
             again = partial(self.join, exchange, request, participants, deadline_ms)
             self._waiting[name].append(_WaitingRequest(exchange, deadline_ms, again))
         except Refused as refusal:
@@ -260,7 +260,9 @@ class TransactionCoordinator(CoordinatorAhead[TransactionStateMachine]):
 
         Raises `NotLeader`.
         """
-        self.partition.on_read(partial(super().refuse, name, exchange, error), exchange.refuse)
+        self.partition.after_read_index(
+            partial(super().refuse, name, exchange, error), exchange.refuse
+        )
 
     def _owned(self, name: str) -> Transaction | None:
         """Return a transactional id, unless a recovery has fenced it. Raises `Refused`."""

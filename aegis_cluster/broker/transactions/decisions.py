@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.transactions.commands import (
     Begin,
-    BeginKeeping,
+    BeginWithSameEpoch,
     Decide,
     Finish,
     Forget,
@@ -52,7 +52,7 @@ BY_OPERATOR: Final = "by an operator"
 BY_END: Final = "the program that had begun it has ended"
 
 
-class Unfinished(Exception):
+class TransactionInProgress(Exception):
     """The request has to wait for the end of the current transaction. Clients never see this."""
 
 
@@ -62,7 +62,7 @@ def begin(
     """Let a producer take over the transactional id.
 
     If the previous producer has left a transaction open, the returned commands abort it. Calls
-    raise `Unfinished` until that transaction has ended.
+    raise `TransactionInProgress` until that transaction has ended.
 
     A repeated request takes nothing over: it raises `ProducerFenced` if its producer was replaced,
     or has already used the identity that the first request returned. The same holds for a producer
@@ -74,7 +74,7 @@ def begin(
     timeout_ms = request.timeout_ms
     client = request.client
     keeps_epoch = request.keeps_epoch is True
-    kind = BeginKeeping if keeps_epoch else Begin
+    kind = BeginWithSameEpoch if keeps_epoch else Begin
     if txn is None:
         return [kind(name, fresh_id(), 0, timeout_ms, client, token)]
     # A delayed copy of an old request must not fence the producer that came after it.
@@ -90,7 +90,7 @@ def begin(
         reason = BY_SUCCESSOR if known is None else BY_PRODUCER
         return [_decide(txn, fresh_id, committed=False, reason=reason)]
     if txn.is_decided:
-        raise Unfinished("Its last transaction is being ended.")
+        raise TransactionInProgress("Its last transaction is being ended.")
     return [kind(name, *_after(txn.identity, fresh_id), timeout_ms, client, token)]
 
 
@@ -99,11 +99,11 @@ def join(
 ) -> list[TransactionCommand]:
     """Add logs to the producer's transaction.
 
-    Raises `ProducerFenced`, `TransactionAborted`, `NoOpenTransaction`, `Throttled`, `Unfinished`.
+    Raises `ProducerFenced`, `TransactionAborted`, `NoOpenTransaction`, `Throttled`, `TransactionInProgress`.
     """
     if txn is not None and txn.is_decided and identity == txn.follower:
         # A marker that is still on its way would end the next transaction's records, too.
-        raise Unfinished("Its last transaction is being ended.")
+        raise TransactionInProgress("Its last transaction is being ended.")
     if txn is not None and txn.is_decided and txn.serial is not None:
         raise _fenced(name, txn, identity)
     txn = check_owner(name, txn, identity)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from aegis_cluster.errors import AegisError
 
 
-class Leaders:
+class LeaderCache:
     """Remembers which node leads each log, by the replies so far."""
 
     def __init__(self, env: Environment) -> None:

@@ -16,8 +16,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.broker.events.table import EventStateMachine
-from aegis_cluster.broker.network.exchange import Results
-from aegis_cluster.broker.transactions.leaders import Leaders
+from aegis_cluster.broker.network.exchange import ResultCollector
+from aegis_cluster.broker.transactions.leaders import LeaderCache
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import LogId, LogIndex, ProducerId
 from aegis_cluster.limits import MARKERS_PER_CALL_MAX
@@ -51,7 +51,7 @@ class MarkerSender:
 
     def __init__(self, env: Environment) -> None:
         self._env = env
-        self._leaders = Leaders(env)
+        self._leaders = LeaderCache(env)
 
     def send(self, markers: Iterable[MarkerToSend]) -> None:
         """Try to deliver each marker once."""
@@ -102,7 +102,7 @@ class MarkerSender:
 
 def write_markers(env: Environment, exchange: Exchange, request: WriteMarkers) -> None:
     """Append markers to logs that this shard leads. Each result follows its commit."""
-    call = Results(len(request.markers), lambda results: exchange.reply([results]))
+    call = ResultCollector(len(request.markers), lambda results: exchange.reply([results]))
     for slot, row in enumerate(request.markers):
         term = row.coordinator_term % 2**31
         # The serial numbers the transactions of a producer that keeps its epoch.
@@ -113,7 +113,7 @@ def write_markers(env: Environment, exchange: Exchange, request: WriteMarkers) -
             call.refuse(slot, error)
 
 
-def _write(partition: Partition, marker: Marker, call: Results, slot: int) -> None:
+def _write(partition: Partition, marker: Marker, call: ResultCollector, slot: int) -> None:
     index = append_marker(partition, marker)
     partition.on_commit(index, partial(call.settle, slot, [0]), partial(call.refuse, slot))
 

@@ -39,7 +39,7 @@ def must_abort(
     return has_lost or is_outdated(txn, recoveries.get(own_log))
 
 
-def fates(transactions: Iterable[Transaction], request: AskFates) -> list[Fate]:
+def known_outcomes(transactions: Iterable[Transaction], request: AskFates) -> list[Fate]:
     """Return the known outcome (`Fate`) of each transaction that a log has open."""
     asked = set(request.identities)
     known = {}

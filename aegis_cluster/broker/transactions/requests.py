@@ -50,7 +50,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
         self._sender = MarkerSender(env)
         self._spare_ids: list[ProducerId] = []
         self._asking_for_id = False
-        env.parts.register(
+        env.registry.register(
             handlers={
                 messages.BeginProducer: self.passes(TransactionCoordinator.begin),
                 messages.JoinTransaction: self._join,
@@ -164,7 +164,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
 
 def _fates(coordinator: TransactionCoordinator, request: messages.AskFates) -> messages.Fates:
     return messages.Fates(
-        recovered.fates(coordinator.state_machine.table.transactions.values(), request)
+        recovered.known_outcomes(coordinator.state_machine.table.transactions.values(), request)
     )
 
 

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import astuple, replace
 
-from aegis_cluster.broker.command_log import StateMachineAhead
+from aegis_cluster.broker.command_log import SpeculativeStateMachine
 from aegis_cluster.broker.transactions.commands import (
     CODEC,
     Begin,
-    BeginKeeping,
+    BeginWithSameEpoch,
     Decide,
     Finish,
     Forget,
@@ -143,7 +143,7 @@ def moved(
             outcomes=outcomes,
             touched_ms=time_ms,
             tokens=(*tokens, command.token)[-TOKENS_KEPT:],
-            serial=0 if isinstance(command, BeginKeeping) else None,
+            serial=0 if isinstance(command, BeginWithSameEpoch) else None,
         )
     known = before is not None and before.identity == command.identity
     invariant(known, "a command of another producer", at=command.name, got=command.identity)
@@ -240,7 +240,7 @@ class TransactionTable:
             self.put(msgspec.convert(fields, Transaction))
 
 
-class TransactionStateMachine(StateMachineAhead[TransactionTable]):
+class TransactionStateMachine(SpeculativeStateMachine[TransactionTable]):
     """The transactional ids of one partition of `__transactions`.
 
     Requests are decided on the uncommitted state. Markers depend on the committed table alone.

@@ -486,16 +486,16 @@ class MySQLReader:
             return
         self._schema.settle(stream.at)
         self._show_warnings()
-        is_news = snapshots.take_needs() or self._schema.has_new_tables
+        is_snapshot_useful = snapshots.take_needs() or self._schema.has_new_tables
         # `asked` lists the tables that wait for snapshots.
         while self._requests and len(progress.asked) < ASKED_MAX:
             request = self._requests.popleft()
             progress.asked.append(request.table)
             request.number = progress.number + 1
-            is_news = True
+            is_snapshot_useful = True
         now = system.monotonic()
         due_at = min(output.marked_at + MARK_S, self._changed_at + QUIET_S)
-        if is_news or (stream.needed > output.marked and now >= due_at):
+        if is_snapshot_useful or (stream.needed > output.marked and now >= due_at):
             output.mark()
         elif snapshots.stop is not None or now >= self._later:
             with self._postponing_altered_tables():

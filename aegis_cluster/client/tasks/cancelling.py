@@ -1,8 +1,8 @@
 """Cancels tasks: one, all with a key, or all that are delayed.
 
 The coordinator knows a task by its position in the topic, or by a name while it is delayed. The
-state `PLACED` redirects from one such task key to another. In a reply, `is_heard` says that every
-worker with the task knows of its end, and `doubt_ms` how long one that lost its lock might still
+state `PLACED` redirects from one such task key to another. In a reply, `is_worker_notified` says that every
+worker with the task knows of its end, and `may_start_for_ms` how long one that lost its lock might still
 begin it.
 """
 
@@ -56,10 +56,13 @@ async def cancel(calls: TaskClient, key: str, what: str, deadline: float) -> str
             key = place_of(ended.view)
         elif ended.view.state != State.CANCELLED:
             return None
-        elif ended.is_heard and calls.cluster.now() + ended.doubt_ms / 1000 <= deadline:
-            await asyncio.sleep(ended.doubt_ms / 1000)
+        elif (
+            ended.is_worker_notified
+            and calls.cluster.now() + ended.may_start_for_ms / 1000 <= deadline
+        ):
+            await asyncio.sleep(ended.may_start_for_ms / 1000)
             return key
-        elif ended.is_heard or deadline - calls.cluster.now() < ANSWER_S:
+        elif ended.is_worker_notified or deadline - calls.cluster.now() < ANSWER_S:
             raise OutcomeUnknown(
                 f"{what} is cancelled, but its worker does not answer, and may run it all the"
                 " same. Repeat the call to wait longer."

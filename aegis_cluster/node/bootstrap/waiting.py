@@ -115,7 +115,7 @@ async def _listen(empty_node: EmptyNode, sockets: ZeroMQSockets) -> None:
             is_admin = not sockets.proof or KeyOwner.read(sockets.proof).is_operator
             if (reply := answer(empty_node, message, is_admin=is_admin)) is not None:
                 sockets.reply(Listener.CONTROL, origin, reply)
-        list(sockets.clients_gone())
+        list(sockets.disconnected_clients())
         await asyncio.sleep(POLL_S)
 
 

@@ -205,8 +205,10 @@ class FeedRows:
         assert self._control is not None
         message = self._control.messages.get((control_topic.STATUS, self._source.topic))
         status = {} if message is None else commands.status_in(message)
-        is_heard = status.get("role") == "running" and status["silent_s"] < commands.SILENT_S
-        return is_heard or running_connector(self._engine, self._source.topic) is not None
+        is_worker_notified = (
+            status.get("role") == "running" and status["silent_s"] < commands.SILENT_S
+        )
+        return is_worker_notified or running_connector(self._engine, self._source.topic) is not None
 
     @property
     def _reason(self) -> str:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from aegis_cluster import versions
-from aegis_cluster.broker.disk_rollback import DiskWentBack
+from aegis_cluster.broker.disk_rollback import DiskRolledBack
 from aegis_cluster.broker.metadata.removal import NodeRemoved
 from aegis_cluster.config import NodeAddress, control_endpoint
 from aegis_cluster.errors import Corruption, StorageFailed
@@ -297,7 +297,7 @@ class SimulatedNode(Machine):
             self.lose_power("power lost within a disk operation")
         except NodeRemoved as removed:
             self.destroy(str(removed))
-        except DiskWentBack as went_back:
+        except DiskRolledBack as went_back:
             if not self._may_be_old:
                 raise
             self._may_be_old = False

@@ -70,7 +70,7 @@ class Operations:
     def leader(self, log_id: LogId) -> Partition | None:
         """The serving leader with the newest term."""
         replicas = [p for node in self._nodes if (p := node.partition(log_id)) is not None]
-        serving = [partition for partition in replicas if partition.serving]
+        serving = [partition for partition in replicas if partition.is_ready_leader]
         return max(serving, key=lambda partition: partition.replica.term, default=None)
 
     def controller(self) -> Shard | None:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 
 from aegis_cluster.broker.replica.integrity import JOINING
-from aegis_cluster.broker.replica.replicas import INTERRUPTED, LEFT
+from aegis_cluster.broker.replica.replicas import REBUILD_INTERRUPTED, REPLICA_REMOVED
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.storage.log.landmarks import read_log_start
@@ -231,7 +231,12 @@ class ReplicaWatch:
         """Check that a replica is rebuilt only if its disk has damaged something."""
         # These reasons need no disk fault: the replica was moved away, its rebuild was interrupted,
         # or it joins a compacted partition.
-        is_damaged = partition.integrity.damage not in (None, LEFT, INTERRUPTED, JOINING)
+        is_damaged = partition.integrity.damage not in (
+            None,
+            REPLICA_REMOVED,
+            REBUILD_INTERRUPTED,
+            JOINING,
+        )
         if is_damaged and not node.has_cause_for(str(partition.integrity.damage)):
             self._violated(
                 log_id, f"node {node.number} has no damage, and says: {partition.integrity.damage}"

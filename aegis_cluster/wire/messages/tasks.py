@@ -285,13 +285,13 @@ class AskTasks(TaskRequest[TaskViews]):
 class Ended(Message):
     """The reply to `EndTask`.
 
-    is_heard: no worker holds the task without knowing of its end.
-    doubt_ms: for so long, a worker that has lost its lock might still begin it.
+    is_worker_notified: no worker holds the task without knowing of its end.
+    may_start_for_ms: for so long, a worker that has lost its lock might still begin it.
     """
 
     view: TaskView
-    is_heard: bool = True
-    doubt_ms: Number = 0
+    is_worker_notified: bool = True
+    may_start_for_ms: Number = 0
 
 
 class EndTask(TaskRequest[Ended]):

@@ -8,7 +8,13 @@ import msgpack
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.broker.subscriptions.commands import Create, Key, OffsetRun, Remember, Rules
+from aegis_cluster.broker.subscriptions.commands import (
+    Create,
+    Key,
+    MarkLettersResolved,
+    OffsetRun,
+    Rules,
+)
 from aegis_cluster.broker.subscriptions.table import SubscriptionTable
 from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.errors import UnsupportedVersion
@@ -155,9 +161,12 @@ def test_two_queues_with_a_letter_of_one_expired_message_get_it_once_each(world)
 
 def test_a_snapshot_has_the_periods_and_what_deleted_queues_have_left():
     table, copy, periods = SubscriptionTable(), SubscriptionTable(), (Period("t", 5, ((9, 0, 4),)),)
-    live, left = Key("jobs", "live"), Remember(Key("jobs", "gone"), periods, (OffsetRun(8, 0, 2),))
+    live, left = (
+        Key("jobs", "live"),
+        MarkLettersResolved(Key("jobs", "gone"), periods, (OffsetRun(8, 0, 2),)),
+    )
     created = Create(live, "t", Rules(1_000, 1, DEAD, "round_robin", False), ())
-    for command in (created, Remember(live, periods), left):
+    for command in (created, MarkLettersResolved(live, periods), left):
         table.apply(command, 0)
     for chunk in table.slices():
         copy.add(msgpack.unpackb(msgpack.packb(chunk)))

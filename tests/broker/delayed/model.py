@@ -9,8 +9,8 @@ from aegis_cluster.broker.delayed.clock import due_of
 from aegis_cluster.broker.delayed.commands import (
     CODEC,
     Cancel,
-    Keep,
-    Note,
+    CopyForward,
+    DelayAnnotation,
     Send,
     Sent,
     TimetableEntry,
@@ -107,7 +107,7 @@ class Model:
                 by_this_clock = now.lived_ms + 2 + e.doubted_ms - now.wall_ms
                 if by_this_clock <= e.due_ms - 1_000:
                     self.change(e.id, due_ms=max(e.least_ms, by_this_clock))
-        return self.log.add(Note(now, **fields).encode(), batch)
+        return self.log.add(DelayAnnotation(now, **fields).encode(), batch)
 
     def schedule(self, now, target, messages, producer=None):
         values, topic = list(map(SCHEDULE.encode, messages)), f"topic-{target}"
@@ -134,7 +134,7 @@ class Model:
         frame = {"term": self.log.term, "frame": self.log.last_index}
         for offset, command in zip(offsets, commands, strict=True):
             match command:
-                case Keep(entry):
+                case CopyForward(entry):
                     self.entries[entry.id], self.positions[entry.id] = entry, offset
                 case Send(log, numbers):
                     for number in numbers:
@@ -155,7 +155,7 @@ class Model:
         old = self.having(WAITING, SENDING, CANCELLED)
         old = [e for e in old if self.positions[e.id] < inputs.horizon]
         old.sort(key=lambda e: self.positions[e.id])
-        plan.commands += map(Keep, fitting(old, planning.KEEP_BYTES, 64))
+        plan.commands += map(CopyForward, fitting(old, planning.KEEP_BYTES, 64))
         cancelled = set()
         for cancel in inputs.cancels:
             name = {"id": cancel.offset, "topic": cancel.topic, "stored_ms": cancel.stored_ms}

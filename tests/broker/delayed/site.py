@@ -33,7 +33,9 @@ class DelayedCluster:
 
     def leader_of(self, topic):
         nodes = self.world.nodes
-        return next(n for n in nodes for _, p in n.partitions() if p.serving and p.name[0] == topic)
+        return next(
+            n for n in nodes for _, p in n.partitions() if p.is_ready_leader and p.name[0] == topic
+        )
 
     @property
     def shard(self):

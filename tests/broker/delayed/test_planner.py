@@ -14,7 +14,7 @@ import pytest
 from msgspec import DecodeError
 
 from aegis_cluster.broker.delayed import ordering, planning
-from aegis_cluster.broker.delayed.commands import Moment
+from aegis_cluster.broker.delayed.commands import ClockReading
 from aegis_cluster.broker.delayed.planning import RoundInputs, Route, plan_round
 from aegis_cluster.broker.delayed.timetable import SENDING, WAITING, Timetable
 from aegis_cluster.broker.index_file import IndexDamaged
@@ -41,7 +41,7 @@ def timetable():
 class Play:
     def __init__(self, rng, timetable):
         self.rng, self.timetable, self.model = rng, timetable, Model()
-        self.now = Moment(0, rng.choice((-5, 10_000)), False)
+        self.now = ClockReading(0, rng.choice((-5, 10_000)), False)
         self.routes = {10: Route((10,)), 20: Route((20, 21), "gzip")}
         self.receipts = []
 
@@ -71,12 +71,14 @@ class Play:
 
     def wait(self):
         ms = self.rng.choice((1, 1, 1, 2, 2, 2, 1_000, DAY_MS))
-        self.now = Moment(self.now.lived_ms + ms, self.now.wall_ms + ms, self.now.is_kept)
+        self.now = ClockReading(self.now.lived_ms + ms, self.now.wall_ms + ms, self.now.is_kept)
 
     def change_leader(self):
         """The next one has another time of day."""
         off_ms = self.rng.choice((-1_000, 999, 1_000, 2_500))
-        self.now = Moment(self.now.lived_ms, self.now.wall_ms + off_ms, self.rng.random() < 0.2)
+        self.now = ClockReading(
+            self.now.lived_ms, self.now.wall_ms + off_ms, self.rng.random() < 0.2
+        )
         self.model.log.term += 1
         self.model.note(self.now)
 
@@ -160,7 +162,7 @@ def due_times(timetable, *frames):
     """frames: each the time of its arrival, the client's delay, and the time of day it is for."""
     model = Model()
     for now_ms, delay_ms, at_ms in frames:
-        model.schedule(Moment(now_ms, now_ms), 10, [message(delay_ms, at_ms)])
+        model.schedule(ClockReading(now_ms, now_ms), 10, [message(delay_ms, at_ms)])
     return [model.log.read_into(timetable).get(number).due_ms - 2 for number in model.entries]
 
 
@@ -186,7 +188,7 @@ def test_messages_arrive_by_time_and_then_as_stored_however_long_their_ways(
         at_ms = rng.choice((90_000, 90_000 + rng.randrange(40), 900_000))
         delay_ms = at_ms - now_ms + rng.randrange(travel_ms)
         given.append(message(delay_ms, at_ms, key=rng.choice((b"a", b"b", None))))
-        model.schedule(Moment(now_ms, now_ms), 10, given[-1:])
+        model.schedule(ClockReading(now_ms, now_ms), 10, given[-1:])
     entries = list(model.log.read_into(timetable).waiting(10, 0))
     for key in (b"a", b"b", None) if travel_ms < 1_000 else (b"a", b"b"):
         order = [(given[e.id].at_ms, e.id) for e in entries if given[e.id].key == key]
@@ -198,14 +200,14 @@ def test_messages_arrive_by_time_and_then_as_stored_however_long_their_ways(
 
 def test_messages_for_one_time_keep_their_order_across_keys(timetable):
     model = Model()
-    model.schedule(Moment(), 10, [message(509 - n, 500, key=bytes([n])) for n in range(9)])
+    model.schedule(ClockReading(), 10, [message(509 - n, 500, key=bytes([n])) for n in range(9)])
     assert [e.id for e in model.log.read_into(timetable).waiting(10, 0)] == list(range(9))
 
 
 def log_of(*delays):
     model = Model()
     for delay_ms in delays:
-        model.schedule(Moment(), 10, [message(delay_ms)])
+        model.schedule(ClockReading(), 10, [message(delay_ms)])
     return model.log
 
 

@@ -10,9 +10,9 @@ from unittest.mock import Mock
 import pytest
 
 from aegis_cluster.broker.delayed import space
-from aegis_cluster.broker.delayed.arrivals import Arrivals, receive
-from aegis_cluster.broker.delayed.clock import DelayStateMachine, LivedClock, due_of
-from aegis_cluster.broker.delayed.commands import Moment, Note
+from aegis_cluster.broker.delayed.arrivals import ReceivedBatchIndexes, receive
+from aegis_cluster.broker.delayed.clock import DelayStateMachine, ElapsedClock, due_of
+from aegis_cluster.broker.delayed.commands import ClockReading, DelayAnnotation
 from aegis_cluster.broker.machine_clock import UTC
 from aegis_cluster.errors import NotLeader
 from aegis_cluster.wire.messages.delayed import Ship
@@ -33,7 +33,7 @@ from tests.broker.delayed.model import message
     ],
 )
 def test_a_time_of_day_becomes_the_delay_that_cannot_be_early(delay_ms, at_ms, has_ntp, due):
-    assert due_of(message(delay_ms, at_ms), Moment(100, 5_000, has_ntp)) == due
+    assert due_of(message(delay_ms, at_ms), ClockReading(100, 5_000, has_ntp)) == due
 
 
 def state_machine_of(*notes):
@@ -53,10 +53,12 @@ def load(state_machine, chunks):
 
 def test_a_snapshot_has_the_last_time_and_all_that_was_dropped():
     state_machine = state_machine_of(
-        Note(Moment(1, 2), dropped=3), Note(Moment(4, 5, True)), Note(dropped=6)
+        DelayAnnotation(ClockReading(1, 2), dropped=3),
+        DelayAnnotation(ClockReading(4, 5, True)),
+        DelayAnnotation(dropped=6),
     )
     loaded = load(DelayStateMachine(), state_machine.slices())
-    assert (loaded.moment, loaded.time_ms, loaded.dropped) == (Moment(4, 5, True), 2, 9)
+    assert (loaded.moment, loaded.time_ms, loaded.dropped) == (ClockReading(4, 5, True), 2, 9)
 
 
 def new_leader(*moments, age_ms=0, has_ntp=False):
@@ -68,14 +70,14 @@ def new_leader(*moments, age_ms=0, has_ntp=False):
     def move(steady_ms, wall_ms):
         now[:] = now[0] + steady_ms, now[1] + wall_ms
 
-    return LivedClock(
-        state_machine_of(*map(Note, moments)), Mock(age=lambda _: age_ms), machine
+    return ElapsedClock(
+        state_machine_of(*map(DelayAnnotation, moments)), Mock(age=lambda _: age_ms), machine
     ), move
 
 
 @pytest.mark.parametrize(("age_ms", "lived_ms"), [(0, 100), (2, 100), (3, 101), (900, 998)])
 def test_a_new_leader_adds_only_the_time_that_has_surely_passed(age_ms, lived_ms):
-    clock, move = new_leader(Moment(100, 5_000), age_ms=age_ms)
+    clock, move = new_leader(ClockReading(100, 5_000), age_ms=age_ms)
     move(10, -3_000)
     assert clock.now() == (lived_ms + 10, 2_000, False)
     assert new_leader(age_ms=age_ms, has_ntp=True)[0].now() == (0, 5_000, True)
@@ -85,7 +87,7 @@ def test_a_new_leader_adds_only_the_time_that_has_surely_passed(age_ms, lived_ms
 @pytest.mark.parametrize("has_ntp", [False, True])
 @pytest.mark.parametrize(("jump_ms", "added_ms"), [(-4_000, 0), (1_001, 0), (1_002, 1_000)])
 def test_the_time_of_day_counts_only_from_ntp_to_ntp(had_ntp, has_ntp, jump_ms, added_ms):
-    clock, move = new_leader(Moment(100, 5_000, had_ntp), has_ntp=has_ntp)
+    clock, move = new_leader(ClockReading(100, 5_000, had_ntp), has_ntp=has_ntp)
     move(50, 50 + jump_ms)
     wanted = 150 + (added_ms if had_ntp and has_ntp else 0)
     assert [clock.note().lived_ms, clock.now().lived_ms] == [wanted, wanted]
@@ -96,7 +98,7 @@ def test_the_time_of_day_counts_only_from_ntp_to_ntp(had_ntp, has_ntp, jump_ms, 
     [(9_999, 9_999, False), (10_000, 0, True), (5, 1_004, False), (5, 1_005, True)],
 )
 def test_the_time_is_noted_every_ten_seconds_and_after_a_jump(steady_ms, wall_ms, is_due):
-    clock, move = new_leader(Moment(100, 5_000))
+    clock, move = new_leader(ClockReading(100, 5_000))
     move(steady_ms, wall_ms)
     assert clock.is_note_due is is_due
     clock.note()
@@ -105,7 +107,7 @@ def test_the_time_is_noted_every_ten_seconds_and_after_a_jump(steady_ms, wall_ms
 
 @pytest.mark.parametrize("seed", range(10))
 def test_a_batch_is_appended_unless_a_search_of_the_log_finds_it_or_a_later_one(seed):
-    rng, arrivals, log, committed = random.Random(seed), Arrivals(), [], 0
+    rng, arrivals, log, committed = random.Random(seed), ReceivedBatchIndexes(), [], 0
     partition, exchange = Mock(), Mock()
 
     def append(note):
@@ -123,7 +125,7 @@ def test_a_batch_is_appended_unless_a_search_of_the_log_finds_it_or_a_later_one(
             last = max(at for at, note in enumerate(log, 1) if note.arrived[0] == name[0])
             assert max(partition.on_commit.call_args.args[0], committed) == max(last, committed)
         elif chance < 0.85:
-            for note in (*log[committed : committed + 1], Note(topic="arrived")):
+            for note in (*log[committed : committed + 1], DelayAnnotation(topic="arrived")):
                 arrivals.apply(None, None, note.encode())
             committed = min(committed + 1, len(log))
         else:
@@ -131,7 +133,9 @@ def test_a_batch_is_appended_unless_a_search_of_the_log_finds_it_or_a_later_one(
             if chance < 0.93:
                 arrivals.leadership_lost()
             else:
-                arrivals = load(rng.choice((arrivals, Arrivals())), list(arrivals.slices()))
+                arrivals = load(
+                    rng.choice((arrivals, ReceivedBatchIndexes())), list(arrivals.slices())
+                )
     assert not exchange.reply.called
 
 
@@ -160,7 +164,7 @@ def test_a_log_gives_back_whole_segments_and_copies_only_to_free_half_of_it(
     partition.log.log_starts = [] if is_committed else [(99, start)]
     partition.log.segments = [Mock(end=100, **{"header.before.offset": n}) for n in (0, 10, 20)]
     partition.set_log_start.side_effect = NotLeader("It hands over.")
-    capacity = space.Space(partition)
+    capacity = space.SpaceReclaimer(partition)
     capacity.horizon += horizon
     capacity.look(needed_from, needed_bytes)
     call = partition.set_log_start.call_args
@@ -173,6 +177,6 @@ def test_a_small_log_is_freed_once_it_is_old(age_ms, horizon, monkeypatch):
     partition = Mock(log_start_offset=0, high_watermark=30)
     partition.log.log_starts = []
     partition.log.segments = [Mock(end=100, **{"header.before.offset": 0})]
-    log = space.Space(partition)
+    log = space.SpaceReclaimer(partition)
     log.look(0, 0)
     assert log.horizon == horizon

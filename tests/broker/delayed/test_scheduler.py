@@ -14,8 +14,8 @@ import pytest
 from aegis_cluster import errors
 from aegis_cluster.broker.delayed import checks, planning, requests, scheduler, space, timetable
 from aegis_cluster.broker.delayed.arrivals import BatchForwarder, append_to_topic
-from aegis_cluster.broker.delayed.commands import Note
-from aegis_cluster.broker.delayed.follower import Follower
+from aegis_cluster.broker.delayed.commands import DelayAnnotation
+from aegis_cluster.broker.delayed.follower import TimetableReplica
 from aegis_cluster.broker.index_file import IndexDamaged, IndexUnavailable
 from aegis_cluster.broker.subscriptions import dispatcher, spilling
 from aegis_cluster.limits import RECORD_EXTRA_BYTES_MAX
@@ -153,7 +153,7 @@ def test_a_round_whose_frame_is_refused_is_repeated_after_a_pause(site, rounds, 
     site.wait(0.3)
     rounds.reset_mock()
     with monkeypatch.context() as patch:
-        for name in ("append", "append_position"):
+        for name in ("append", "append_state_entry"):
             patch.setattr(
                 type(site.scheduler.partition), name, Mock(side_effect=errors.DiskFull(""))
             )
@@ -218,7 +218,7 @@ def test_a_batch_without_a_reply_arrives_once_and_holds_up_no_other(
 def test_a_topic_may_replace_the_timestamp_by_the_time_of_arrival():
     env, partition = Mock(), Mock(**{"time.now.return_value": 77})
     env.settings_of().kafka_configs = [("message.timestamp.type", "LogAppendTime")]
-    append_to_topic(env, partition, batch_of([b"due"]), Note())
+    append_to_topic(env, partition, batch_of([b"due"]), DelayAnnotation())
     assert batch_header(partition.append.call_args.args[0]).max_timestamp == 77
 
 
@@ -255,7 +255,7 @@ def test_a_topic_that_this_node_does_not_know_yet_is_not_taken_for_deleted(site)
         batch_of([SCHEDULE.encode(message(value=b"early"))]),
         site.shard.table.next_log_id,
     )
-    site.scheduler.take(batch, batch_header(batch), Note(target=log_id, topic="new"))
+    site.scheduler.take(batch, batch_header(batch), DelayAnnotation(target=log_id, topic="new"))
     BatchForwarder(site.shard.env).send(Ship(log_id, 1, 1, 1), batch, done := Mock())
     assert isinstance(done.call_args.args[0], errors.Unavailable)
     site.wait(2)
@@ -374,7 +374,7 @@ def test_a_replica_whose_log_cannot_be_read_is_repaired(site):
 def test_nothing_counts_that_was_read_from_a_replica_that_is_replaced_meanwhile(change):
     env = Mock(now_ms=0, has=lambda partition: partition.is_open, **{"store.space.is_full": False})
     partition = Mock(applied=1, **{"log.resetting": False})
-    follower = Follower(env, partition, Mock(follow=lambda *_: 1))
+    follower = TimetableReplica(env, partition, Mock(follow=lambda *_: 1))
     follower.run(id, done := Mock())
     follower.tick()
     partition.configure_mock(**change)
@@ -425,7 +425,7 @@ def test_a_node_checks_each_batch_itself(site, monkeypatch):
     headers = [("é", b"vv"), ("n", None)]
     largest = batch(value=bytes(most - 6), headers=headers, log=env.table.next_log_id - 1)
     target = env.table.topics["table"].partitions[0].log_id
-    assert checks.admit(env, partition, largest) == Note(target=target, topic="table")
+    assert checks.admit(env, partition, largest) == DelayAnnotation(target=target, topic="table")
     for error, wrong in [
         (errors.MessageTooLarge, batch(value=bytes(most - 5), headers=headers)),
         (errors.Refused, batch(b"mail", headers=[("h", b"")] * 70_000)),

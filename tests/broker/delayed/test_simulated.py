@@ -3,8 +3,8 @@
 import pytest
 
 from aegis_cluster.broker.delayed import clock, planning
-from aegis_cluster.broker.delayed.arrivals import Arrivals
-from aegis_cluster.broker.delayed.commands import Moment
+from aegis_cluster.broker.delayed.arrivals import ReceivedBatchIndexes
+from aegis_cluster.broker.delayed.commands import ClockReading
 from aegis_cluster.broker.delayed.timetable import Timetable
 from aegis_cluster.testing.report import Verdict
 from chaos.later import run_seed
@@ -16,13 +16,13 @@ pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]
 def messages_wait_by_the_time_of_day(patch):
     def now(self):
         wall_ms = self._machine.wall_ms()
-        return Moment(wall_ms, wall_ms, False)
+        return ClockReading(wall_ms, wall_ms, False)
 
-    patch.setattr(clock.LivedClock, "now", now)
+    patch.setattr(clock.ElapsedClock, "now", now)
 
 
 def a_repeated_shipment_is_appended_again(patch):
-    patch.setattr(Arrivals, "index_of", lambda *_: None)
+    patch.setattr(ReceivedBatchIndexes, "index_of", lambda *_: None)
 
 
 def the_log_is_cut_without_copies_of_what_waits(patch):

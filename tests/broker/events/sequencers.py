@@ -43,7 +43,7 @@ class Leader:
         self.world, self.seen = world, world.seen
         self.log, self.applied, self.waiters = list(log), len(log), []
         self.skew_ms = world.rng.choice((0, 0, 0, -50, 50, -5_000, 5_000))
-        self.serving, self.replica = True, SimpleNamespace(term=1)
+        self.is_ready_leader, self.replica = True, SimpleNamespace(term=1)
         self.name = SimpleNamespace(partition=PARTITION)
         self.time = SimpleNamespace(wall_ms=lambda: 10**6 + world.now_ms + self.skew_ms)
         self.state = SimpleNamespace(of=lambda _: SimpleNamespace(stamp=self.written))
@@ -64,7 +64,7 @@ class Leader:
 
     @property
     def leads(self):
-        return self.serving and self.replica.term == 1
+        return self.is_ready_leader and self.replica.term == 1
 
     # What the sequencer calls
 
@@ -72,10 +72,10 @@ class Leader:
     def integrity(self):
         return self
 
-    def unable(self):
+    def not_serving_error(self):
         return NotLeader("It leads no more.", leader=None)
 
-    def append_position(self, payload):
+    def append_state_entry(self, payload):
         stamp = msgpack.unpackb(payload)[STAMP_KEY]
         assert stamp > self.written + LEAD, "a seal within the lead needs no write"
         self.seen["a seal is written"] += 1
@@ -105,11 +105,11 @@ class Leader:
 
     def step_down(self):
         if self.world.rng.random() < 0.5:
-            self.serving = False
+            self.is_ready_leader = False
         else:  # it is elected again before the sequencer notices
             self.replica.term += 1
         for _, _, otherwise in self.waiters:
-            otherwise(self.unable())
+            otherwise(self.not_serving_error())
         self.advance()
         assert not self.unanswered, "a call outlives its leader"
 

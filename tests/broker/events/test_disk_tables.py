@@ -7,9 +7,9 @@ import random
 import pytest
 
 from aegis_cluster.broker.events import known_ids
-from aegis_cluster.broker.events.backing import Backing, RowBudget
+from aegis_cluster.broker.events.backing import RowBudget, TableStorage
 from aegis_cluster.broker.events.disk_dict import DiskDict
-from aegis_cluster.broker.events.rows import NOTHING_SET
+from aegis_cluster.broker.events.rows import DEFAULT_STREAM_SETTINGS
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.errors import CorruptLog
 from aegis_cluster.storage.compaction.rules import Outcomes, Scavenging
@@ -51,7 +51,7 @@ class Replica:
         slices, refs = self.snapshot
         self.files = RunFiles(self.disk, DIRECTORY)
         self.files.keep_only(refs)
-        self.backing = Backing(
+        self.backing = TableStorage(
             1,
             self.files,
             RowBudget(),
@@ -102,7 +102,9 @@ class Model:
             marks = {"deleted": False}
         elif marks.get("deleted"):
             marks = {**marks, "before": self.streams.get(subject, (-1, 0))[0] + 1}
-        self.settings[subject] = self.settings.get(subject, NOTHING_SET)._replace(**marks)
+        self.settings[subject] = self.settings.get(subject, DEFAULT_STREAM_SETTINGS)._replace(
+            **marks
+        )
 
     def hidden(self, name: str) -> tuple[int, int]:
         if name not in self.streams:
@@ -115,7 +117,7 @@ class Model:
         for name in names:
             assert state_machine.stream(name) == self.streams.get(name)
             assert state_machine.stream(f"$${name}") == self.streams.get(f"$${name}")
-            assert state_machine.settings(name) == self.settings.get(name, NOTHING_SET)
+            assert state_machine.settings(name) == self.settings.get(name, DEFAULT_STREAM_SETTINGS)
         assert state_machine.hidden_events == sum(self.hidden(name)[0] for name in NAMES)
         assert state_machine.has_max_ages == any(self.hidden(name)[1] for name in NAMES)
         newer = 0

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from aegis_cluster.broker.events.stream_index import Span
+    from aegis_cluster.broker.events.stream_index import VersionSpan
     from aegis_cluster.ids import LogId
     from aegis_cluster.storage.log.partition_log import PartitionLog
 
@@ -138,7 +138,8 @@ def test_an_isolated_leader_gives_no_answer_that_rests_on_lost_events() -> None:
     mine, refused = store.send(["a", NO_STREAM, ids(1)]), store.send(["a", NO_STREAM, ids(2)])
     others = [host for host in store.cluster.hosts.values() if host is not leader]
     store.cluster.until(
-        lambda: any(host.partition(store.log_id).serving for host in others), "another leader"
+        lambda: any(host.partition(store.log_id).is_ready_leader for host in others),
+        "another leader",
     )
     store.cluster.heal()
     assert isinstance(store.outcome(mine), OutcomeUnknown)
@@ -204,10 +205,10 @@ def test_an_index_survives_a_restart_from_a_snapshot(
 @pytest.mark.parametrize("old", [0, 1, 3, 150, 297, 300])
 def test_a_few_lookups_skip_all_expired_events(old: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Readers must not wait until a million events beyond `max_age` have been read one by one."""
-    looks: list[Span] = []
+    looks: list[VersionSpan] = []
     right = indexer._frame_of
 
-    def frame_of(log: PartitionLog, span: Span, *known: Any) -> bytes:
+    def frame_of(log: PartitionLog, span: VersionSpan, *known: Any) -> bytes:
         looks.append(span)
         return right(log, span, *known)
 
@@ -330,7 +331,9 @@ def test_without_a_reader_many_appends_are_indexed_together(
     store.read("a")
     added, add = [], StreamIndex.add
 
-    def counting(self: StreamIndex, log_id: LogId, spans: list[Span], **progress: Any) -> None:
+    def counting(
+        self: StreamIndex, log_id: LogId, spans: list[VersionSpan], **progress: Any
+    ) -> None:
         added.append(len(spans))
         add(self, log_id, spans, **progress)
 

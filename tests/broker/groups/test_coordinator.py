@@ -15,9 +15,9 @@ import pytest
 from aegis_cluster.broker.groups import decisions
 from aegis_cluster.broker.groups.commands import (
     CODEC,
+    AddPendingOffsets,
     CommitOffsets,
     OffsetToCommit,
-    PendOffsets,
 )
 from aegis_cluster.broker.groups.decisions import SeenState, SubscribedTopic, Topics
 from aegis_cluster.broker.groups.table import GroupTable, StoredGroup
@@ -209,7 +209,7 @@ def test_a_reset_position_outlives_an_open_transaction() -> None:
     def rows(offset: int, *places: TopicPartition) -> Any:
         return tuple(OffsetToCommit(*place, LogId(1), RecordOffset(offset)) for place in places)
 
-    table.apply(PendOffsets("g", "s", 1, ProducerId(7), 3, rows(10, here, there)), 0)
+    table.apply(AddPendingOffsets("g", "s", 1, ProducerId(7), 3, rows(10, here, there)), 0)
     table.apply(CommitOffsets("g", "", 0, rows(2, here)), 0)
     assert table.pending_partitions("g") == {there}, (
         "a new reader need not wait for the transaction"

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import pytest
 
 from aegis_cluster import StreamingEngine, versions
-from aegis_cluster.broker.groups.commands import CODEC, ChangeMembers, NoteUnused
+from aegis_cluster.broker.groups.commands import CODEC, ChangeMembers, MarkGroupEmpty
 from aegis_cluster.broker.groups.table import GroupTable
 from aegis_cluster.testing import simulated
 from aegis_cluster.wire.messages.hosted import Heading, MembersChange
@@ -116,8 +116,8 @@ def test_nothing_expires_by_default_or_before_finalize(options):
 def test_the_note_is_in_snapshots_and_members_of_kafka_take_it_away():
     table, loaded = GroupTable(), GroupTable()
     table.group("g")
-    assert CODEC.encode(NoteUnused("g")) == b"\x93\x01\xabnote_unused\xa1g"
-    table.apply(NoteUnused("g"), 7)
+    assert CODEC.encode(MarkGroupEmpty("g")) == b"\x93\x01\xabnote_unused\xa1g"
+    table.apply(MarkGroupEmpty("g"), 7)
     for chunk in table.slices():
         loaded.add(chunk)
     assert loaded.get("g") == table.get("g")

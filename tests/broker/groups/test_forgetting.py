@@ -9,7 +9,7 @@ import pytest
 from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.broker.groups import forgetting
 from aegis_cluster.broker.groups.commands import CODEC, ForgetTopics
-from aegis_cluster.broker.groups.positions import Committed, Positions, pack
+from aegis_cluster.broker.groups.positions import CommittedOffset, Positions, pack
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.testing import simulated
 from aegis_cluster.wire.partitioner import partition_for
@@ -84,7 +84,9 @@ def test_a_member_that_waits_for_a_topic_reads_it_from_its_beginning(monkeypatch
 
 
 def test_packed_offsets_tell_their_logs():
-    rows = {TopicPartition("t", number): Committed(5, 7 + number, 1, "s", 2) for number in (0, 1)}
+    rows = {
+        TopicPartition("t", number): CommittedOffset(5, 7 + number, 1, "s", 2) for number in (0, 1)
+    }
     assert Positions(pack(rows)).logs() == {7, 8}
 
 

@@ -6,11 +6,11 @@ import pytest
 
 from aegis_cluster.broker.groups.commands import (
     CODEC,
+    AddPendingOffsets,
     ChangeMembers,
     CommitOffsets,
-    Note,
+    OffsetMetadata,
     OffsetToCommit,
-    PendOffsets,
 )
 from aegis_cluster.broker.groups.table import GroupTable
 from aegis_cluster.errors import GroupNotEmpty, MemberFenced, MemberInUse
@@ -104,13 +104,13 @@ def test_hosted_members_keep_ours_out_until_their_host_has_been_silent_for_a_ses
 
 def test_members_and_notes_survive_the_log_and_snapshots():
     def rows(partition: int):
-        return (OffsetToCommit("t", partition, 7, 5),), (Note(3, "nöte"),)
+        return (OffsetToCommit("t", partition, 7, 5),), (OffsetMetadata(3, "nöte"),)
 
     table = GroupTable()
     for command in (
         ChangeMembers("g", "a", at_epoch(1)),
         CommitOffsets("g", "a", 1, *rows(0)),
-        PendOffsets("g", "a", 2, 9, 0, *rows(1)),
+        AddPendingOffsets("g", "a", 2, 9, 0, *rows(1)),
     ):
         table.apply(CODEC.decode(CODEC.encode(command)), 0)
     copy = restarted(table)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from aegis_cluster.broker.recovery import takeovers
-from aegis_cluster.broker.recovery.hanging import Hanging
+from aegis_cluster.broker.recovery.hanging import HangingTransactions
 from aegis_cluster.cli.recover.steps import Recovering
 from aegis_cluster.cluster import recovery
 from aegis_cluster.raft.replica import Replica
@@ -71,7 +71,7 @@ def a_replica_that_returns_trusts_its_commits(monkeypatch):
 
 
 def nobody_ends_hanging_transactions(monkeypatch):
-    monkeypatch.setattr(Hanging, "look", lambda _: None)
+    monkeypatch.setattr(HangingTransactions, "look", lambda _: None)
 
 
 MISTAKES = [

@@ -79,7 +79,7 @@ def test_what_a_recovery_means_for_transactions():
     parts = (Participant("t", 0, 1),)
     txn = Transaction("x", Identity(7, 3), 1, "", Phase.OPEN, parts, None, past, since_ms=100)
     asked = [Identity(7, epoch) for epoch in range(4)]
-    assert recovered.fates([txn], AskFates(0, 1, asked)) == [
+    assert recovered.known_outcomes([txn], AskFates(0, 1, asked)) == [
         Fate(asked[1], committed=True),
         Fate(asked[2]),
         Fate(asked[3], is_pending=True),

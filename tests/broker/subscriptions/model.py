@@ -119,7 +119,9 @@ class FakePartition:
         else:
             self.waiters.append((index, then, otherwise))
 
-    def on_read(self, then: Callable[[], None], otherwise: Callable[[AegisError], None]) -> None:
+    def after_read_index(
+        self, then: Callable[[], None], otherwise: Callable[[AegisError], None]
+    ) -> None:
         then()
 
     def not_leader(self) -> NotLeader:

@@ -12,7 +12,7 @@ from aegis_cluster.broker.subscriptions.commands import CODEC, Flushed, Key, Off
 from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
 from aegis_cluster.broker.subscriptions.tasks.machine import (
     TaskMachine,
-    TaskMoment,
+    TaskSnapshot,
     keys_for_enqueue,
 )
 from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
@@ -97,7 +97,7 @@ class ToyCluster:
             "parked": State.FAILED,
             "settled": State.EXPIRED,
         }.get(task.stage, State.RETRYING if task.tries else State.WAITING)
-        return TaskMoment(state, task.tries, is_held=task.stage in HELD, is_replay=task.is_replay)
+        return TaskSnapshot(state, task.tries, is_held=task.stage in HELD, is_replay=task.is_replay)
 
     def is_past(self, position):
         return all(task.stage in ("settled", "parked") for task in self.log[: position[1] + 1])

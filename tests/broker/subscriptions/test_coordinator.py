@@ -14,12 +14,12 @@ from aegis_cluster.broker.subscriptions.commands import (
     CODEC,
     Configure,
     Create,
+    DelayedRetry,
+    DeliveredRange,
     Drop,
-    Handed,
-    HandOut,
-    Later,
     OffsetRun,
     Park,
+    RecordDelivery,
     Replay,
     Reset,
     Rules,
@@ -27,7 +27,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     SettleOnCommit,
 )
 from aegis_cluster.broker.subscriptions.ranges import Ranges
-from aegis_cluster.broker.subscriptions.repairs import Repairs
+from aegis_cluster.broker.subscriptions.repairs import FailedMessageRequests
 from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
 from aegis_cluster.errors import (
     ConfigError,
@@ -118,9 +118,15 @@ def test_ranges_are_a_set(added: list[tuple[int, int]]) -> None:
         Create(KEY, "t", PLAIN, ((LOG, 3),)),
         Configure(KEY, ORDERED),
         Drop(KEY),
-        HandOut(KEY, (Handed(LOG, 1, 3, (None, 4)), Handed(LOG, 5, 6))),
+        RecordDelivery(KEY, (DeliveredRange(LOG, 1, 3, (None, 4)), DeliveredRange(LOG, 5, 6))),
         Settle(
-            KEY, "s", 1, (OffsetRun(LOG, 1, 2),), (Later(LOG, 2, 9, 1),), (Park(LOG, 5, "why"),), ()
+            KEY,
+            "s",
+            1,
+            (OffsetRun(LOG, 1, 2),),
+            (DelayedRetry(LOG, 2, 9, 1),),
+            (Park(LOG, 5, "why"),),
+            (),
         ),
         SettleOnCommit(KEY, ProducerId(5), 3, (Letter(LOG, 1, 2),)),
         Reset(KEY, "u", ((LOG, 3),)),
@@ -279,7 +285,9 @@ def test_a_message_is_parked_after_its_last_try_and_a_replay_grants_new_tries() 
     model.fail_over()
     assert model.report(1, 1) == 1, "the position has moved past the parked message"
     exchange = Exchange()
-    Repairs(store=None).resolve_parked(model.coordinator, exchange, ReplayParked(*KEY, None))
+    FailedMessageRequests(store=None).resolve_parked(
+        model.coordinator, exchange, ReplayParked(*KEY, None)
+    )
     model.partition.commit()
     assert exchange.answer == [1]
     for count in (4, 5, 6):

@@ -8,7 +8,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aegis_cluster.broker.subscriptions.parking import Parked, Parking
+from aegis_cluster.broker.subscriptions.parking import Parked, ParkedByOffset
 
 ONE = Parked(1, "why", 0, None)
 STEPS = st.lists(st.tuples(st.sampled_from(["park", "park", "replay", "read"]), st.integers(0, 20)))
@@ -16,7 +16,7 @@ STEPS = st.lists(st.tuples(st.sampled_from(["park", "park", "replay", "read"]), 
 
 @given(STEPS)
 def test_pages_equal_those_of_a_sorted_dictionary(steps: list[tuple[str, int]]) -> None:
-    parking, twin = Parking(), dict[int, Parked]()
+    parking, twin = ParkedByOffset(), dict[int, Parked]()
     for what, offset in steps:
         if what == "park":
             parking[offset] = twin[offset] = ONE
@@ -31,7 +31,7 @@ def test_pages_equal_those_of_a_sorted_dictionary(steps: list[tuple[str, int]]) 
 def test_reading_a_page_does_not_scan_all_parked_messages() -> None:
     looked: list[int] = []
 
-    class Watched(Parking):
+    class Watched(ParkedByOffset):
         def get(self, offset: int, default: Any = None) -> Any:
             looked.append(offset)
             return super().get(offset, default)

@@ -8,8 +8,14 @@ from types import SimpleNamespace
 import pytest
 
 from aegis_cluster.broker.subscriptions import turns
-from aegis_cluster.broker.subscriptions.allowance import MARGIN_MS, Allowance
-from aegis_cluster.broker.subscriptions.commands import HandOut, Key, OffsetRun, Rules, Settle
+from aegis_cluster.broker.subscriptions.allowance import MARGIN_MS, KeyLimitUsage
+from aegis_cluster.broker.subscriptions.commands import (
+    Key,
+    OffsetRun,
+    RecordDelivery,
+    Rules,
+    Settle,
+)
 from aegis_cluster.broker.subscriptions.consumers import Consumers
 from aegis_cluster.broker.subscriptions.packed_queue import PackedQueue
 from aegis_cluster.broker.subscriptions.subscription import Subscription
@@ -39,7 +45,7 @@ class Queue:
 
     def take(self, count, consumer="a"):
         runs = self.dispatcher.take(consumer, count)
-        self.state.apply(HandOut(KEY, tuple(runs)), 0)
+        self.state.apply(RecordDelivery(KEY, tuple(runs)), 0)
         self.dispatcher.hold(consumer, runs, count, 0)
         return [offset for run in runs for offset in range(run.first, run.end)]
 
@@ -135,7 +141,7 @@ def test_a_backlog_is_known_up_to_a_number_of_keys(monkeypatch):
 
 
 def test_a_start_counts_from_its_delivery_until_a_period_after_its_announcement():
-    allowance = Allowance(0, "2/s")
+    allowance = KeyLimitUsage(0, "2/s")
     for _ in range(2):
         allowance.take(5)
         allowance.release(5)

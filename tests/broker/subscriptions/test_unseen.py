@@ -10,7 +10,7 @@ import pytest
 
 from aegis_cluster.broker import command_log
 from aegis_cluster.broker.subscriptions import live, settling
-from aegis_cluster.broker.subscriptions.repairs import Repairs
+from aegis_cluster.broker.subscriptions.repairs import FailedMessageRequests
 from aegis_cluster.broker.subscriptions.table import SubscriptionTable
 from aegis_cluster.errors import MessageTooLarge
 from aegis_cluster.wire.messages.subscription_admin import ReplayParked
@@ -155,7 +155,9 @@ def test_a_replay_keeps_the_delivery_count_and_grants_all_tries_again() -> None:
     assert handed(model, "a") == {0: (1, False)}
     assert accepted(model, "a", "nack", 0, 2)
     assert parked(model) == [0]
-    Repairs(store=None).resolve_parked(model.coordinator, Exchange(), ReplayParked(*KEY, None))
+    FailedMessageRequests(store=None).resolve_parked(
+        model.coordinator, Exchange(), ReplayParked(*KEY, None)
+    )
     assert handed(model, "a")[0][0] > 1
     model.coordinator.client_gone("a")
     model.pass_time(400)

@@ -9,10 +9,10 @@ import pytest
 
 from aegis_cluster.broker.groups.commands import CODEC as GROUP_CODEC
 from aegis_cluster.broker.groups.commands import (
+    AddPendingOffsets,
     CommitOffsets,
     DropGroup,
     OffsetToCommit,
-    PendOffsets,
 )
 from aegis_cluster.broker.groups.table import GroupTable
 from aegis_cluster.broker.transactions import decisions
@@ -69,7 +69,7 @@ class Coordinator:
             try:
                 request = BeginProducer("x", TIMEOUT_MS, "here", token, known)
                 commands = decisions.begin(transaction, request, self.fresh_id)
-            except decisions.Unfinished:
+            except decisions.TransactionInProgress:
                 self.finish()
                 continue
             self._apply(commands)
@@ -254,12 +254,12 @@ def test_a_snapshot_of_the_table_holds_all_transactions() -> None:
 PLACE = TopicPartition("t", 0)
 
 
-def pend(offset: int, *, epoch: int = 3, number: int = 1, log_id: str = "g") -> PendOffsets:
+def pend(offset: int, *, epoch: int = 3, number: int = 1, log_id: str = "g") -> AddPendingOffsets:
     positions = (OffsetToCommit(*PLACE, LogId(5), RecordOffset(offset)),)
-    return PendOffsets(log_id, "s", number, ProducerId(7), epoch, positions)
+    return AddPendingOffsets(log_id, "s", number, ProducerId(7), epoch, positions)
 
 
-def table_with(*commands: PendOffsets | CommitOffsets) -> GroupTable:
+def table_with(*commands: AddPendingOffsets | CommitOffsets) -> GroupTable:
     table = GroupTable()
     for command in commands:
         assert GROUP_CODEC.decode(GROUP_CODEC.encode(command)) == command

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.broker.replica.log_time import LogTime
+from aegis_cluster.broker.replica.log_time import LogClock
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.event import Event, EventStore, Outgoing
 from aegis_cluster.testing import simulated
@@ -41,7 +41,7 @@ def run(world, work):
 
 def test_timers_look_at_no_unused_id(monkeypatch):
     calls = Counter()
-    age = LogTime.age
+    age = LogClock.age
 
     def counted(self, time_ms):
         calls["age"] += 1
@@ -49,7 +49,7 @@ def test_timers_look_at_no_unused_id(monkeypatch):
 
     async def work(engine):
         await asyncio.gather(*(begin(engine, f"job-{number}") for number in range(300)))
-        monkeypatch.setattr(LogTime, "age", counted)
+        monkeypatch.setattr(LogClock, "age", counted)
         await asyncio.sleep(3)
 
     with simulated(1, nodes=1) as world:

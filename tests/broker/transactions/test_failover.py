@@ -336,7 +336,7 @@ def test_a_decided_transaction_ends_despite_a_failed_leadership_transfer(cluster
     cluster.cut.add(frozenset((coordinator.key.node, away.key.node)))
     partition.step_aside(cluster.member(away.key.node))
     cluster.until(lambda: not partition.replica.transferring, "the end of the attempt")
-    assert (partition.serving, partition.replica.term) == (True, term)
+    assert (partition.is_ready_leader, partition.replica.term) == (True, term)
     cluster.heal()
     cluster.until(lambda: producer.phase is Phase.IDLE, "its end")
     assert partition.replica.term == term

@@ -9,8 +9,8 @@ import pytest
 
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.replica.producers import ProducerTable
-from aegis_cluster.broker.transactions.admission import Admission
-from aegis_cluster.broker.transactions.commands import CODEC, BeginKeeping
+from aegis_cluster.broker.transactions.admission import TransactionVerifier
+from aegis_cluster.broker.transactions.commands import CODEC, BeginWithSameEpoch
 from aegis_cluster.broker.transactions.table import TransactionTable
 from aegis_cluster.errors import AegisError, NoOpenTransaction, NotReady, ProducerFenced
 from aegis_cluster.storage.files.checked_file import pack_body, unpack_body
@@ -120,7 +120,9 @@ def test_a_marker_that_overtakes_the_consent_excludes_the_batch(cluster, logs, p
 
     reported = []
     batch = batch_header(producer.batch(logs[0], b"late"))
-    Admission(Slow()).admit(shard.env.replica(logs[0]), batch, NAME, reported.append, False)
+    TransactionVerifier(Slow()).admit(
+        shard.env.replica(logs[0]), batch, NAME, reported.append, False
+    )
     cluster.until(lambda: bool(held), "the coordinator's consent")
     assert producer.end(committed=False) is False
     ((done, reply),) = held
@@ -182,7 +184,7 @@ def test_a_transaction_outlives_an_embedded_node(monkeypatch):
 
 def test_the_stored_formats_never_change():
     command = bytes.fromhex("9801ad626567696e2d6b656570696e67a1780703cdea60a163a174")
-    assert CODEC.decode(command) == BeginKeeping("x", 7, 3, 60_000, "c", "t")
+    assert CODEC.decode(command) == BeginWithSameEpoch("x", 7, 3, 60_000, "c", "t")
     markers = [encode_marker(Marker(7, 3, True, 1, serial), 0) for serial in (0, 5)]
     assert [batch_header(one).base_sequence for one in markers] == [-1, 5]
 

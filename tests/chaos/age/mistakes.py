@@ -6,10 +6,10 @@ import asyncio
 import itertools
 
 from aegis_cluster.basics.concurrency import backoff
-from aegis_cluster.broker.groups.forgetting import Forgetting
+from aegis_cluster.broker.groups.forgetting import DeletedTopicCleaner
 from aegis_cluster.broker.maintenance.compaction import Compaction
 from aegis_cluster.broker.maintenance.retention import Retention
-from aegis_cluster.broker.replica.settled import Settled
+from aegis_cluster.broker.replica.settled import AgreedCompaction
 from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.broker.transactions import coordinator
@@ -98,7 +98,7 @@ def expired_segments_stay_on_the_disk(patch):
 
 
 def tombstones_never_expire(patch):
-    patch.setattr(Settled, "timed", lambda self, *_: self)
+    patch.setattr(AgreedCompaction, "timed", lambda self, *_: self)
 
 
 def a_compacted_topic_grows_with_every_write(patch):
@@ -151,7 +151,7 @@ def transactional_ids_are_never_forgotten(patch):
 
 
 def a_group_keeps_what_it_knew_of_deleted_topics(patch):
-    patch.setattr(Forgetting, "tick", lambda *_: None)
+    patch.setattr(DeletedTopicCleaner, "tick", lambda *_: None)
 
 
 def a_producer_keeps_the_lanes_of_deleted_topics(patch):

@@ -24,6 +24,6 @@ def test_transactional_ids_that_never_expire_are_noticed(monkeypatch):
 
 
 def test_caches_that_never_age_are_noticed(monkeypatch):
-    monkeypatch.setattr(aging.Aging, "_step", lambda _: None)
+    monkeypatch.setattr(aging.IdleEviction, "_step", lambda _: None)
     months, _ = year.live(0)
     assert "bytes in shards" in year.grown(months)

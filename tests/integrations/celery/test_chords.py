@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from aegis_cluster.broker.delayed.space import Space
+from aegis_cluster.broker.delayed.space import SpaceReclaimer
 from aegis_cluster.integrations.celery.chords import Chord
 from aegis_cluster.integrations.celery.results import Results
 
@@ -95,13 +95,13 @@ def test_a_frozen_chord_that_has_finished_can_be_sent_again(place):
 
 def test_a_finished_chord_leaves_the_disk(place, monkeypatch):
     logs = set()
-    look = Space.look
+    look = SpaceReclaimer.look
 
     def note_log(self, *arguments):
         logs.add(self._partition.log)
         look(self, *arguments)
 
-    monkeypatch.setattr(Space, "look", note_log)
+    monkeypatch.setattr(SpaceReclaimer, "look", note_log)
 
     def stored_bytes():
         return max(sum(segment.end for segment in log.segments) for log in logs)

@@ -8,7 +8,7 @@ from aegis_cluster.broker.groups.commands import (
     CODEC,
     ChangeMembers,
     CommitOffsets,
-    Note,
+    OffsetMetadata,
     OffsetToCommit,
 )
 from aegis_cluster.kafka.groups.consumer import ConsumerGroup, ConsumerMember
@@ -30,7 +30,9 @@ def commands() -> list:
         MembersChange(group.heading(), tuple(map(group.row_of, group.members.values())), ("left",))
         for group in (stable(member("m", "static")), consumers)
     ]
-    commit = CommitOffsets("g", "host", 1, (OffsetToCommit("t", 0, 7, 5),), (Note(3, "note"),))
+    commit = CommitOffsets(
+        "g", "host", 1, (OffsetToCommit("t", 0, 7, 5),), (OffsetMetadata(3, "note"),)
+    )
     return [*(ChangeMembers("g", "host", change) for change in changes), commit]
 
 

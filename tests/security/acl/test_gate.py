@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from aegis_cluster.broker.acl.authorization import Authorization
-from aegis_cluster.broker.parts import Parts
+from aegis_cluster.broker.parts import HandlerRegistry
 from aegis_cluster.client.admin.acls import AclCache
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.errors import Forbidden, NotReady, Refused, TopicExists
@@ -315,13 +315,13 @@ def test_the_operator_repairs_a_cluster_whose_last_administrators_key_was_withdr
 
 
 def test_a_withdrawn_right_ends_even_before_the_gate_is_notified_of_the_change(monkeypatch):
-    right = Parts.register
+    right = HandlerRegistry.register
 
     def register(parts, **hooks):
         if not isinstance(getattr(hooks.get("on_metadata"), "__self__", None), Authorization):
             right(parts, **hooks)
 
-    monkeypatch.setattr(Parts, "register", register)
+    monkeypatch.setattr(HandlerRegistry, "register", register)
     with keyed(nodes=1) as cluster:
         cluster.topics("mine", partitions=1)
         rules = allow("ann", "write", "topic", "mine")

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from aegis_cluster.broker.acl.permissions import DECLARED
+from aegis_cluster.broker.acl.permissions import REQUEST_PERMISSIONS
 from aegis_cluster.client.connection.link import Link
 from aegis_cluster.errors import AegisError, NotReady, TopicNotFound
 from aegis_cluster.wire.messages import records, tasks
@@ -18,7 +18,9 @@ from tests.planted import assert_found, fails
 from tests.security.acl import native
 from tests.security.acl.world import deny, everything, keyed
 
-TASK_REQUESTS = {kind.api: kind for kind in DECLARED if issubclass(kind, tasks.TaskRequest)}
+TASK_REQUESTS = {
+    kind.api: kind for kind in REQUEST_PERMISSIONS if issubclass(kind, tasks.TaskRequest)
+}
 
 
 async def prepare(engine):
@@ -196,8 +198,8 @@ def test_no_request_reads_or_changes_a_denied_topic_by_its_other_identifier(use,
 @pytest.mark.usefixtures("quiet")
 def test_a_write_that_is_judged_by_its_name_is_found():
     def mistake(patch):
-        needs = DECLARED[records.Produce]
+        needs = REQUEST_PERMISSIONS[records.Produce]
         by_name = needs.each[0]._replace(names=lambda batch: [batch.topic])
-        patch.setitem(DECLARED, records.Produce, needs._replace(each=(by_name,)))
+        patch.setitem(REQUEST_PERMISSIONS, records.Produce, needs._replace(each=(by_name,)))
 
     assert_found(mistake, fails(lambda: with_variants(use_messages)))

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from aegis_cluster.broker.acl.permissions import DECLARED
+from aegis_cluster.broker.acl.permissions import REQUEST_PERMISSIONS
 from aegis_cluster.client.admin.acls import change_rules
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.errors import Forbidden
@@ -18,8 +18,8 @@ from tests.security.acl.world import keyed
 
 
 def test_every_request_of_clients_declares_its_needs_and_is_in_the_table():
-    kinds = Cluster(1).host(1).alive.env.parts.kinds
-    assert set(kinds.values()) == set(DECLARED), "see broker/acl/permissions.py"
+    kinds = Cluster(1).host(1).alive.env.registry.kinds
+    assert set(kinds.values()) == set(REQUEST_PERMISSIONS), "see broker/acl/permissions.py"
     assert set(kinds) == {case.request[0] for case in native.cases(1)}, (
         "see tests/security/acl/native.py"
     )
@@ -32,7 +32,7 @@ def test_a_request_that_declares_nothing_is_refused(monkeypatch):
 
     with keyed(nodes=1) as cluster:
         cluster.enforce()
-        monkeypatch.delitem(DECLARED, AskStatus)
+        monkeypatch.delitem(REQUEST_PERMISSIONS, AskStatus)
         with pytest.raises(Forbidden):
             cluster.run("admin", ask)
 

@@ -15,7 +15,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.subscriptions.commands import Claim
+    from aegis_cluster.broker.subscriptions.commands import UniqueNameClaim
     from aegis_cluster.wire.messages.tasks import Position
 
 SHARED_CLAIMS: Final = 2
@@ -38,7 +38,7 @@ class Claims:
     """The claims of one topic. It is true while there are any."""
 
     def __init__(self) -> None:
-        self.entries: dict[str, tuple[Claim, ...]] = {}
+        self.entries: dict[str, tuple[UniqueNameClaim, ...]] = {}
         self.entry_of: dict[str | Position, str] = {}
         """The names of entries, by the keys and by the positions of their tasks."""
         self.numbers: dict[str, list[int]] = {}
@@ -54,7 +54,7 @@ class Claims:
         copied.numbers = {unique: list(numbers) for unique, numbers in self.numbers.items()}
         return copied
 
-    def put(self, entry: str, claims: tuple[Claim, ...]) -> None:
+    def put(self, entry: str, claims: tuple[UniqueNameClaim, ...]) -> None:
         """Replace an entry, or remove it if there are no claims."""
         previous = self.entries.pop(entry, ())
         for task in (task for claim in previous for task in (claim.key, claim.position)):
@@ -75,7 +75,7 @@ class Claims:
             if not numbers:
                 del self.numbers[unique]
 
-    def of(self, unique: str) -> Iterator[Claim]:
+    def of(self, unique: str) -> Iterator[UniqueNameClaim]:
         """Yield the claims of a name in their order."""
         for number in chain([0], self.numbers.get(unique, ())):
             yield from self.entries.get(_entry_name(unique, number), ())
@@ -92,14 +92,14 @@ class Claims:
         entry = self.entry_of.get(position)
         return entry is not None and self.next_to_run(_parse(entry)[0]) != position
 
-    def blocking(self, positions: Iterable[Position]) -> list[Claim]:
+    def blocking(self, positions: Iterable[Position]) -> list[UniqueNameClaim]:
         """Return the claims for which the tasks at these positions wait."""
         names = dict.fromkeys(
             _parse(self.entry_of[at])[0] for at in positions if at in self.entry_of
         )
         return [claim for unique in names for claim in islice(self.of(unique), SHARED_CLAIMS)]
 
-    def rotate(self, count: int) -> list[Claim]:
+    def rotate(self, count: int) -> list[UniqueNameClaim]:
         """Return the claims of some entries, and those of others at the next call."""
         entries = list(islice(self.entries, count))
         for entry in entries:
@@ -112,7 +112,7 @@ class ClaimChanges:
 
     def __init__(self, claims: Claims) -> None:
         self._claims = claims
-        self.entries: dict[str, tuple[Claim, ...]] = {}
+        self.entries: dict[str, tuple[UniqueNameClaim, ...]] = {}
         self._entry_of: dict[str | Position, str] = {}
         self._numbers: dict[str, list[int]] = {}
 
@@ -120,7 +120,7 @@ class ClaimChanges:
         """Return the unique names whose claims have changed."""
         return list(dict.fromkeys(_parse(entry)[0] for entry in self.entries))
 
-    def find(self, task: str | Position) -> tuple[str, Claim] | None:
+    def find(self, task: str | Position) -> tuple[str, UniqueNameClaim] | None:
         """Return the unique name and the claim of a task, by its key or position."""
         if (entry := self._name_of_entry(task)) is not None:
             for claim in self._entry(entry):
@@ -128,12 +128,12 @@ class ClaimChanges:
                     return _parse(entry)[0], claim
         return None
 
-    def newest(self, unique: str) -> list[Claim]:
+    def newest(self, unique: str) -> list[UniqueNameClaim]:
         """Return the last two claims of a name, the last one first."""
         entries = (self._entry(_entry_name(unique, n)) for n in self._falling_numbers(unique))
         return list(islice(chain.from_iterable(map(reversed, entries)), SHARED_CLAIMS))
 
-    def add(self, unique: str, claim: Claim) -> None:
+    def add(self, unique: str, claim: UniqueNameClaim) -> None:
         """Add a claim behind all others of its name."""
         number = next(self._falling_numbers(unique))
         if number or len(self._entry(unique)) >= SHARED_CLAIMS:
@@ -154,7 +154,7 @@ class ClaimChanges:
     def _name_of_entry(self, task: str | Position) -> str | None:
         return self._entry_of.get(task, self._claims.entry_of.get(task))
 
-    def _entry(self, entry: str) -> tuple[Claim, ...]:
+    def _entry(self, entry: str) -> tuple[UniqueNameClaim, ...]:
         return self.entries.get(entry, self._claims.entries.get(entry, ()))
 
     def _falling_numbers(self, unique: str) -> Iterator[int]:

@@ -4,7 +4,7 @@ The rule it protects: a task is acknowledged or given up in the same frame (log 
 outcome.
 
 A mark is a consumer's ack, nack or lock extension. An open message is delivered but unsettled, a
-parked one has failed for good, and a spilled one waits on disk for a retry. A `TaskMoment` is a
+parked one has failed for good, and a spilled one waits on disk for a retry. A `TaskSnapshot` is a
 task's current status.
 """
 
@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from msgspec.structs import replace
 
 from aegis_cluster.broker.subscriptions.commands import AttemptFailure as LetterFailure
-from aegis_cluster.broker.subscriptions.commands import Fail
-from aegis_cluster.broker.subscriptions.tasks.machine import NOT_DELIVERED, SETTLED, TaskMoment
+from aegis_cluster.broker.subscriptions.commands import RecordFailure
+from aegis_cluster.broker.subscriptions.tasks.machine import NOT_DELIVERED, SETTLED, TaskSnapshot
 from aegis_cluster.wire.messages.subscriptions import NO_RESULT, TOO_LATE
 from aegis_cluster.wire.messages.tasks import State, key_at
 from aegis_cluster.wire.task_header import is_task
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
     from aegis_cluster.broker.subscriptions.locks import Lock
     from aegis_cluster.broker.subscriptions.subscription import Subscription
-    from aegis_cluster.broker.subscriptions.task_dispatcher import Released
+    from aegis_cluster.broker.subscriptions.task_dispatcher import EndedDelivery
     from aegis_cluster.broker.subscriptions.tasks.machine import TaskMachine
     from aegis_cluster.wire.messages.subscriptions import Mark
     from aegis_cluster.wire.messages.tasks import Position
@@ -55,27 +55,27 @@ class Deliveries:
     def result_ttl_ms(self) -> int:
         return self.state.rules.result_ttl_ms
 
-    def status_of(self, position: Position) -> TaskMoment:
+    def status_of(self, position: Position) -> TaskSnapshot:
         log, offset = position
         progress = self.state.progress.get(log)
         if progress is None:
             return NOT_DELIVERED
         if offset not in progress.open:
             if offset in progress.parked:
-                return TaskMoment(State.FAILED, progress.parked[offset].count)
+                return TaskSnapshot(State.FAILED, progress.parked[offset].count)
             if offset in progress.spilled:
-                return TaskMoment(State.RETRYING, is_replay=progress.is_replayed(offset))
+                return TaskSnapshot(State.RETRYING, is_replay=progress.is_replayed(offset))
             return SETTLED if progress.is_settled(offset) else NOT_DELIVERED
         dispatcher = self.dispatcher
         lock = dispatcher.locks.get(log, offset)
         is_prefetched = lock is not None and lock.unseen
-        status = TaskMoment(
+        status = TaskSnapshot(
             State.RETRYING if progress.open[offset].tries > is_prefetched else State.WAITING,
             progress.deliveries(offset) - is_prefetched,
             is_held=lock is not None,
             is_replay=progress.is_replayed(offset),
         )
-        if dispatcher.needs_letter(log, offset) or (lock is not None and lock.dead_letter):
+        if dispatcher.needs_dead_letter(log, offset) or (lock is not None and lock.dead_letter):
             return status._replace(state=State.FAILED)
         if lock is None or is_prefetched:
             return status
@@ -88,20 +88,20 @@ class Deliveries:
         return progress is not None and offset < progress.position
 
 
-class Answers(NamedTuple):
+class ConsumerOutcomes(NamedTuple):
     """A consumer's marks on its messages, and the results of their handlers."""
 
     marks: Sequence[Mark] = ()
     results: Mapping[Position, bytes] = {}
 
 
-def conclude(
+def finish_deliveries(
     machine: TaskMachine,
     queue: Deliveries,
-    ends: Sequence[Released],
+    ends: Sequence[EndedDelivery],
     command: Settle,
-    answers: Answers,
-) -> list[Fail]:
+    answers: ConsumerOutcomes,
+) -> list[RecordFailure]:
     """Pass the ends of deliveries to the machine, before their command is applied.
 
     Returns commands by which the next coordinator knows which tasks are given up.
@@ -136,13 +136,13 @@ def conclude(
             attempts -= bool(mark.reason)
             value = answers.results.get(position, b"")
             result = Outcome(key, now_ms, keep_ms, ended, attempts, worker, started_ms, value)
-        elif position in parked or dispatcher.needs_letter(log, offset):
+        elif position in parked or dispatcher.needs_dead_letter(log, offset):
             error = dispatcher.failure_of(log, offset).error
             why = _failure(mark, error or parked.get(position)).encode()
             result = Outcome(key, now_ms, keep_ms, State.FAILED, attempts, worker, started_ms, why)
             if position not in parked and not (mark and mark.reason):
                 failure = LetterFailure(error if mark is None else "")
-                failures.append(Fail(state.key, log, (offset,), failure))
+                failures.append(RecordFailure(state.key, log, (offset,), failure))
         elif mark.kind == "nack" if mark else lock and not lock.unseen and not delivery.at_ms:
             until_ms = keep_ms + (mark.delay_ms if mark else 0)
             why = _failure(mark, NO_RESULT).encode()

@@ -26,7 +26,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from aegis_cluster.broker.subscriptions.commands import Claim, OffsetRun, Purge
+from aegis_cluster.broker.subscriptions.commands import OffsetRun, Purge, UniqueNameClaim
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.broker.subscriptions.tasks.claims import ClaimChanges
 from aegis_cluster.broker.subscriptions.tasks.effects import Effects
@@ -68,7 +68,7 @@ if TYPE_CHECKING:
 UNFINISHED: Final = frozenset({State.WAITING, State.RUNNING, State.RETRYING})
 
 
-class TaskMoment(NamedTuple):
+class TaskSnapshot(NamedTuple):
     """A task at one moment.
 
     worker, started_ms: of the attempt that runs.
@@ -86,8 +86,8 @@ class TaskMoment(NamedTuple):
     implied: Outcome | Placement | None = None
 
 
-NOT_DELIVERED: Final = TaskMoment(State.WAITING)
-SETTLED: Final = TaskMoment(State.EXPIRED)
+NOT_DELIVERED: Final = TaskSnapshot(State.WAITING)
+SETTLED: Final = TaskSnapshot(State.EXPIRED)
 
 
 class QueueView(Protocol):
@@ -96,7 +96,7 @@ class QueueView(Protocol):
     @property
     def result_ttl_ms(self) -> int: ...
 
-    def status_of(self, position: Position) -> TaskMoment:
+    def status_of(self, position: Position) -> TaskSnapshot:
         """Return the status of a message. A settled one is expired, and a parked one has failed."""
 
     def is_past(self, position: Position) -> bool:
@@ -131,12 +131,12 @@ class TaskMachine:
         self._age_of = age_of
         self._result_ttl_ms = TASK_RESULT_MS_DEFAULT if queue is None else queue.result_ttl_ms
         self._claims = ClaimChanges(table.claims)
-        self._ended: dict[str, TaskMoment] = {}
+        self._ended: dict[str, TaskSnapshot] = {}
         self.effects = Effects(self._claims)
 
     # ---- states
 
-    def status(self, key: str) -> TaskMoment:
+    def status(self, key: str) -> TaskSnapshot:
         """Return the status of a task. Whether a position has a task at all is not known here."""
         if key in self._ended:
             return self._ended[key]
@@ -158,27 +158,27 @@ class TaskMachine:
     def _records(self, key: str) -> TaskRecords:
         return self._records_of(key) or NO_RECORDS
 
-    def _status_of_name(self, key: str, records: TaskRecords) -> TaskMoment:
+    def _status_of_name(self, key: str, records: TaskRecords) -> TaskSnapshot:
         departure = records.departure
         if records.outcome is not None:
-            return TaskMoment(records.outcome.state, records.outcome.attempts)
+            return TaskSnapshot(records.outcome.state, records.outcome.attempts)
         if records.placement is not None:
-            return TaskMoment(State.PLACED)
+            return TaskSnapshot(State.PLACED)
         if departure is None:
-            return TaskMoment(State.UNKNOWN if records.is_empty else State.WAITING)
+            return TaskSnapshot(State.UNKNOWN if records.is_empty else State.WAITING)
         times = (departure.time_ms, departure.keep_ms)
         if departure.arrival is None:
-            return TaskMoment(State.CANCELLED, implied=Outcome(key, *times, State.CANCELLED))
+            return TaskSnapshot(State.CANCELLED, implied=Outcome(key, *times, State.CANCELLED))
         # Otherwise the offset of the arrival is only an upper bound.
         if departure.is_exact:
-            return TaskMoment(
+            return TaskSnapshot(
                 State.PLACED, implied=Placement(key, *times, key_at(*departure.arrival))
             )
         is_skipped = self._queue is not None and self._queue.is_past(departure.arrival)
         is_lost = is_skipped or self._is_removed(departure.arrival)
-        return TaskMoment(State.EXPIRED if is_lost else State.WAITING)
+        return TaskSnapshot(State.EXPIRED if is_lost else State.WAITING)
 
-    def _status_at(self, position: Position, outcome: Outcome | None) -> TaskMoment:
+    def _status_at(self, position: Position, outcome: Outcome | None) -> TaskSnapshot:
         queued = self._in_queue(position)
         if self._table.is_cancelled(*position):
             return self._status_of_cancelled(position, outcome)._replace(is_held=queued.is_held)
@@ -187,21 +187,21 @@ class TaskMachine:
             if not is_lost:  # an outcome is from before a replay or a reset
                 return queued
         if outcome is not None:
-            return TaskMoment(outcome.state, outcome.attempts)
+            return TaskSnapshot(outcome.state, outcome.attempts)
         if queued.state in UNFINISHED and self._is_removed(position):
-            return TaskMoment(State.EXPIRED, queued.attempts)
+            return TaskSnapshot(State.EXPIRED, queued.attempts)
         return queued
 
-    def _status_of_cancelled(self, position: Position, outcome: Outcome | None) -> TaskMoment:
+    def _status_of_cancelled(self, position: Position, outcome: Outcome | None) -> TaskSnapshot:
         if outcome is not None and outcome.state in (State.CANCELLED, State.EXPIRED):
-            return TaskMoment(outcome.state, outcome.attempts)
+            return TaskSnapshot(outcome.state, outcome.attempts)
         purge = self._table.purge_of(*position)
         if purge is None or self._age_of(purge.time_ms) >= purge.keep_ms:
-            return TaskMoment(State.EXPIRED)
+            return TaskSnapshot(State.EXPIRED)
         implied = Outcome(key_at(*position), purge.time_ms, purge.keep_ms, State.CANCELLED)
-        return TaskMoment(State.CANCELLED, implied=implied)
+        return TaskSnapshot(State.CANCELLED, implied=implied)
 
-    def _in_queue(self, position: Position) -> TaskMoment:
+    def _in_queue(self, position: Position) -> TaskSnapshot:
         # Offsets that the queue had finished before it was renamed.
         if self._table.finished and position[1] in self._table.inherited.get(position[0], ()):
             return SETTLED
@@ -253,7 +253,9 @@ class TaskMachine:
                 self.effects.records.append(submission)
                 self.effects.schedules.append(schedule)
                 if task.unique:
-                    self._claims.add(task.unique, Claim(key, self.now_ms + task.expires_in_ms))
+                    self._claims.add(
+                        task.unique, UniqueNameClaim(key, self.now_ms + task.expires_in_ms)
+                    )
         return answers
 
     def _duplicate_of(self, task: NamedTask, added: set[str]) -> str | None:
@@ -324,7 +326,7 @@ class TaskMachine:
             return False
         return self._will_run(position) and not self._will_run(earlier)
 
-    def _move_claim(self, unique: str, claim: Claim, position: Position) -> None:
+    def _move_claim(self, unique: str, claim: UniqueNameClaim, position: Position) -> None:
         """Give a claim its position. It goes last, because another task may be running."""
         if not self._will_run(position):
             self._claims.remove(claim.key)
@@ -332,8 +334,8 @@ class TaskMachine:
             self._claims.remove(claim.key)
             self._claims.add(unique, claim._replace(position=position))
 
-    def _lasting_claim(self, key: str, position: Position) -> Claim:
-        return Claim(key, self.now_ms + TASK_KEPT_MS_MAX, position)
+    def _lasting_claim(self, key: str, position: Position) -> UniqueNameClaim:
+        return UniqueNameClaim(key, self.now_ms + TASK_KEPT_MS_MAX, position)
 
     # ---- running
 
@@ -369,7 +371,7 @@ class TaskMachine:
 
     # ---- ending early
 
-    def end(self, key: str, state: State) -> TaskMoment:
+    def end(self, key: str, state: State) -> TaskSnapshot:
         """Cancel a task, or let it expire, and return its status. Raises `Throttled`.
 
         A finished task stays as it is. A task that a worker has, or that was replayed, does not
@@ -391,7 +393,9 @@ class TaskMachine:
             if runs >= TASK_CANCELLED_RUNS_MAX:
                 raise Throttled(f"{self._table.topic} has too many cancelled tasks, and no queue.")
 
-    def _finish(self, key: str, status: TaskMoment, state: State, why: bytes = b"") -> TaskMoment:
+    def _finish(
+        self, key: str, status: TaskSnapshot, state: State, why: bytes = b""
+    ) -> TaskSnapshot:
         ran = (status.attempts, status.worker, status.started_ms, why)
         outcome = Outcome(key, self.now_ms, self._result_ttl_ms, state, *ran)
         self.effects.records.append(outcome)
@@ -406,7 +410,7 @@ class TaskMachine:
             self.effects.dropped.append(position)
             if not status.is_held:
                 self._claims.remove(position)
-        self._ended[key] = TaskMoment(
+        self._ended[key] = TaskSnapshot(
             state, status.attempts, is_held=status.is_held, implied=outcome
         )
         return self._ended[key]
@@ -468,7 +472,7 @@ class TaskMachine:
                 outcome = Outcome(key, self.now_ms, self._result_ttl_ms, *ended)
                 self.effects.records.append(outcome)
                 self._forbid(position)
-                self._ended[key] = TaskMoment(*ended, implied=outcome)
+                self._ended[key] = TaskSnapshot(*ended, implied=outcome)
 
     # ---- changes that are not about single tasks
 
@@ -489,7 +493,7 @@ class TaskMachine:
             if (claimed := self._claims.find(key)) is not None:
                 self._check_claim(claimed[1])
 
-    def _follow(self, unique: str, claim: Claim) -> None:
+    def _follow(self, unique: str, claim: UniqueNameClaim) -> None:
         """Find out where the delayed message of a task has gone."""
         status = self.status(claim.key)
         placement = self._records(claim.key).placement or status.implied
@@ -498,7 +502,7 @@ class TaskMachine:
         elif status.state in FINAL_STATES and status.state is not State.UNKNOWN:
             self._claims.remove(claim.key)
 
-    def _check_claim(self, claim: Claim) -> None:
+    def _check_claim(self, claim: UniqueNameClaim) -> None:
         position = claim.position
         queued = NOT_DELIVERED if position is None else self._in_queue(position)
         key = claim.key if position is None else key_at(*position)

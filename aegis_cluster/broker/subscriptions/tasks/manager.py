@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.broker.subscriptions.commands import Residence, TaskChanges, TaskCommand
+from aegis_cluster.broker.subscriptions.commands import TaskChanges, TaskCommand, TaskTableState
 from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
 from aegis_cluster.broker.subscriptions.tasks.machine import TaskMachine
 from aegis_cluster.broker.subscriptions.tasks.watchers import Watchers
@@ -21,10 +21,10 @@ from aegis_cluster.wire.task_records import Slot
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
-    from aegis_cluster.broker.replica.log_time import LogTime
+    from aegis_cluster.broker.replica.log_time import LogClock
     from aegis_cluster.broker.subscriptions.commands import SubscriptionCommand
     from aegis_cluster.broker.subscriptions.task_dispatcher import TaskDispatcher
-    from aegis_cluster.broker.subscriptions.tasks.machine import QueueView, TaskMoment
+    from aegis_cluster.broker.subscriptions.tasks.machine import QueueView, TaskSnapshot
     from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
     from aegis_cluster.errors import AegisError
     from aegis_cluster.ids import LogId, LogIndex
@@ -41,7 +41,7 @@ class TaskManager:
     def __init__(
         self,
         table: TaskTable,
-        time: LogTime,
+        time: LogClock,
         answer: Callable[[TaskManager, Exchange, Iterable[Any]], None],
         *,
         is_written: bool,
@@ -70,12 +70,12 @@ class TaskManager:
     @property
     def is_here(self) -> bool:
         # A table moves to the coordinator of the queue that runs its tasks.
-        return self.table.ownership.state == Residence.HERE
+        return self.table.ownership.state == TaskTableState.HERE
 
     @property
     def due_ms(self) -> float:
         """When its regular work is due next, unless a request or a command comes first."""
-        if self._ending or self.table.rows or self.table.ownership.state == Residence.LEAVING:
+        if self._ending or self.table.rows or self.table.ownership.state == TaskTableState.LEAVING:
             return 0
         if self.watchers or self.table.claims or self.was_asked or not self.is_written:
             return min(self.sweep_ms, self.watchers.due_ms)
@@ -144,7 +144,7 @@ class TaskManager:
         self._ending = []
         for exchange, view, until_ms in ending:
             reply = confirmation_of(view, dispatcher, now_ms)
-            if reply.is_heard or until_ms <= now_ms:
+            if reply.is_worker_notified or until_ms <= now_ms:
                 self.answer(exchange, reply)
             else:
                 self._ending.append((exchange, view, until_ms))
@@ -161,7 +161,7 @@ class TaskManager:
         self.watchers.remove_all(error)
 
 
-def view_of(key: str, status: TaskMoment, lookup: Lookup) -> TaskView:
+def view_of(key: str, status: TaskSnapshot, lookup: Lookup) -> TaskView:
     rows = lookup.rows_of(key)
     if status.state is State.EXPIRED:  # an outcome from before a replay would be taken for its own
         rows = tuple(
@@ -178,6 +178,8 @@ def confirmation_of(view: TaskView, dispatcher: TaskDispatcher | None, now_ms: i
     position = position_in(view.key)
     if dispatcher is None or position is None:
         return Ended(view)
-    # `stopping` has the cancelled tasks whose workers do not know yet. `doubt_ms` is how long a
+    # `stopping` has the cancelled tasks whose workers do not know yet. `may_start_for_ms` is how long a
     # worker that has lost its lock may still begin.
-    return Ended(view, position not in dispatcher.stopping, dispatcher.doubt_ms(position, now_ms))
+    return Ended(
+        view, position not in dispatcher.stopping, dispatcher.may_start_for_ms(position, now_ms)
+    )

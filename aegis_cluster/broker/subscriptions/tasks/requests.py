@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from aegis_cluster import versions
 from aegis_cluster.broker.delayed import checks
 from aegis_cluster.broker.records.produce import check_takes_messages
-from aegis_cluster.broker.subscriptions.commands import Residence, Succession, key_of
+from aegis_cluster.broker.subscriptions.commands import InheritFromQueue, TaskTableState, key_of
 from aegis_cluster.broker.subscriptions.tasks import listing, transfer, values
 from aegis_cluster.broker.subscriptions.tasks.machine import keys_for_enqueue
 from aegis_cluster.broker.subscriptions.tasks.manager import confirmation_of, view_of
@@ -75,7 +75,7 @@ class TaskRequests:
         self._subscriptions = subscriptions
         self._rows = subscriptions.store
         self._outbox_sender = outbox_sender
-        env.parts.register(
+        env.registry.register(
             jobs=[(EVERY_MS, self.tick)],
             handlers={
                 messages.UseTasks: self._use,
@@ -120,7 +120,7 @@ class TaskRequests:
         """Return the manager of a table that is here."""
         coordinator, manager = self._any_manager(request)
         ownership = manager.table.ownership
-        if ownership.state == Residence.LEFT:
+        if ownership.state == TaskTableState.LEFT:
             raise SubscriptionNotFound(
                 "The states of the tasks have moved.", holder=ownership.holder
             )
@@ -147,7 +147,8 @@ class TaskRequests:
         elif request.name == request.queue:
             if handler not in ("", table.handler):
                 coordinator.append_for(
-                    manager, [Succession(manager.key, handler, table.finished_by, continues=True)]
+                    manager,
+                    [InheritFromQueue(manager.key, handler, table.finished_by, continues=True)],
                 )
             elif not manager.is_written:
                 coordinator.append_for(manager, [])
@@ -253,7 +254,7 @@ class TaskRequests:
                 messages.Reach(
                     log,
                     min([of_log.position, *of_log.open]),
-                    of_log.seen_end,
+                    of_log.delivered_end,
                     tuple(of_log.last_unsettled(OPEN_LISTED // len(progress))),
                 )
                 for log, of_log in progress.items()
@@ -316,7 +317,9 @@ class TaskRequests:
             unconfirmed = []
             for view in views:
                 reply = confirmation_of(view, dispatcher, coordinator.now_ms)
-                if view.state == State.CANCELLED and (reply.doubt_ms or not reply.is_heard):
+                if view.state == State.CANCELLED and (
+                    reply.may_start_for_ms or not reply.is_worker_notified
+                ):
                     unconfirmed.append(view.key)
                 elif view.state == State.PLACED:
                     placed.append(TaskRecords.decode(view.rows).target)
@@ -407,7 +410,7 @@ class TaskRequests:
         ownership = manager.table.ownership
         is_deleted = coordinator.is_deleted(ownership.log)
         if is_deleted and manager.is_written:
-            coordinator.append_for(manager, [replace(ownership, state=Residence.DELETED)])
+            coordinator.append_for(manager, [replace(ownership, state=TaskTableState.DELETED)])
         if is_deleted or not (manager.is_written or manager.watchers or manager.was_asked):
             manager.close(_no_topic(manager.key.topic))
             del coordinator.managers[manager.key]

@@ -20,7 +20,7 @@ import msgspec
 
 from aegis_cluster.broker.subscriptions.commands import Flushed
 from aegis_cluster.broker.subscriptions.tasks.table import in_pages
-from aegis_cluster.broker.transactions.leaders import Leaders
+from aegis_cluster.broker.transactions.leaders import LeaderCache
 from aegis_cluster.errors import AegisError, NotReady, Refused, StorageFailed
 from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.limits import KIB, MIB, TASK_KEPT_MS_MAX
@@ -62,7 +62,7 @@ class RowStore:
 
     def __init__(self, env: Environment) -> None:
         self._env = env
-        self._leaders = Leaders(env)
+        self._leaders = LeaderCache(env)
 
     def call(
         self,
@@ -164,7 +164,7 @@ class RowStore:
         if log is not None and keys:
             request = FindRows(log, manager.table.ownership.log, tuple(keys), size)
             confirmed = partial(self.call, log, request, answered)
-        coordinator.partition.on_read(confirmed, otherwise)
+        coordinator.partition.after_read_index(confirmed, otherwise)
 
 
 def _is_usable(coordinator: LiveSubscriptions, manager: TaskManager) -> bool:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.subscriptions.commands import OffsetRun, Succession
+from aegis_cluster.broker.subscriptions.commands import InheritFromQueue, OffsetRun
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Key
@@ -25,10 +25,12 @@ PAGE_RUNS: Final = 10_000
 
 def commands_for(
     key: Key, handler: str, queue: str, finished: Sequence[OffsetRun] = ()
-) -> Iterator[Succession]:
+) -> Iterator[InheritFromQueue]:
     """Yield the commands that replace what a task table knows for a successor."""
     for start in range(0, max(1, len(finished)), PAGE_RUNS):
-        yield Succession(key, handler, queue, tuple(finished[start : start + PAGE_RUNS]), start > 0)
+        yield InheritFromQueue(
+            key, handler, queue, tuple(finished[start : start + PAGE_RUNS]), start > 0
+        )
 
 
 def runs_in(offsets: dict[LogId, Ranges]) -> list[OffsetRun]:

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.subscriptions.commands import (
     Flushed,
+    InheritFromQueue,
     Ownership,
-    Residence,
-    Succession,
     TaskChanges,
+    TaskTableState,
 )
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.broker.subscriptions.tasks import succession
@@ -67,7 +67,7 @@ class TaskTable:
     """The tasks of a topic with one queue."""
 
     def __init__(self, key: Key, log: LogId) -> None:
-        self.ownership = Ownership(key, log, 0, Residence.HERE)
+        self.ownership = Ownership(key, log, 0, TaskTableState.HERE)
         self.version = 0
         """The highest version that a row has had."""
         self._clear()
@@ -169,7 +169,7 @@ class TaskTable:
                     offsets.keep_last(TASK_CANCELLED_RUNS_MAX)
                 if command.purge is not None:
                     self.purges = (*self.purges, command.purge)[-TASK_PURGES_KEPT:]
-            case Succession():
+            case InheritFromQueue():
                 self.handler = command.handler
                 self.finished_by = command.queue
                 self.finished = self.finished if command.continues else {}
@@ -183,7 +183,7 @@ class TaskTable:
                 for row in left:
                     self._put(row)
             case Ownership():
-                is_moved = command.state in (Residence.ARRIVING, Residence.LEFT)
+                is_moved = command.state in (TaskTableState.ARRIVING, TaskTableState.LEFT)
                 if is_moved or command.log != self.ownership.log:
                     self._clear()
                 self.ownership = command
@@ -201,7 +201,7 @@ class TaskTable:
         self.size -= sum(size_of(old) for old in known if old.slot == row.slot)
         self.rows[row.key] = (*(old for old in known if old.slot != row.slot), row)
 
-    def pages(self) -> Iterator[TaskChanges | Succession]:
+    def pages(self) -> Iterator[TaskChanges | InheritFromQueue]:
         """Yield commands that fill an empty table like this one, which must not change."""
         key = self.ownership.key
         for rows in in_pages(sorted(self.all_rows(), key=lambda row: row.version), PAGE_BYTES):

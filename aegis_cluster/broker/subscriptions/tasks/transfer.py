@@ -18,10 +18,10 @@ from msgspec.structs import replace
 
 from aegis_cluster.broker.subscriptions.commands import (
     CODEC,
+    InheritFromQueue,
     Ownership,
-    Residence,
-    Succession,
     TaskChanges,
+    TaskTableState,
 )
 from aegis_cluster.errors import AegisError, NotReady, PeerViolation, Refused
 from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC
@@ -40,7 +40,7 @@ MOVING = "The states of the topic's tasks are on their way to its queue."
 def leave(coordinator: LiveSubscriptions, manager: TaskManager, queue: str) -> None:
     """Begin to move a table. Raises `Refused`."""
     coordinator.append_for(
-        manager, [replace(manager.table.ownership, state=Residence.LEAVING, holder=queue)]
+        manager, [replace(manager.table.ownership, state=TaskTableState.LEAVING, holder=queue)]
     )
     manager.close(NotReady(MOVING))
 
@@ -51,7 +51,7 @@ def send(
     """Try to send a leaving table, part by part, once it is committed that it leaves."""
     ownership = manager.table.ownership
     if (
-        ownership.state != Residence.LEAVING
+        ownership.state != TaskTableState.LEAVING
         or manager.is_sending
         or manager.index > coordinator.partition.applied
     ):
@@ -84,7 +84,7 @@ def send(
                     manager.table.ownership == ownership
                     and coordinator.managers.get(manager.key) is manager
                 ):
-                    coordinator.append_for(manager, [replace(ownership, state=Residence.LEFT)])
+                    coordinator.append_for(manager, [replace(ownership, state=TaskTableState.LEFT)])
 
     manager.is_sending = True
     send_next()
@@ -96,16 +96,16 @@ def receive(
     """Take a part, unless its move is over. Raises `Refused`."""
     page = CODEC.decode(part)
     ownership = manager.table.ownership
-    # A `Succession` has the offsets that a queue had finished before it was renamed.
-    if not isinstance(page, TaskChanges | Succession):
+    # An `InheritFromQueue` has the offsets that a queue had finished before it was renamed.
+    if not isinstance(page, TaskChanges | InheritFromQueue):
         raise PeerViolation("A task table is transferred in other commands.")
     is_same = request.generation == ownership.generation
     if request.generation < ownership.generation or (
-        is_same and ownership.state != Residence.ARRIVING
+        is_same and ownership.state != TaskTableState.ARRIVING
     ):
         return
-    arriving = Ownership(manager.key, request.log, request.generation, Residence.ARRIVING)
-    arrived = [replace(arriving, state=Residence.HERE)] if request.is_last else []
+    arriving = Ownership(manager.key, request.log, request.generation, TaskTableState.ARRIVING)
+    arrived = [replace(arriving, state=TaskTableState.HERE)] if request.is_last else []
     manager.close(NotReady(MOVING))
     coordinator.append_for(
         manager, [*([] if is_same else [arriving]), replace(page, key=manager.key), *arrived]
